@@ -174,8 +174,22 @@ impl<'a> Wire<'a> {
             Kind::Varint => each(self.varint()?)?,
             Kind::Bytes => {
                 let mut packed = self.message(self.place)?;
-                while !packed.is_done() {
-                    each(packed.varint()?)?;
+                let mut rest = &packed.buf[packed.at..packed.end];
+                loop {
+                    // References to symbols and deltas of buckets nearly all have one byte or two.
+                    let value;
+                    (value, rest) = match rest {
+                        [] => break,
+                        [low @ ..0x80, rest @ ..] => (u64::from(*low), rest),
+                        [low, high @ ..0x80, rest @ ..] => {
+                            (u64::from(low & 0x7f) | u64::from(*high) << 7, rest)
+                        }
+                        _ => {
+                            packed.at = packed.end - rest.len();
+                            (packed.long_varint()?, &packed.buf[packed.at..packed.end])
+                        }
+                    };
+                    each(value)?;
                 }
             }
             _ => return Err(self.error("wrong wire type for the field")),
@@ -299,6 +313,9 @@ mod tests {
             let value = value >> shift;
             let bytes = varint(value);
             prop_assert_eq!(Wire::new(&bytes, "x").varint(), Ok(value));
+            let (packed, mut all) = ([&[bytes.len() as u8 + 2, 1], &bytes[..], &[2]].concat(), Vec::new());
+            Wire::new(&packed, "x").varints(Kind::Bytes, |one| all.push(one)).unwrap();
+            prop_assert_eq!(all, [1, value, 2]);
             let mut window = bytes.clone();
             window.extend(tail);
             let short = short_varint(window[..8].try_into().unwrap());

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::seam::{RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
-use model::{Failure, Histogram};
+use model::{Failure, Histogram, MetricMetadata};
 
 /// Bytes of an entry beside what is counted below.
 const ENTRY: usize = 256;
@@ -62,13 +62,14 @@ impl Pieces {
     pub fn of(batch: &Arc<ShardBatch>, max_bytes: usize) -> Option<Self> {
         let tenant = batch.tenant.as_ref().map_or(0, |tenant| tenant.as_str().len());
         let max = max_bytes.saturating_sub(ENTRY + 2 * tenant).max(1);
-        // Nearly all batches are floats alone, and fit even if each has a row of its own.
+        // Nearly all batches are floats and metadata alone, and fit even if each has a row of its own.
         let floats =
             batch.samples.len() * (SAMPLE + ROW + START) + batch.series.iter().map(definition).sum::<usize>();
-        if floats <= max
+        let described =
+            |item: &MetricMetadata| RECORD + item.family.len() + item.help.len() + item.unit.len();
+        if floats + batch.metadata.iter().map(described).sum::<usize>() <= max
             && batch.histograms.is_empty()
             && batch.exemplars.is_empty()
-            && batch.metadata.is_empty()
         {
             return None;
         }
@@ -84,7 +85,7 @@ impl Pieces {
             }
         }
         for (at, item) in batch.metadata.iter().enumerate() {
-            let bytes = RECORD + item.family.len() + item.help.len() + item.unit.len();
+            let bytes = described(item);
             if !cutter.add(Step::Metadata(at..at + 1), bytes) {
                 tracing::warn!(family = %item.family, bytes, max, "metadata is too long to be stored");
             }

@@ -451,6 +451,23 @@ proptest! {
     }
 
     #[test]
+    fn v2_series_do_not_depend_on_their_neighbours(
+        // Few symbols, so that neighbours share some; 0 is empty, 5 is none.
+        series in proptest::collection::vec(proptest::collection::vec((1u64..4, 0u64..6), 0..4), 0..40),
+    ) {
+        let labels = |series: &[Vec<(u64, u64)>]| {
+            let request = series.iter().fold(symbols(&["", "a", "bb", "ccc", "dddd"]), |request, pairs| {
+                let refs: Vec<u64> = pairs.iter().flat_map(|(name, value)| [*name, *value]).collect();
+                request.message(5, msg().packed(1, &refs).message(2, sample(1, 1.0)))
+            });
+            let batch = decoded_v2(&request.0).unwrap().batch;
+            let regions = batch.series.iter().map(|one| one.labels.start as usize..one.labels.end as usize);
+            regions.map(|region| batch.buffer[region].to_vec()).collect::<Vec<_>>()
+        };
+        prop_assert_eq!(labels(&series), series.chunks(1).flat_map(labels).collect::<Vec<_>>());
+    }
+
+    #[test]
     fn both_versions_agree(
         series in proptest::collection::vec(
             (proptest::collection::btree_map("[a-z]{1,3}", "[a-z]{1,3}", 0..4),

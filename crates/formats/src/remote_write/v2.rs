@@ -36,7 +36,8 @@ pub(super) fn decode(
         refs: Vec::new(),
         pairs: Vec::new(),
         written: Vec::new(),
-        sorted_names: Vec::new(),
+        written_at: 0,
+        resolved: Vec::new(),
         last_family: None,
         left_out: LeftOut::default(),
         buckets: 0,
@@ -67,11 +68,15 @@ pub(super) fn decode(
         }
     }
     let n_series = series.len();
+    let room = n_series.min(MAX_RESERVED / 64);
+    decoder.batch.series.reserve(room);
+    decoder.batch.samples.reserve(room);
+    decoder.batch.starts.reserve(room);
     for (number, range) in series.into_iter().enumerate() {
         decoder.series(number, Wire::part(body, range, "timeseries"))?;
         if number == 0 {
-            // Series of a request are much alike: what the first takes tells what all will.
-            let all = decoder.batch.buffer.len().saturating_mul(n_series);
+            // Series of a request are much alike: what the first takes tells what all will, give or take a half.
+            let all = decoder.batch.buffer.len().saturating_mul(n_series + n_series / 2);
             decoder.batch.buffer.reserve(all.min(MAX_RESERVED.min(limits.label_bytes())));
         }
     }
@@ -107,10 +112,11 @@ struct Decoder<'a> {
     metadata_bytes: usize,
     refs: Vec<u32>,
     pairs: Vec<(&'a str, &'a str)>,
-    /// The pairs of the series before, and where their bytes are in the buffer. Neighbours differ in one or two.
-    written: Vec<((&'a str, &'a str), Range<usize>)>,
-    /// References of names that were found in order last.
-    sorted_names: Vec<u32>,
+    /// The pairs of the series before with the lengths of their bytes, and where those begin. Neighbours differ in one or two.
+    written: Vec<((&'a str, &'a str), usize)>,
+    written_at: usize,
+    /// The references that `pairs` are of, one by one; empty where they are not.
+    resolved: Vec<u32>,
     left_out: LeftOut,
     /// Of all histograms.
     buckets: usize,
@@ -196,22 +202,34 @@ impl<'a> Decoder<'a> {
         if !self.refs.len().is_multiple_of(2) {
             return Err("odd number of label references");
         }
+        if self.resolve_changes().is_some() {
+            return Ok(());
+        }
+        self.resolved.clear();
         self.pairs.clear();
         for pair in self.refs.chunks_exact(2) {
             let symbol = |at: u32| self.symbols.get(at as usize).ok_or(BEYOND)?.ok_or(NO_TEXT);
             self.pairs.push((symbol(pair[0])?, symbol(pair[1])?));
         }
-        let names = self.refs.iter().step_by(2);
-        if names.clone().eq(&self.sorted_names) {
-            return Ok(());
-        }
         if self.pairs.is_sorted_by(|a, b| a.0 <= b.0) {
-            self.sorted_names.clear();
-            self.sorted_names.extend(names);
+            self.resolved.extend_from_slice(&self.refs);
         } else {
             self.pairs.sort_by_key(|(name, _)| *name);
         }
         Ok(())
+    }
+
+    /// The same where all is well and only values differ from those resolved before.
+    fn resolve_changes(&mut self) -> Option<()> {
+        if self.resolved.is_empty() || self.resolved.len() != self.refs.len() {
+            return None;
+        }
+        let both = self.refs.as_chunks::<2>().0.iter().zip(self.resolved.as_chunks_mut::<2>().0);
+        for ((now, before), pair) in both.zip(&mut self.pairs).filter(|((now, before), _)| now != before) {
+            pair.1 = self.symbols.get(now[1] as usize)?.filter(|_| now[0] == before[0])?;
+            *before = *now;
+        }
+        Some(())
     }
 
     /// Appends the labels in `self.pairs` to the buffer. A repeated name stays repeated, so that decoding fails.
@@ -219,22 +237,26 @@ impl<'a> Decoder<'a> {
         let buffer: &mut Vec<u8> = &mut self.batch.buffer;
         let start = buffer.len();
         let limit = self.limits.label_bytes();
-        self.written.resize(self.pairs.len(), (("", ""), 0..0));
+        self.written.resize(self.pairs.len(), (("", ""), 0));
         // Bytes of pairs with the same symbols as before, which are copied in one piece.
-        let mut same = 0..0;
-        for (&(name, value), (before, bytes)) in self.pairs.iter().zip(&mut self.written) {
-            let at = buffer.len() + same.len();
-            if std::ptr::eq(name, before.0) && std::ptr::eq(value, before.1) && !value.is_empty() {
-                same = bytes.start - same.len()..bytes.end;
-            } else {
-                buffer.extend_from_within(std::mem::take(&mut same));
-                if !value.is_empty() {
-                    push_pair(buffer, name, value);
-                }
+        let mut same = self.written_at..self.written_at;
+        self.written_at = start;
+        let check = |bytes| check_limit("bytes of labels after expansion", bytes, limit);
+        for (&(name, value), (before, length)) in self.pairs.iter().zip(&mut self.written) {
+            if std::ptr::eq(name, before.0) && std::ptr::eq(value, before.1) {
+                same.end += *length;
+                continue;
             }
-            (*before, *bytes) = ((name, value), at..buffer.len() + same.len());
-            check_limit("bytes of labels after expansion", bytes.end, limit)?;
+            let at = buffer.len() + same.len();
+            check(at)?;
+            let next = same.end + *length;
+            buffer.extend_from_within(std::mem::replace(&mut same, next..next));
+            if !value.is_empty() {
+                push_pair(buffer, name, value);
+            }
+            (*before, *length) = ((name, value), buffer.len() - at);
         }
+        check(buffer.len() + same.len())?;
         buffer.extend_from_within(same);
         Ok(start as u32..buffer.len() as u32)
     }
@@ -327,6 +349,7 @@ impl<'a> Decoder<'a> {
         if kind == MetricKind::Unknown && unit.is_empty() {
             return;
         }
+        self.resolved.clear();
         self.pairs.retain(|(name, _)| *name != TYPE_LABEL && *name != UNIT_LABEL);
         // A kind that is not known is no value, and those that are empty are not written.
         let kind = if kind == MetricKind::Unknown { "" } else { kind.as_str() };
