@@ -156,12 +156,7 @@ impl ActiveTable {
             budget: Arc::clone(&budget),
             stopped: stopped.clone(),
         };
-        let slot = self.file.as_ref().and_then(|file| {
-            let slot = file.free.lock().pop()?;
-            file.write(slot, &slot_text(&text, &tenant, started_ms));
-            Some(slot)
-        });
-        self.entries.lock().insert(id, Entry { tenant, kind, text, started_ms, budget, stopped, slot });
+        self.entries.lock().insert(id, Entry { tenant, kind, text, started_ms, budget, stopped, slot: None });
         guard
     }
 
@@ -198,6 +193,20 @@ pub(crate) struct ActiveGuard {
     budget: Arc<QueryBudget>,
     /// Set when an operator cancels the query, for what waits rather than computes.
     pub(crate) stopped: CancellationToken,
+}
+
+impl ActiveGuard {
+    /// Notes the query in the file, once: before work that could end the process.
+    pub(crate) fn mirror(&self) {
+        let Some(file) = &self.table.file else { return };
+        let mut entries = self.table.entries.lock();
+        let Some(entry) = entries.get_mut(&self.id).filter(|entry| entry.slot.is_none()) else { return };
+        let Some(slot) = file.free.lock().pop() else { return };
+        entry.slot = Some(slot);
+        let text = slot_text(&entry.text, &entry.tenant, entry.started_ms);
+        drop(entries);
+        file.write(slot, &text);
+    }
 }
 
 impl Drop for ActiveGuard {
@@ -242,7 +251,9 @@ mod tests {
         let (table, unfinished) = open();
         assert!(unfinished.is_empty());
         let enter = |table: &Arc<ActiveTable>, text: String| {
-            table.enter(TenantId::anonymous(), "instant", text, 7_000, QueryBudget::unlimited())
+            let guard = table.enter(TenantId::anonymous(), "instant", text, 7_000, QueryBudget::unlimited());
+            guard.mirror();
+            guard
         };
         let long = format!("\"{}\"", "é\u{1}".repeat(2_000));
         let (short, cut, without_slot) =

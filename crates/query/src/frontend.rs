@@ -306,7 +306,7 @@ impl Frontend {
         }
         let grid = StepGrid::range(start_ms, end_ms, step_ms);
         let expr = self.parse(text)?;
-        let budget = QueryBudget::new(self.inner.config.max_memory_bytes);
+        let budget = crate::threads::budget(self.inner.config.max_memory_bytes);
         let context = self.context(options, end_ms, false, budget);
         let (groups, overlapping) = self.places(&expr, grid, &context);
         explain::explain(self.reader(), &expr, grid, &context, &groups, overlapping)
@@ -358,7 +358,7 @@ impl Frontend {
         is_instant: bool,
         options: &Options,
     ) -> Result<Outcome, QueryError> {
-        let call = self.admit(kind, text.to_owned(), options);
+        let call = self.admit_unmirrored(kind, text.to_owned(), options);
         let expr = self.parse(text)?;
         let run = self.run(&call, Arc::new(expr), grid, end_ms, is_instant, options);
         let result = until_stopped(&call.active, run).await.map_err(|error| self.with_limit(error, options));
@@ -455,6 +455,7 @@ impl Frontend {
             }
             let prepared = preparing.elapsed();
             let evaluating = Instant::now();
+            call.active.mirror();
             let fan = self.fan_out(call, epoch);
             let spread = fan.evaluate(&expr, grid, &context, groups, overlapping, place).await?;
             // Nothing: the shard map changed, the shards are chosen again.
@@ -493,10 +494,15 @@ impl Frontend {
         context: EvalContext,
         call: &Call,
     ) -> Result<engine::Answer, QueryError> {
+        let is_small = crate::small::is_small(&expr, grid, &source, &context);
         let work = move || {
             let answer = engine::evaluate(&expr, grid, &source, &context);
             answer.map_err(|e| QueryError::from(model::Failure::from(e)))
         };
+        if is_small {
+            return self.inner.evaluations.run_here(work);
+        }
+        call.active.mirror();
         self.inner.evaluations.run(place, call.deadline, &call.budget, work).await
     }
 
@@ -628,10 +634,16 @@ impl Frontend {
     }
 
     pub(crate) fn admit(&self, kind: &'static str, text: String, options: &Options) -> Call {
+        let call = self.admit_unmirrored(kind, text, options);
+        call.active.mirror();
+        call
+    }
+
+    fn admit_unmirrored(&self, kind: &'static str, text: String, options: &Options) -> Call {
         let inner = &self.inner;
         let limit = inner.config.timeout;
         let started = Instant::now();
-        let budget = QueryBudget::new(inner.config.max_memory_bytes);
+        let budget = crate::threads::budget(inner.config.max_memory_bytes);
         let now_ms = inner.clock.now_ms();
         let active = inner.active.enter(options.tenant.clone(), kind, text, now_ms, Arc::clone(&budget));
         Call {

@@ -4,6 +4,7 @@
 //! A place on the pool is taken before the work starts and given back when the work really ends, also when its
 //! caller has left earlier; so deadlines free callers at once and never let more work run than there are places.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -86,27 +87,30 @@ impl Pool {
         });
         match tokio::time::timeout_at(deadline, task).await {
             Ok(Ok(result)) => result,
-            Ok(Err(failed)) => {
-                self.metrics.panics.inc();
-                let message = match failed.try_into_panic() {
-                    Ok(payload) => panic_text(payload.as_ref()),
-                    Err(_) => "the runtime is shutting down".to_owned(),
-                };
-                tracing::error!(%message, "query ended in a panic");
-                Err(QueryError::Internal(format!("unexpected error: {message}")))
-            }
+            Ok(Err(failed)) => Err(match failed.try_into_panic() {
+                Ok(payload) => self.panicked(payload.as_ref()),
+                Err(_) => QueryError::Internal("unexpected error: the runtime is shutting down".into()),
+            }),
             Err(_) => {
                 budget.time_out();
                 Err(QueryError::Timeout("query timed out in expression evaluation".into()))
             }
         }
     }
-}
 
-fn panic_text(payload: &(dyn std::any::Any + Send)) -> String {
-    let text =
-        payload.downcast_ref::<&str>().copied().or(payload.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("panic without a message").to_owned()
+    /// Runs `work`, which takes microseconds, on the caller's thread.
+    pub(crate) fn run_here<T>(&self, work: impl FnOnce() -> Result<T, QueryError>) -> Result<T, QueryError> {
+        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|payload| Err(self.panicked(payload.as_ref())))
+    }
+
+    fn panicked(&self, payload: &(dyn std::any::Any + Send)) -> QueryError {
+        let text =
+            payload.downcast_ref::<&str>().copied().or(payload.downcast_ref::<String>().map(String::as_str));
+        let message = text.unwrap_or("panic without a message");
+        self.metrics.panics.inc();
+        tracing::error!(%message, "query ended in a panic");
+        QueryError::Internal(format!("unexpected error: {message}"))
+    }
 }
 
 #[cfg(test)]
@@ -141,6 +145,7 @@ mod tests {
         let place = pool.place(soon()).await.unwrap();
         let result: Result<(), _> = pool.run(place, soon(), &budget, || panic!("boom")).await;
         assert_eq!(result.unwrap_err().to_string(), "unexpected error: boom");
+        assert_eq!(pool.run_here::<()>(|| panic!("here")).unwrap_err().to_string(), "unexpected error: here");
         assert!(pool.place(soon()).await.is_ok());
     }
 

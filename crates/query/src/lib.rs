@@ -29,6 +29,7 @@ mod raw;
 mod region;
 mod repeats;
 mod runner;
+mod small;
 mod snapshot;
 mod stats;
 mod syntax_tree;

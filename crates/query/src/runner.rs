@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use engine::distribute::{Fragment, run};
-use model::seam::{BoxFuture, FragmentRunner, QueryBudget, ReadLevel};
+use model::seam::{BoxFuture, FragmentRunner, ReadLevel};
 use model::{Code, Epoch, Failure, ShardId};
 use tokio::time::Instant;
 
@@ -45,11 +45,12 @@ impl Leaf {
             asked if own == 0 => asked,
             asked => asked.min(own),
         };
-        let budget = QueryBudget::new(limit);
+        let budget = crate::threads::budget(limit);
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
         let now_ms = inner.clock.now_ms();
         let active =
             inner.active.enter(fragment.tenant.clone(), "fragment", text, now_ms, Arc::clone(&budget));
+        active.mirror();
         let context = fragment.context(Arc::clone(&budget));
         let order = fragment.shards.first().map_or(0, |shard| shard.0);
         let work = async {
@@ -67,7 +68,7 @@ impl Leaf {
         let inner = self.frontend.inner();
         self.check_epoch(lookup.epoch)?;
         let deadline = Instant::now() + lookup.deadline.min(inner.config.timeout);
-        let budget = QueryBudget::new(inner.config.max_memory_bytes);
+        let budget = crate::threads::budget(inner.config.max_memory_bytes);
         let place = inner.leaves.place(deadline).await.map_err(Failure::from)?;
         let source = self.source(&lookup.shards, lookup.read_level, deadline).await?;
         let source = Labelled::new(Box::new(source), lookup.label.clone());

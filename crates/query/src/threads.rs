@@ -5,11 +5,14 @@
 
 use std::cell::Cell;
 use std::num::NonZero;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
+use model::seam::QueryBudget;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 /// How much nicer than the rest of the process these threads are: beside one that writes, each gets a tenth of a core.
 const NICENESS: i32 = 10;
@@ -17,7 +20,7 @@ const NICENESS: i32 = 10;
 /// Only its pool of blocking threads is used. They are apart from those of the caller's runtime, since no thread gets its priority
 /// back; helpers inherit it.
 static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
-    let give_way = || {
+    let be_nice = || {
         if let Err(error) = rustix::process::nice(NICENESS) {
             tracing::debug!(%error, "queries have the priority of writes");
         }
@@ -26,7 +29,7 @@ static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
     Builder::new_current_thread()
         .thread_name("query")
         .max_blocking_threads(1 << 16)
-        .on_thread_start(give_way)
+        .on_thread_start(be_nice)
         .build()
 });
 
@@ -36,8 +39,42 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     let pool = POOL.as_ref().map_or(&caller, Runtime::handle).clone();
     pool.spawn_blocking(move || {
         let _inside = caller.enter();
+        begin_slice(Duration::ZERO);
         work()
     })
+}
+
+/// How long a thread computes before it offers its core to others. However nice it is, the kernel often lets it finish a slice of
+/// milliseconds first, and a write wakes half a dozen threads one after the other.
+const SLICE: Duration = Duration::from_micros(200);
+/// Checks of a budget for each look at the clock.
+const CHECKS_PER_LOOK: u32 = 16;
+
+thread_local! {
+    /// When the slice of this thread ends; never of one that is not for computing.
+    static SLICE_END: Cell<Option<Instant>> = const { Cell::new(None) };
+    static CHECKS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// A budget of `limit_bytes` (0 = no limit) at whose checks these threads give way.
+pub(crate) fn budget(limit_bytes: u64) -> Arc<QueryBudget> {
+    QueryBudget::cooperative(limit_bytes, give_way)
+}
+
+fn give_way() {
+    if !CHECKS.replace(CHECKS.get().wrapping_add(1)).is_multiple_of(CHECKS_PER_LOOK) {
+        return;
+    }
+    let now = Instant::now();
+    if SLICE_END.get().is_some_and(|end| end <= now) {
+        std::thread::yield_now();
+        begin_slice(now.elapsed());
+    }
+}
+
+/// After a long wait comes a long slice, so that programs that never give way do not starve queries.
+fn begin_slice(waited: Duration) {
+    SLICE_END.set(Some(Instant::now() + SLICE.max(waited / 8)));
 }
 
 /// Cores of this process on which no query computes; negative while there are more queries.
@@ -86,6 +123,7 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
     let runtime = Handle::try_current().ok();
     let help = |_core: Core<'_>| {
         let _inside = runtime.as_ref().map(Handle::enter);
+        begin_slice(Duration::ZERO);
         while free.load(Ordering::Relaxed) >= 0 && one(&|| ()) {}
     };
     let _own = Core::take(free);
@@ -134,6 +172,19 @@ mod tests {
         let (items, threads): (HashSet<_>, HashSet<_>) = done.into_inner().into_iter().unzip();
         assert_eq!(items.len(), 8);
         threads.len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_threads_for_computing_give_way_when_their_slice_is_over() {
+        let left = || {
+            (0..CHECKS_PER_LOOK).for_each(|_| budget(0).check().unwrap());
+            SLICE_END.get().map(|end| end - Instant::now())
+        };
+        assert_eq!(left(), None);
+        begin_slice(Duration::from_millis(80));
+        assert_eq!(left(), Some(Duration::from_millis(10)));
+        tokio::time::advance(Duration::from_millis(10)).await;
+        assert_eq!(left(), Some(SLICE));
     }
 
     #[test]

@@ -93,7 +93,7 @@ impl Frontend {
             };
             let sources: Vec<Repeated<Union>> = needed.into_iter().map(source).collect();
             let budgets: Vec<Arc<QueryBudget>> =
-                texts.iter().map(|_| QueryBudget::new(inner.config.max_memory_bytes)).collect();
+                texts.iter().map(|_| crate::threads::budget(inner.config.max_memory_bytes)).collect();
             let _stop = Stop(budgets.clone());
             let metrics = inner.metrics.clone();
             let work = move || {

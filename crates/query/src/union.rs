@@ -66,6 +66,12 @@ impl SeriesSource for Union {
         self.select_projected(request, &Projection::default())
     }
 
+    fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
+        let add =
+            |sum, shard: &Arc<dyn SeriesSource>| Some(sum + shard.newest_in_memory(request, limit - sum)?);
+        if self.overlapping { None } else { self.shards.iter().try_fold(0, add) }
+    }
+
     fn each_shard(&self, work: &ShardWork<'_>) -> bool {
         let splits = self.shards.len() > 1 && !self.overlapping;
         if splits {

@@ -22,12 +22,19 @@ pub struct QueryBudget {
     limit_bytes: u64,
     samples: AtomicU64,
     received_bytes: AtomicU64,
+    give_way: fn(),
 }
 
 impl QueryBudget {
     /// A budget of `limit_bytes` (0 = no limit).
     pub fn new(limit_bytes: u64) -> Arc<Self> {
+        Self::cooperative(limit_bytes, || ())
+    }
+
+    /// The same, whose every check calls `give_way`: there the query's thread may let others run.
+    pub fn cooperative(limit_bytes: u64, give_way: fn()) -> Arc<Self> {
         Arc::new(Self {
+            give_way,
             stopped: AtomicBool::new(false),
             timed_out: AtomicBool::new(false),
             used_bytes: AtomicU64::new(0),
@@ -54,9 +61,10 @@ impl QueryBudget {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Fails when the query should stop. To be called every few thousand samples.
+    /// Fails when the query should stop. To be called every few thousand samples, with no lock that writers need.
     pub fn check(&self) -> Result<(), Failure> {
         if !self.stopped.load(Ordering::Relaxed) {
+            (self.give_way)();
             return Ok(());
         }
         if self.timed_out.load(Ordering::Relaxed) {
@@ -231,6 +239,13 @@ pub trait SeriesSource: Send + Sync {
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let _ = projection;
         self.select(request)
+    }
+
+    /// How many series match, if they are at most `limit` and their newest samples in the range can be selected just now without
+    /// waiting for a lock, the disk or the network. It waits for none of these itself.
+    fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
+        let _ = (request, limit);
+        None
     }
 
     /// Does `work` on each of its shards, in any order and perhaps side by side, and returns true; or does nothing and returns

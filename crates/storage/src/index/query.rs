@@ -138,12 +138,23 @@ fn filter_is_cheaper<V: View>(
     matcher: &Matcher,
     name: u32,
 ) -> Result<bool, IndexError> {
+    let cost = set.len() * V::PAIRS_COST;
+    let all = view.values(name)? as u64;
     let values = match narrow(matcher) {
         Narrow::One => 1,
-        Narrow::Set(values) => values.len(),
-        Narrow::Anything | Narrow::Prefix(_) => view.values(name)?,
+        Narrow::Set(values) => values.len() as u64,
+        // Counting may compare the prefix with all values that are not sorted in yet: not for a handful of series.
+        Narrow::Prefix(prefix) if !prefix.is_empty() && (cost..cost * 32).contains(&all) => {
+            let mut count = 0;
+            view.visit_values(name, prefix, &mut |_, _| {
+                count += 1;
+                Ok(count <= cost)
+            })?;
+            count
+        }
+        Narrow::Anything | Narrow::Prefix(_) => all,
     };
-    Ok(set.len() * V::PAIRS_COST < values as u64)
+    Ok(cost < values)
 }
 
 /// What of `set` satisfies the matcher, series by series.

@@ -5,7 +5,7 @@
 
 use hashbrown::{HashMap, HashSet};
 use model::seam::{Projection, SelectRequest};
-use model::{Code, Failure, Labels, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
+use model::{Code, Failure, Labels, MatchOp, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::{CHUNK, Shard};
@@ -23,6 +23,11 @@ pub(super) struct Place {
 }
 
 impl Place {
+    fn of(head: &Head, sid: u32) -> Self {
+        let (source, slot) = head.series.place(sid);
+        Self { source, slot, reference: head.series.reference(sid) }
+    }
+
     pub(super) fn group(&self) -> (u32, u32) {
         (self.source, self.slot / MAX_SERIES as u32)
     }
@@ -147,6 +152,34 @@ impl Shard {
         Ok(refs)
     }
 
+    /// See [`model::seam::SeriesSource::newest_in_memory`].
+    pub(super) fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
+        // Any other matcher may have to look at all values of its label.
+        let is_one_posting = |matcher: &Matcher| matcher.op() == MatchOp::Equal && !matcher.matches_empty();
+        if !request.matchers.iter().all(is_one_posting) || !self.indexed_days(request.range).is_empty() {
+            return None;
+        }
+        let (_picking, state) = (self.picking.try_read()?, self.state.try_read()?);
+        let head = &state.head;
+        let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Some(0) };
+        let ids = head.indexes[tenant as usize].select(&request.matchers).ok()?;
+        let count = usize::try_from(ids.len()).ok().filter(|count| *count <= limit)?;
+        let range = clip(head, request.range);
+        let is_at_hand = |sid| {
+            let place = Place::of(head, sid);
+            match presence(head, sid, range) {
+                Presence::None => true,
+                Presence::Unknown => false,
+                Presence::Some => {
+                    !head.series.is_evicted(sid)
+                        && !is_deleted(&head.tombstones, place.reference, range)
+                        && newest_float(head, place).is_some()
+                }
+            }
+        };
+        ids.iter().all(is_at_hand).then_some(count)
+    }
+
     /// The series that match `request`, each set of labels once, with their labels: those of the head that may have samples
     /// in its range, and those of its sealed days; or of all these only `refs`, whatever their samples. To be called while
     /// `picking` is held for reading.
@@ -186,8 +219,7 @@ impl Shard {
                     continue;
                 }
                 may_repeat |= head.series.is_evicted(sid);
-                let (source, slot) = head.series.place(sid);
-                let place = Place { source, slot, reference: head.series.reference(sid) };
+                let place = Place::of(head, sid);
                 let sure = known == Presence::Some && !is_deleted(&tombstones, place.reference, range);
                 let newest = if sure && projection.newest { newest_float(head, place) } else { None };
                 picks.push(Pick { labels: labels_of(sid), place, more: Vec::new(), sure, newest });

@@ -109,6 +109,10 @@ impl SeriesSource for Reader {
         Ok(Box::new(Walk { shard: &self.0, samples, picks: picks.into_iter(), charge }))
     }
 
+    fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
+        self.0.newest_in_memory(request, limit)
+    }
+
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         self.0.series_with_data(request, limit)
     }

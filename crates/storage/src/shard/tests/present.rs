@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use model::{Labels, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
+use model::{Labels, MatchOp, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use proptest::prelude::*;
 
 use super::*;
@@ -38,6 +38,27 @@ fn delete(node: &mut Node, i: usize, range: TimeRange) {
     if !entry.is_empty() {
         node.commit(entry);
     }
+}
+
+#[test]
+fn newest_samples_are_in_memory_unless_anything_would_be_waited_for() {
+    let mut node = Node::new();
+    let samples = vec![(START + 1, 1), (START + 9, 2)];
+    node.write(batch(&[(0, samples.clone()), (1, samples)], None));
+    let reader = node.shard.reader();
+    let count = |op, until, limit| {
+        let job = Matcher::new("job", op, "a").unwrap();
+        reader.newest_in_memory(&request(vec![job], TimeRange::closed(START, START + until)), limit)
+    };
+    assert_eq!(count(MatchOp::Equal, 9, 2), Some(2));
+    assert_eq!(count(MatchOp::Equal, 9, 1), None, "too many");
+    assert_eq!(count(MatchOp::Equal, 8, 2), None, "older ones may be on the disk");
+    assert_eq!(count(MatchOp::NotEqual, 9, 2), None);
+    let applying = node.shard.state.write();
+    assert_eq!(count(MatchOp::Equal, 9, 2), None);
+    drop(applying);
+    delete(&mut node, 0, TimeRange::closed(START + 9, START + 9));
+    assert_eq!(count(MatchOp::Equal, 9, 2), None, "the newest is deleted");
 }
 
 proptest! {
