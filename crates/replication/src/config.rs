@@ -113,7 +113,7 @@ pub struct ReplicationConfig {
     pub scrub_every: Duration,
     /// A shard with unflushed data is flushed at least this often. Default 5 min.
     pub flush_age: Duration,
-    /// Unflushed bytes over all shards that make the largest ones flush. Default 64 MiB.
+    /// Unflushed bytes over all shards that make the largest ones flush; fewer do on a node with few series. Default 64 MiB.
     pub flush_bytes: u64,
     /// Size of the node log that makes the shards that hold it back flush. Default 512 MiB.
     pub log_bytes: u64,

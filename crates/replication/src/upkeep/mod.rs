@@ -37,6 +37,10 @@ const RETAIN: Duration = Duration::from_secs(10);
 const SWEEP: Duration = Duration::from_secs(60);
 /// How long after a start no series counts as idle: a clock that was ahead is set right meanwhile. One that ended has ended.
 const SETTLE: Duration = Duration::from_secs(600);
+/// Unflushed bytes for each series from which on a flush is worth what it writes of open rows: about fifty samples.
+const FLUSH_BYTES_PER_SERIES: u64 = 200;
+/// Fewer are not worth the files that it makes.
+const MIN_FLUSH_BYTES: u64 = 16 << 20;
 /// Bytes of one step of background work.
 const STEP_BYTES: u64 = 4 << 20;
 /// Series that leave the head with one entry, at most.
@@ -146,7 +150,7 @@ impl Flushes {
         let shards = context.running_shards();
         let mut due: Vec<(ShardId, Arc<Group>)> = Vec::new();
         let mut rest: Vec<(u64, ShardId, Arc<Group>)> = Vec::new();
-        let mut total = 0;
+        let (mut total, mut series) = (0, 0);
         for (id, group) in shards {
             let Target::Shard(shard) = group.target() else { continue };
             let figures = shard.flush_due();
@@ -157,6 +161,7 @@ impl Flushes {
             let started = *self.shards.entry(id).or_insert(now);
             let bytes = figures.sealed_bytes + figures.entry_bytes;
             total += bytes;
+            series += figures.series;
             if now.saturating_sub(started) >= context.config.flush_age {
                 due.push((id, group));
             } else {
@@ -166,8 +171,9 @@ impl Flushes {
         // Over the bound: the largest first, until half of it would be left.
         rest.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
         let mut rest = rest.into_iter();
-        if total > context.config.flush_bytes {
-            while total > context.config.flush_bytes / 2
+        let bound = (series * FLUSH_BYTES_PER_SERIES).max(MIN_FLUSH_BYTES).min(context.config.flush_bytes);
+        if total > bound {
+            while total > bound / 2
                 && let Some((bytes, id, group)) = rest.next()
             {
                 total -= bytes;

@@ -149,14 +149,14 @@ pub struct KvMemory {
     pub cache: u64,
 }
 
-/// All pairs of `family` whose key begins with `prefix`, handed to `each` in ascending order.
+/// All pairs of `family` whose key begins with `prefix`, handed to `each` in ascending order and not cached.
 pub fn scan_prefix(
     kv: &dyn Kv,
     family: Family,
     prefix: &[u8],
     mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let mut cursor = kv.cursor(family);
+    let mut cursor = kv.scan(family);
     cursor.seek(prefix);
     while let Some((key, value)) = cursor.entry() {
         if !key.starts_with(prefix) {

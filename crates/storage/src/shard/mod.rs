@@ -103,6 +103,8 @@ pub struct FlushFigures {
     pub entries: u64,
     /// Bytes of entries applied since the durable index.
     pub entry_bytes: u64,
+    /// Series that take samples: a flush writes the open rows of all that took any.
+    pub series: u64,
 }
 
 /// What a step of background work did.
@@ -404,6 +406,7 @@ impl Shard {
             sealed_bytes: changes.sealed_bytes + changes.late_samples as u64 * 32 + leaving,
             entries: state.entries,
             entry_bytes: state.entry_bytes,
+            series: state.head.n_active() as u64,
         }
     }
 

@@ -71,7 +71,8 @@ pub(super) struct StoredPages<'a> {
 impl<'a> StoredPages<'a> {
     pub(super) fn new(shard: &'a Shard) -> Self {
         let version = shard.kv.versions().now();
-        Self { shard, version, cursor: shard.kv.cursor(Family::Pages), is_positioned: false }
+        // What is read is kept here: in the database's cache it would take as much memory again.
+        Self { shard, version, cursor: shard.kv.scan(Family::Pages), is_positioned: false }
     }
 
     /// Gives `each` the pages of a source's group on `day` that overlap `range`. Fails where one is damaged or cannot be read.
