@@ -54,6 +54,8 @@ fn a_majority_with_full_logs_refuses_writes_at_once_and_resumes() -> Result<()> 
         node.wait_until_ready()?;
     }
     nodes[0].eventually(PATIENCE, "the cluster is whole", is_whole)?;
+    let fresh = benches::process::disk_bytes(&disks[0].root())?;
+    ensure!(fresh < 56 << 20, "a fresh folder takes {fresh} bytes of a small disk");
     let clock = SystemClock::new();
     let stamp = clock.now_ms();
     let mut number = 0;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use model::Failure;
+use model::seam::MAX_ENTRY_BYTES;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -16,6 +17,15 @@ use crate::metrics::Metrics;
 
 /// For how long after the disk became full writes are tried again inside: by then a node with space leads, if there is one.
 const HANDING_OVER: Duration = Duration::from_secs(3);
+
+/// File systems up to this size get half as much space reserved, bytes. No less: a segment of the node log is to take several of the
+/// largest entries after the disk has become full.
+const SMALL_DISK: u64 = 32 << 30;
+
+/// The size of the node log's segments, no more than `wanted`, on a file system of `total` bytes.
+pub(crate) fn segment_bytes(wanted: u64, total: u64) -> u64 {
+    if total <= SMALL_DISK { wanted.min(4 * MAX_ENTRY_BYTES as u64) } else { wanted }
+}
 
 /// Refuses writes while the disk is full.
 pub(crate) struct DiskGuard {
@@ -65,7 +75,7 @@ impl DiskGuard {
 
     /// The log has space reserved; when that goes to its end, the next segment must fit.
     fn is_starved(&self, room: u64, free: u64) -> bool {
-        room < self.segment_bytes / 8 && free < self.segment_bytes
+        room < (self.segment_bytes / 4).min(MAX_ENTRY_BYTES as u64) && free < self.segment_bytes
     }
 
     /// Fails while too little space is free.
@@ -115,7 +125,7 @@ impl DiskGuard {
         self.min.store(min, Ordering::Relaxed);
         self.metrics.disk_free.set(i64::try_from(free).unwrap_or(i64::MAX));
         self.metrics.disk_full.set(i64::from(full));
-        if !full && let Err(error) = keep_reserve(&self.dir, free) {
+        if !full && let Err(error) = keep_reserve(&self.dir, free, total <= SMALL_DISK) {
             tracing::debug!(%error, "cannot reserve space for a start on a full disk");
         }
         let mut since = self.full_since.lock();

@@ -327,7 +327,8 @@ fn release_reserve(dir: &Path) -> Result<(), ReplicationError> {
 }
 
 /// Makes the reserve where there is none and `free` bytes of space allow it.
-pub(crate) fn keep_reserve(dir: &Path, free: u64) -> std::io::Result<()> {
+pub(crate) fn keep_reserve(dir: &Path, free: u64, is_small_disk: bool) -> std::io::Result<()> {
+    let bytes = if is_small_disk { OPENING_BYTES } else { RESERVE_BYTES };
     if free < 2 * RESERVE_BYTES {
         return Ok(());
     }
@@ -337,7 +338,7 @@ pub(crate) fn keep_reserve(dir: &Path, free: u64) -> std::io::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => return Ok(()),
         Err(error) => return Err(error),
     };
-    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, RESERVE_BYTES).map_err(|error| {
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes).map_err(|error| {
         // Half a reserve is none; the first error is the one to report.
         let _ = std::fs::remove_file(&path);
         error.into()

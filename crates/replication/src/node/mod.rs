@@ -130,7 +130,7 @@ impl Replication {
     /// forming or joining a cluster where it belongs to none yet (see [`Replication::caught_up`]). The folder stays
     /// locked until the value is dropped. `peering` is where other nodes reach this one.
     pub async fn open(
-        config: ReplicationConfig,
+        mut config: ReplicationConfig,
         peering: Peering,
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
@@ -141,6 +141,10 @@ impl Replication {
             DataFolder::open_emptied(&config.data_dir, config.cluster_name.as_deref())?
         };
         folder.set_aside()?;
+        // Where the file system does not tell its size, the disk guard says so.
+        let disk = rustix::fs::statvfs(folder.dir())
+            .map_or(u64::MAX, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
+        config.log.segment_bytes = crate::disk_guard::segment_bytes(config.log.segment_bytes, disk);
         let log = or_without(&folder, Part::Log, || {
             let dir = folder.log_dir();
             let files =
