@@ -53,7 +53,7 @@ impl LocalShards {
         let failed =
             |error: &dyn std::fmt::Display| Failure::unavailable(format!("{}: {error}", group.name), RETRY);
         match message {
-            Message::Append(request) => {
+            Message::Append(mut request) => {
                 let committed = request.leader_commit.as_ref().map_or(0, RaftLogId::index);
                 if !request.entries.is_empty() {
                     group.wake();
@@ -61,6 +61,7 @@ impl LocalShards {
                         return Ok(Answer::NoSpace);
                     }
                 }
+                group.lazy_commit.defer(&mut request);
                 let answer = raft.append_entries(request).await.map_err(|error| failed(&error))?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     self.context.last_contact.note(replica, LogIndex(committed));

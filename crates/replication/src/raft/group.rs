@@ -22,12 +22,14 @@ use crate::raft::apply::ApplyPool;
 use crate::raft::coding::term_of;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::hibernate::Hibernation;
+use crate::raft::lazy_commit::LazyCommit;
 use crate::raft::lead::answer_reads;
 use crate::raft::log_store::{GroupLog, place};
 use crate::raft::machine::{Machine, Raft, applied_term};
 use crate::raft::network::Network;
 use crate::raft::purge::Cuts;
 use crate::raft::target::Target;
+use crate::raft::thrift::Thrift;
 use crate::raft::types::{Membership, Peer, RaftLogId};
 use crate::times::Times;
 
@@ -97,6 +99,7 @@ pub(crate) struct Group {
     catching_up: tokio::sync::Mutex<()>,
     pub(super) applied: watch::Receiver<Option<RaftLogId>>,
     pub(super) reads: mpsc::Sender<ReadAnswer>,
+    pub(crate) lazy_commit: LazyCommit,
     /// Whether its timers are stopped.
     pub(crate) hibernation: Hibernation,
     /// The term in which this replica, as the leader, began to hand over: it proposes nothing more in it, whether or not
@@ -120,6 +123,8 @@ pub(crate) fn settings(name: &str, times: &Times) -> Result<Arc<Config>, Replica
         enable_pre_vote: Some(true),
         // A new term after each start: refs of an incarnation are never given twice.
         enable_leader_restore: Some(false),
+        // For statistics that are not compiled in.
+        log_stage_capacity: Some(1),
         ..Config::default()
     };
     config.validate().map(Arc::new).map_err(|error| ReplicationError::group(name, error))
@@ -156,6 +161,7 @@ impl Group {
             peers: Arc::clone(&context.peers),
             full_disks: Arc::clone(&context.full_disks),
             cuts: Arc::clone(&cuts),
+            thrift: Arc::new(Thrift::new(applied.clone())),
             times,
             from: id.0,
         };
@@ -190,6 +196,7 @@ impl Group {
             catching_up: tokio::sync::Mutex::default(),
             applied,
             reads,
+            lazy_commit: LazyCommit::default(),
             hibernation: Hibernation::default(),
             handed_over: AtomicU64::new(0),
         }))
@@ -313,6 +320,7 @@ impl Group {
     /// Waits until this replica has applied the entry at `index`, at most `limit`.
     pub(crate) async fn wait_applied(&self, index: LogIndex, limit: Duration) -> Result<(), Failure> {
         let look = || {
+            self.lazy_commit.hurry();
             let applied = self.applied.borrow().as_ref().map(RaftLogId::index);
             applied.is_some_and(|applied| applied >= index.0).then_some(())
         };

@@ -216,7 +216,14 @@ impl RaftLogStorage<Types> for GroupLog {
     {
         let entries = entries.into_iter().map(to_stored).collect();
         let call: Flushed = Box::new(move |result| callback.io_completed(result.map_err(other)));
-        self.log.append(self.group, entries, call).map_err(other)
+        self.log.enqueue(self.group, entries, call).map_err(other)?;
+        let log = Arc::clone(&self.log);
+        tokio::spawn(async move {
+            // Until the other groups have had their turn: their entries, this node's own or not, share the fsync.
+            tokio::task::yield_now().await;
+            log.submit();
+        });
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {

@@ -11,6 +11,7 @@ pub(crate) mod group;
 pub(crate) mod hibernate;
 pub(crate) mod install;
 pub(crate) mod last_contact;
+pub(crate) mod lazy_commit;
 mod lead;
 pub(crate) mod log_store;
 pub(crate) mod machine;
@@ -21,5 +22,6 @@ pub(crate) mod seeded;
 #[cfg(test)]
 mod suite_test;
 pub(crate) mod target;
+pub(crate) mod thrift;
 pub(crate) mod types;
 pub(crate) mod wire;

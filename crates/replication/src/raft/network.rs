@@ -32,6 +32,7 @@ use crate::calls::Calls;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::machine::VirtualSnapshot;
 use crate::raft::purge::Cuts;
+use crate::raft::thrift::Thrift;
 use crate::raft::types::{Peer, RaftLogId, RaftVote, Types};
 use crate::raft::wire::{self, Answer, Message};
 use crate::times::Times;
@@ -42,7 +43,7 @@ const SLOWEST: f64 = 100_000.0;
 /// How long a peer may take to fetch a group's state.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
 /// Bytes of entries up to which an append takes the control lane.
-const SMALL: usize = 16 << 10;
+const SMALL: usize = 32 << 10;
 /// Heartbeats that are due by the clock come at most so much early.
 const EARLY: Duration = Duration::from_millis(5);
 
@@ -58,6 +59,7 @@ pub(crate) struct Network {
     pub(crate) peers: Arc<dyn Calls>,
     pub(crate) full_disks: Arc<FullDisks>,
     pub(crate) cuts: Arc<Cuts>,
+    pub(crate) thrift: Arc<Thrift>,
     pub(crate) times: Times,
     /// The replica here.
     pub(crate) from: u64,
@@ -152,7 +154,20 @@ impl RaftNetworkV2<Types> for Connection {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        stream_append_sequential(self, without_needless(input), option)
+        let (thrift, to) = (Arc::clone(&self.network.thrift), self.to);
+        // What is asked for after the pause holds all that came meanwhile. Heartbeats have streams of their own.
+        let paced = futures::stream::unfold(
+            (input, thrift, false),
+            move |(mut input, thrift, had_entries)| async move {
+                if had_entries {
+                    thrift.pause(to).await;
+                }
+                let request = input.next().await?;
+                let has_entries = !request.entries.is_empty();
+                Some((request, (input, thrift, has_entries)))
+            },
+        );
+        stream_append_sequential(self, without_needless(Box::pin(paced)), option)
     }
 
     async fn append_entries(
@@ -164,10 +179,16 @@ impl RaftNetworkV2<Types> for Connection {
         if has_entries && self.network.cuts.forbid(request.prev_log_id.as_ref().map_or(0, RaftLogId::index)) {
             return Err(self.unreachable(&"it lacks entries that the log gives up: it is sent state"));
         }
-        let (lane, patient, limit) = match request.entries.iter().map(wire::size).sum::<usize>() {
+        let first = request.prev_log_id.as_ref().map_or(0, |previous| previous.index() + 1);
+        let (entries, bytes) = (request.entries.len(), request.entries.iter().map(wire::size).sum::<usize>());
+        if !has_entries {
+            // A linearizable read begins with heartbeats.
+            self.network.thrift.hurry();
+        }
+        let (lane, patient, limit) = match bytes {
             0 if !has_entries => (Lane::Control, self.by_clock(), option.soft_ttl()),
-            bytes @ 0..=SMALL => (Lane::Control, false, self.append_limit(bytes)),
-            bytes => (Lane::Data, false, self.append_limit(bytes)),
+            0..=SMALL => (Lane::Control, false, self.append_limit(bytes)),
+            _ => (Lane::Data, false, self.append_limit(bytes)),
         };
         let answer =
             self.ask(Message::Append(request), lane, patient, limit, RPCTypes::AppendEntries).await?;
@@ -177,6 +198,7 @@ impl RaftNetworkV2<Types> for Connection {
             Answer::Append(answer) => {
                 if has_entries {
                     self.network.full_disks.clear(self.to);
+                    self.network.thrift.answered(self.to, first, entries, bytes);
                 }
                 Ok(answer)
             }
@@ -245,7 +267,7 @@ impl RaftNetworkV2<Types> for Connection {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use futures::channel::mpsc::{UnboundedReceiver, unbounded};
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry as _;
@@ -255,7 +277,7 @@ mod tests {
     use crate::raft::types::{RaftEntry, RaftLogId};
 
     /// An append after entry `prev` with so many entries, which says that entries up to `committed` are.
-    fn append(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<Types> {
+    pub(crate) fn append(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<Types> {
         let entries =
             (1..=entries).map(|n| RaftEntry::new(log_id(1, prev + n), EntryPayload::Blank)).collect();
         let vote = RaftVote::new_committed(1, 1);

@@ -170,7 +170,7 @@ impl SeededBug {
 pub struct LogConfig {
     /// Bytes of a segment, reserved when it is made. Default 64 MiB; at least 64 KiB. Not changeable while open.
     pub segment_bytes: u64,
-    /// Bytes of recent entries kept in memory for reading, beside those not flushed yet. Default 8 MiB.
+    /// Bytes of recent entries kept in memory for reading, beside those not flushed yet. Default 4 MiB.
     pub cache_bytes: usize,
     /// Most bytes written with one fsync. Default 8 MiB.
     pub batch_bytes: usize,
@@ -183,7 +183,7 @@ impl Default for LogConfig {
     fn default() -> Self {
         Self {
             segment_bytes: 64 << 20,
-            cache_bytes: 8 << 20,
+            cache_bytes: 4 << 20,
             batch_bytes: 8 << 20,
             #[cfg(feature = "seeded_bugs")]
             seeded_bug: None,
@@ -307,6 +307,18 @@ impl NodeLog {
     /// Appends entries of one group: consecutive, the first at most one above the last there; everything at and
     /// after the first is dropped. They can be read at once; `flushed` is called when they are on the disk.
     pub fn append(&self, group: GroupId, entries: Vec<LogEntry>, flushed: Flushed) -> Result<(), LogError> {
+        self.enqueue(group, entries, flushed)?;
+        self.submit();
+        Ok(())
+    }
+
+    /// Has the flusher write what was enqueued.
+    pub fn submit(&self) {
+        self.shared.wake();
+    }
+
+    /// [`NodeLog::append`] where entries of other groups may follow, to share an fsync: [`NodeLog::submit`] must be called soon.
+    pub fn enqueue(&self, group: GroupId, entries: Vec<LogEntry>, flushed: Flushed) -> Result<(), LogError> {
         let Some(first) = entries.first().map(|entry| entry.id.index) else {
             flushed(Ok(()));
             return Ok(());
@@ -354,7 +366,6 @@ impl NodeLog {
                 flushed,
             });
         }
-        self.shared.wake();
         Ok(())
     }
 

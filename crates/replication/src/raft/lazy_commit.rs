@@ -1,0 +1,61 @@
+//! A follower that nobody reads learns of commits less often than it takes entries, and applies several at a time: the way to an
+//! apply thread and back costs as much as a small entry does. What it acknowledges, and when, stays the same.
+
+use std::time::Duration;
+
+use openraft::entry::RaftEntry as _;
+use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::raft::types::Types;
+
+/// Between two commits that come with entries.
+const EVERY: Duration = Duration::from_millis(50);
+
+/// When the follower last learnt of a commit; `None` where it is to learn of the next.
+#[derive(Debug, Default)]
+pub(crate) struct LazyCommit(Mutex<Option<Instant>>);
+
+impl LazyCommit {
+    /// Takes the commit out of `request` where it can wait. The leader tells each commit once, so only where a later one must follow:
+    /// that of the request's own entries.
+    pub(crate) fn defer(&self, request: &mut AppendEntriesRequest<Types>) {
+        let mut learnt = self.0.lock();
+        let more_follows = request.entries.last().map(|last| last.log_id()) > request.leader_commit;
+        if more_follows && learnt.is_some_and(|at| at.elapsed() < EVERY) {
+            request.leader_commit = None;
+        } else {
+            *learnt = Some(Instant::now());
+        }
+    }
+
+    /// Somebody waits for what is committed.
+    pub(crate) fn hurry(&self) {
+        *self.0.lock() = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::network::tests::append;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_waits_only_where_another_follows_and_nobody_reads() {
+        let lazy = LazyCommit::default();
+        let is_told = |previous, entries, committed| {
+            let mut request = append(previous, entries, committed);
+            lazy.defer(&mut request);
+            request.leader_commit.is_some()
+        };
+        assert!(is_told(4, 1, 4) && !is_told(5, 1, 5));
+        assert!(is_told(6, 0, 6), "a heartbeat");
+        assert!(is_told(6, 2, 8), "its entries are committed: it may be the last");
+        assert!(!is_told(8, 2, 9));
+        lazy.hurry();
+        assert!(is_told(10, 1, 10) && !is_told(11, 1, 11));
+        tokio::time::advance(EVERY).await;
+        assert!(is_told(12, 1, 12));
+    }
+}
