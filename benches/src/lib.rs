@@ -7,4 +7,5 @@ pub mod generate;
 pub mod http;
 pub mod options;
 pub mod process;
+pub mod queries;
 pub mod send;

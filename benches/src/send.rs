@@ -22,6 +22,15 @@ pub struct Sent {
 }
 
 impl Sent {
+    /// Counts `more` in.
+    pub fn add(&mut self, more: Self) {
+        self.samples += more.samples;
+        self.seconds += more.seconds;
+        self.retries += more.retries;
+        self.latencies_ms.extend(more.latencies_ms);
+        self.latencies_ms.sort_by(f64::total_cmp);
+    }
+
     /// The `quantile` (0 to 1) of the latencies, ms.
     pub fn latency(&self, quantile: f64) -> f64 {
         let last = self.latencies_ms.len().saturating_sub(1);
@@ -48,12 +57,8 @@ pub fn send(address: &str, path: &str, steps: &[Vec<Request>], connections: usiz
     drop(sender);
     let mut all = Sent::default();
     for part in receiver {
-        let part = part?;
-        all.samples += part.samples;
-        all.retries += part.retries;
-        all.latencies_ms.extend(part.latencies_ms);
+        all.add(part?);
     }
-    all.latencies_ms.sort_by(f64::total_cmp);
     all.seconds = begun.elapsed().as_secs_f64();
     Ok(all)
 }

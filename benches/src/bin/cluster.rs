@@ -156,6 +156,8 @@ fn writes(servers: &[Server], steps: &[Vec<Request>], connections: usize) -> Res
     settle(servers)?;
     let (cpu, system, switched) = (cpu_seconds(servers)?, system_seconds(servers)?, switches(servers)?);
     let proposed = metric(servers, "isobar_replication_proposals_total")?;
+    let (fsyncs, frames) =
+        (metric(servers, "isobar_log_flushes_total")?, metric(servers, "isobar_peer_frames_total")?);
     let sent = send(&servers[0].address, path, &steps[CREATION_STEPS..], connections)?;
     let while_sending = cpu_seconds(servers)? - cpu;
     settle(servers)?;
@@ -167,6 +169,8 @@ fn writes(servers: &[Server], steps: &[Vec<Request>], connections: usize) -> Res
         json!({"nodes": servers.len(), "samples": sent.samples, "samples_per_s": sent.samples as f64 / sent.seconds,
         "cpu_s_per_million": all / million, "system_s_per_million": (system_seconds(servers)? - system) / million,
         "samples_per_entry": sent.samples as f64 / entries, "switches_per_entry": switched / entries,
+        "fsyncs_per_entry": (metric(servers, "isobar_log_flushes_total")? - fsyncs) / entries,
+        "frames_per_entry": (metric(servers, "isobar_peer_frames_total")? - frames) / entries,
         "cpu_s_per_million_while_sending": while_sending / million,
         "p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99), "max_ms": sent.latency(1.0), "retries": sent.retries}),
     )
@@ -306,6 +310,8 @@ fn report(result: &Value) {
             ("of it in the kernel", "/system_s_per_million"),
             ("samples an entry", "/samples_per_entry"),
             ("context switches an entry", "/switches_per_entry"),
+            ("fsyncs an entry", "/fsyncs_per_entry"),
+            ("frames an entry", "/frames_per_entry"),
             ("samples/s", "/samples_per_s"),
             ("p50 ms", "/p50_ms"),
             ("p99 ms", "/p99_ms"),

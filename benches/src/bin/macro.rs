@@ -1,7 +1,8 @@
 //! The macro run: the same generated samples to Isobar and to the peers, one server at a time, in one run.
 //!
 //! For each server: start on an empty folder, send the steps that create the series, send the rest, settle, time the
-//! queries, restart after `kill -9`. Prints Markdown tables; writes every figure of every run as JSON to `--out`.
+//! queries, restart after `kill -9`, time each query as the first after a start, write beside queries.
+//! Prints Markdown tables; writes every figure of every run as JSON to `--out`.
 //!
 //! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs N] [--out FILE]`
 
@@ -14,40 +15,16 @@ use benches::generate::{Generator, Request, Shape};
 use benches::http::{Client, encoded};
 use benches::options::Options;
 use benches::process::{Server, disk_bytes};
-use benches::send::send;
+use benches::queries::{self, Query};
+use benches::send::{Sent, send};
 use serde_json::{Value, json};
 
 /// First steps, which carry the cost of creating the series.
 const CREATION_STEPS: usize = 10;
 
-const QUERIES: &[(&str, &str)] = &[
-    ("instant, count of every series", "count({__name__=~\".+\"})"),
-    ("instant, last value of 20 %", "sum by (namespace) (http_requests_total)"),
-    ("instant, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))"),
-    ("instant, one series", "http_requests_total{instance=\"10.0.0.7:8080\",method=\"GET\",status=\"200\"}"),
-    ("range, rate of 1 %", "sum by (status) (rate(http_requests_total{namespace=\"payments\"}[5m]))"),
-    ("range, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))"),
-    (
-        "range, histogram_quantile of 30 %",
-        "histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket[5m])))",
-    ),
-    ("range, topk of sums", "topk(5, sum by (pod) (rate(node_cpu_seconds_total{mode=\"user\"}[5m])))"),
-    ("range, max of last values", "max by (namespace) (container_memory_bytes{container=\"c3\"})"),
-    (
-        "range, ratio of two rates",
-        "sum by (job) (rate(http_requests_total{status=\"500\"}[5m])) / sum by (job) (rate(http_requests_total[5m]))",
-    ),
-    (
-        "instant, regular expression",
-        "sum by (pod) (container_memory_bytes{container=\"c3\",pod=~\".*[24].*[0-3]\"})",
-    ),
-    ("instant, topk of series", "topk(10, rate(node_cpu_seconds_total{mode=\"user\"}[5m]))"),
-    ("range, avg_over_time", "avg by (namespace) (avg_over_time(container_memory_bytes[1h]))"),
-    (
-        "range, group_left",
-        "sum by (job) (rate(http_requests_total{status=\"500\"}[5m]) * on (instance) group_left (container) container_memory_bytes{container=\"c3\"})",
-    ),
-];
+/// Turns of writes alone and beside queries, and the steps of each.
+const TURNS: usize = 4;
+const TURN_STEPS: usize = 200;
 
 /// What is measured: servers by their kind, and the rest.
 fn options() -> Result<(Vec<(String, String)>, Options)> {
@@ -99,6 +76,10 @@ fn start(kind: &str, program: &str, folder: &Path) -> Result<Server> {
                 &format!("-storageDataPath={data}"),
                 "-httpListenAddr=127.0.0.1:19192",
                 "-retentionPeriod=30d",
+                "-search.disableCache",
+                "-search.latencyOffset=0s",
+                "-search.maxUniqueTimeseries=100000000",
+                "-search.maxSeries=100000000",
                 "-loggerLevel=WARN",
             ];
             ("127.0.0.1:19192", "/health", text(&args))
@@ -107,41 +88,21 @@ fn start(kind: &str, program: &str, folder: &Path) -> Result<Server> {
     Server::start(program, &args, address, ready, &folder.join("server.log"))
 }
 
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-fn queries(server: &Server, kind: &str, shape: &Shape) -> Result<Value> {
-    let end = shape.start_ms + (shape.steps as i64 - 1) * shape.interval_ms;
-    let start = end - (shape.steps as i64 - 20).max(4) * shape.interval_ms;
-    let mut results = Vec::new();
-    let mut client = Client::new(&server.address);
-    for (name, expression) in QUERIES {
-        let cache = if kind == "victoria" { "&nocache=1" } else { "" };
-        let path = if name.starts_with("instant") {
-            format!("/api/v1/query?query={}&time={}{cache}", encoded(expression), end as f64 / 1e3)
-        } else {
-            let (start, end) = (start as f64 / 1e3, end as f64 / 1e3);
-            format!(
-                "/api/v1/query_range?query={}&start={start}&end={end}&step=15{cache}",
-                encoded(expression)
-            )
-        };
-        let answer = client.get(&path).with_context(|| (*name).to_owned())?;
-        let answer: Value = serde_json::from_slice(&answer)?;
-        let series = answer["data"]["result"].as_array().map_or(0, Vec::len);
-        let (cpu, begun) = (server.cpu_seconds()?, Instant::now());
-        let mut times = Vec::new();
-        while times.len() < 7 || (begun.elapsed().as_secs_f64() < 1.0 && times.len() < 200) {
-            let one = Instant::now();
-            client.get(&path)?;
-            times.push(one.elapsed().as_secs_f64() * 1e3);
-        }
-        let cpu_ms = (server.cpu_seconds()? - cpu) * 1e3 / times.len() as f64;
-        times.sort_by(f64::total_cmp);
-        let median = times[times.len() / 2];
-        let slowest = times[times.len() - 1];
-        results.push(json!({"query": name, "expression": expression, "series": series, "median_ms": median,
-            "max_ms": slowest, "cpu_ms": cpu_ms, "repetitions": times.len()}));
+/// Latencies of further writes to the first series, in turns alone and while `heavy` takes all cores.
+fn writes_beside(server: &Server, shape: &Shape, heavy: &Query) -> Result<Value> {
+    let start_ms = shape.start_ms + shape.steps as i64 * shape.interval_ms;
+    let more =
+        Shape { series: 4 * shape.batch, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
+    let mut generator = Generator::new(&more);
+    let (mut alone, mut beside) = (Sent::default(), Sent::default());
+    for _ in 0..TURNS {
+        let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).take(2 * TURN_STEPS).collect();
+        let write = |steps| send(&server.address, "/api/v1/write", steps, 4);
+        alone.add(write(&steps[..TURN_STEPS])?);
+        beside.add(heavy.beside(server, || write(&steps[TURN_STEPS..]))?);
     }
-    Ok(Value::Array(results))
+    let figures = |sent: Sent| json!({"p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99)});
+    Ok(json!({"alone": figures(alone), "beside_queries": figures(beside)}))
 }
 
 #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
@@ -163,13 +124,15 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>]) -> 
     server.settle(3.0)?;
     let main_cpu = server.cpu_seconds()? - cpu;
     let rss = server.memory("VmRSS")?;
+    let anonymous = server.memory("RssAnon")?;
     let peak = server.memory("VmHWM")?;
     let disk = disk_bytes(&folder.join("data"))?;
-    let queries = queries(&server, kind, shape)?;
+    let asked = queries::all(shape);
+    let mut queries = asked.iter().map(|query| query.warm(&server)).collect::<Result<Vec<_>>>()?;
 
     server.kill()?;
     let begun = Instant::now();
-    let server = start(kind, program, &folder)?;
+    let mut server = start(kind, program, &folder)?;
     let ready_s = begun.elapsed().as_secs_f64();
     let end = (shape.start_ms + (shape.steps as i64 - 1) * shape.interval_ms) as f64 / 1e3 + 14.0;
     let path = format!("/api/v1/query?query={}&time={end}", encoded("count({__name__=~\".+\"})"));
@@ -184,6 +147,13 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>]) -> 
         }
     }
     let first_answer_s = begun.elapsed().as_secs_f64();
+    for (query, figures) in asked.iter().zip(&mut queries) {
+        server.stop()?;
+        server = start(kind, program, &folder)?;
+        figures["cold_ms"] = query.time(&mut Client::new(&server.address))?.into();
+    }
+    let heavy = asked.iter().find(|query| query.name == queries::HEAVY).context("a heavy query")?;
+    let turns = writes_beside(&server, shape, heavy)?;
     server.stop()?;
     std::fs::remove_dir_all(&folder)?;
 
@@ -195,9 +165,10 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>]) -> 
             "cpu_s_per_million": main_cpu / main.samples as f64 * 1e6,
             "cpu_s_per_million_while_sending": during / main.samples as f64 * 1e6,
             "p50_ms": main.latency(0.5), "p99_ms": main.latency(0.99), "max_ms": main.latency(1.0), "retries": main.retries},
-        "memory": {"empty_rss": empty_rss, "settled_rss": rss, "peak_rss": peak, "rss_bytes_per_series": rss as f64 / series},
+        "memory": {"empty_rss": empty_rss, "settled_rss": rss, "peak_rss": peak, "rss_bytes_per_series": rss as f64 / series,
+            "anonymous_bytes_per_series": anonymous as f64 / series},
         "disk_bytes_per_sample": disk as f64 / (created.samples + main.samples) as f64,
-        "queries": queries,
+        "queries": queries, "turns": turns,
         "restart_after_kill": {"ready_s": ready_s, "first_right_answer_s": first_answer_s},
     }))
 }
@@ -221,10 +192,8 @@ fn report(results: &[Value]) {
             .as_f64()
             .map_or("-".to_owned(), |v| if v >= 100.0 { format!("{v:.0}") } else { format!("{v:.2}") })
     };
-    println!(
-        "| ingest | {} |",
-        results.iter().map(|r| r["server"].as_str().unwrap_or("?")).collect::<Vec<_>>().join(" | ")
-    );
+    let names = results.iter().map(|r| r["server"].as_str().unwrap_or("?")).collect::<Vec<_>>().join(" | ");
+    println!("| ingest | {names} |");
     println!("|---|{}", "---:|".repeat(results.len()));
     let rows = [
         ("CPU s per million samples, creating the series", "/creation/cpu_s_per_million"),
@@ -233,7 +202,10 @@ fn report(results: &[Value]) {
         ("latency p50, ms", "/main/p50_ms"),
         ("latency p99, ms", "/main/p99_ms"),
         ("latency max, ms", "/main/max_ms"),
+        ("latency p99 in turns, alone, ms", "/turns/alone/p99_ms"),
+        ("the same while queries take all cores, ms", "/turns/beside_queries/p99_ms"),
         ("RSS per active series, bytes", "/memory/rss_bytes_per_series"),
+        ("of it anonymous, bytes", "/memory/anonymous_bytes_per_series"),
         ("bytes on disk per sample, not forced to merge", "/disk_bytes_per_sample"),
         ("restart after kill -9: first right answer, s", "/restart_after_kill/first_right_answer_s"),
     ];
@@ -243,18 +215,27 @@ fn report(results: &[Value]) {
         println!("| {title} | {} |", cells.join(" | "));
     }
     println!(
-        "\n| query: median ms / CPU ms | {} |",
-        results.iter().map(|r| r["server"].as_str().unwrap_or("?")).collect::<Vec<_>>().join(" | ")
+        "\n| query, ms: warm / its CPU / cold | {names} | Isobar to the best peer: warm / cold | its peak, KiB |"
     );
-    println!("|---|{}", "---:|".repeat(results.len()));
-    for (at, (name, _)) in QUERIES.iter().enumerate() {
-        let cells: Vec<String> = results
-            .iter()
-            .map(|r| {
-                format!("{} / {}", cell(&r["queries"][at]["median_ms"]), cell(&r["queries"][at]["cpu_ms"]))
-            })
-            .collect();
-        println!("| {name} | {} |", cells.join(" | "));
+    println!("|---|{}", "---:|".repeat(results.len() + 2));
+    for (at, query) in results[0]["queries"].as_array().into_iter().flatten().enumerate() {
+        let least = |ours: bool, key: &str| {
+            let of = results.iter().filter(|r| (r["server"] == "isobar") == ours);
+            of.filter_map(|r| r["queries"][at][key].as_f64()).reduce(f64::min)
+        };
+        let ratio =
+            |key| cell(&least(true, key).zip(least(false, key)).map(|(ours, best)| ours / best).into());
+        let times = |r: &Value| {
+            ["median_ms", "cpu_ms", "cold_ms"].map(|key| cell(&r["queries"][at][key])).join(" / ")
+        };
+        println!(
+            "| {} | {} | {} / {} | {} |",
+            query["query"].as_str().unwrap_or("?"),
+            results.iter().map(times).collect::<Vec<_>>().join(" | "),
+            ratio("median_ms"),
+            ratio("cold_ms"),
+            cell(&least(true, "peak_bytes").map(|bytes| bytes / 1024.0).into()),
+        );
     }
 }
 

@@ -1,0 +1,134 @@
+//! Twenty questions about the generated samples, and how long a server takes for them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use serde_json::{Value, json};
+
+use crate::generate::Shape;
+use crate::http::{Client, encoded};
+use crate::process::Server;
+
+/// The name of one that keeps a core busy.
+pub const HEAVY: &str = "range, rate of 20 %";
+
+/// Names and expressions; the first word says how one is asked.
+const QUERIES: &[(&str, &str)] = &[
+    ("instant, count of every series", "count({__name__=~\".+\"})"),
+    ("instant, last value of 20 %", "sum by (namespace) (http_requests_total)"),
+    ("instant, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))"),
+    ("instant, one series", "http_requests_total{instance=\"10.0.0.7:8080\",method=\"GET\",status=\"200\"}"),
+    ("range, rate of 1 %", "sum by (status) (rate(http_requests_total{namespace=\"payments\"}[5m]))"),
+    (HEAVY, "sum by (job) (rate(http_requests_total[5m]))"),
+    (
+        "range, histogram_quantile of 30 %",
+        "histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket[5m])))",
+    ),
+    ("range, topk of sums", "topk(5, sum by (pod) (rate(node_cpu_seconds_total{mode=\"user\"}[5m])))"),
+    ("range, max of last values", "max by (namespace) (container_memory_bytes{container=\"c3\"})"),
+    (
+        "range, ratio of two rates",
+        "sum by (job) (rate(http_requests_total{status=\"500\"}[5m])) / sum by (job) (rate(http_requests_total[5m]))",
+    ),
+    (
+        "instant, regular expression",
+        "sum by (pod) (container_memory_bytes{container=\"c3\",pod=~\".*[24].*[0-3]\"})",
+    ),
+    ("instant, topk of series", "topk(10, rate(node_cpu_seconds_total{mode=\"user\"}[5m]))"),
+    ("range, avg_over_time", "avg by (namespace) (avg_over_time(container_memory_bytes[1h]))"),
+    (
+        "range, group_left",
+        "sum by (job) (rate(http_requests_total{status=\"500\"}[5m]) * on (instance) group_left (container) container_memory_bytes{container=\"c3\"})",
+    ),
+    ("range, one series", "container_memory_bytes{instance=\"10.0.0.7:8080\",container=\"c3\"}"),
+    (
+        "range, regular expression",
+        "sum by (job) (rate(node_cpu_seconds_total{cpu=\"0\",pod=~\".*-(3|7|11)-[0-9a-f]+\"}[5m]))",
+    ),
+    ("range, rate of 10 %", "sum by (job) (rate(http_requests_total{region=\"eu-west-1\"}[5m]))"),
+    ("values of pod, all", ""),
+    ("values of pod, of 10 %", "http_requests_total{region=\"eu-west-1\"}"),
+    ("series, 10 %", "http_requests_total{region=\"eu-west-1\"}"),
+];
+
+/// One question.
+#[derive(Debug)]
+pub struct Query {
+    /// What it is called in tables.
+    pub name: &'static str,
+    path: String,
+}
+
+/// All questions, about the last steps of `shape`.
+pub fn all(shape: &Shape) -> Vec<Query> {
+    // Behind the last sample of the last target.
+    let end = (shape.start_ms + shape.steps as i64 * shape.interval_ms) / 1000 - 1;
+    let start = end - (shape.steps as i64 - 20).max(4) * shape.interval_ms / 1000;
+    let query = |&(name, expression): &(&'static str, &str)| {
+        let (text, range) = (encoded(expression), format!("start={start}&end={end}"));
+        let path = match name.split([',', ' ']).next() {
+            Some("instant") => format!("query?query={text}&time={end}"),
+            Some("range") => format!("query_range?query={text}&{range}&step=15"),
+            Some("series") => format!("series?match%5B%5D={text}&{range}"),
+            _ if text.is_empty() => format!("label/pod/values?{range}"),
+            _ => format!("label/pod/values?match%5B%5D={text}&{range}"),
+        };
+        Query { name, path: format!("/api/v1/{path}") }
+    };
+    QUERIES.iter().map(query).collect()
+}
+
+impl Query {
+    /// Asks once; how long it took, ms.
+    #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
+    pub fn time(&self, client: &mut Client) -> Result<f64> {
+        let begun = Instant::now();
+        client.get(&self.path).context(self.name)?;
+        Ok(begun.elapsed().as_secs_f64() * 1e3)
+    }
+
+    /// Asks for a second, five times at least, after a warm-up. Fails where the answer is empty.
+    pub fn warm(&self, server: &Server) -> Result<Value> {
+        let mut client = Client::new(&server.address);
+        let answer = client.get(&format!("{}&stats=true", self.path)).context(self.name)?;
+        let data = &serde_json::from_slice::<Value>(&answer)?["data"];
+        let series = data.as_array().or(data["result"].as_array()).map_or(0, Vec::len);
+        ensure!(series > 0, "{}: the answer is empty", self.name);
+        let (cpu, mut times, mut total) = (server.cpu_seconds()?, Vec::new(), 0.0);
+        while times.len() < 5 || total < 1e3 {
+            let time = self.time(&mut client)?;
+            total += time;
+            times.push(time);
+        }
+        let cpu_ms = (server.cpu_seconds()? - cpu) * 1e3 / times.len() as f64;
+        times.sort_by(f64::total_cmp);
+        Ok(
+            json!({"query": self.name, "path": self.path, "series": series, "median_ms": times[times.len() / 2],
+            "max_ms": times.last(), "cpu_ms": cpu_ms, "repetitions": times.len(),
+            "peak_bytes": data["stats"]["isobar"]["peakBytes"]}),
+        )
+    }
+
+    /// Does `work` while two clients for each core ask without a pause.
+    pub fn beside<T>(&self, server: &Server, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let clients = 2 * std::thread::available_parallelism()?.get();
+        let done = AtomicBool::new(false);
+        let ask = || -> Result<()> {
+            let mut client = Client::new(&server.address);
+            while !done.load(Ordering::Relaxed) {
+                self.time(&mut client)?;
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            let asking: Vec<_> = (0..clients).map(|_| scope.spawn(ask)).collect();
+            let result = work();
+            done.store(true, Ordering::Relaxed);
+            for client in asking {
+                client.join().map_err(|_| anyhow!("a client panicked"))??;
+            }
+            result
+        })
+    }
+}
