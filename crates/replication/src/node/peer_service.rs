@@ -61,9 +61,10 @@ impl LocalShards {
                         return Ok(Answer::NoSpace);
                     }
                 }
-                group.lazy_commit.defer(&mut request);
+                let is_deferred = group.lazy_commit.defer(&mut request);
                 let answer = raft.append_entries(request).await.map_err(|error| failed(&error))?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                // Stale reads wait for what is noted, also when the leader is never heard again.
+                if !is_deferred && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     self.context.last_contact.note(replica, LogIndex(committed));
                 }
                 Ok(Answer::Append(answer))

@@ -19,15 +19,17 @@ pub(crate) struct LazyCommit(Mutex<Option<Instant>>);
 
 impl LazyCommit {
     /// Takes the commit out of `request` where it can wait. The leader tells each commit once, so only where a later one must follow:
-    /// that of the request's own entries.
-    pub(crate) fn defer(&self, request: &mut AppendEntriesRequest<Types>) {
+    /// that of the request's own entries. Whether it did.
+    pub(crate) fn defer(&self, request: &mut AppendEntriesRequest<Types>) -> bool {
         let mut learnt = self.0.lock();
         let more_follows = request.entries.last().map(|last| last.log_id()) > request.leader_commit;
-        if more_follows && learnt.is_some_and(|at| at.elapsed() < EVERY) {
+        let waits = more_follows && learnt.is_some_and(|at| at.elapsed() < EVERY);
+        if waits {
             request.leader_commit = None;
         } else {
             *learnt = Some(Instant::now());
         }
+        waits
     }
 
     /// Somebody waits for what is committed.
@@ -46,7 +48,7 @@ mod tests {
         let lazy = LazyCommit::default();
         let is_told = |previous, entries, committed| {
             let mut request = append(previous, entries, committed);
-            lazy.defer(&mut request);
+            assert_eq!(lazy.defer(&mut request), request.leader_commit.is_none());
             request.leader_commit.is_some()
         };
         assert!(is_told(4, 1, 4) && !is_told(5, 1, 5));
