@@ -43,7 +43,8 @@ fn delete(node: &mut Node, i: usize, range: TimeRange) {
 #[test]
 fn newest_samples_are_in_memory_unless_anything_would_be_waited_for() {
     let mut node = Node::new();
-    let samples = vec![(START + 1, 1), (START + 9, 2)];
+    // Values to which `batch` gives no start timestamps.
+    let samples = vec![(START + 1, 7), (START + 9, 14)];
     node.write(batch(&[(0, samples.clone()), (1, samples)], None));
     let reader = node.shard.reader();
     let count = |op, until, limit| {
