@@ -39,7 +39,7 @@ struct Nodes {
 impl Nodes {
     fn new(addresses: &[String], at: usize) -> Self {
         let client = |address: &String| Client::new(address).with_patience(Duration::from_secs(15));
-        Self { clients: addresses.iter().map(client).collect(), at }
+        Self { clients: addresses.iter().map(client).collect(), at: at % addresses.len() }
     }
 
     fn next(&mut self, account: &Account) {
