@@ -5,6 +5,7 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
+use model::seam::Terms;
 use model::{Labels, MatchOp, Matcher};
 use storage::index::{MemIndex, SealedIndex, SeriesIndex};
 
@@ -58,11 +59,15 @@ fn benches_of(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
         });
     }
     let within = index.select(&shapes[0].1).expect("a good index");
-    group.bench_function("values of pod", |b| b.iter(|| index.label_values("pod", None)));
-    group.bench_function("values of pod of one metric", |b| {
-        b.iter(|| index.label_values("pod", Some(&within)))
+    group.bench_function("values of pod", |b| {
+        b.iter(|| index.witnesses(Terms::ValuesOf("pod"), None, &|_| true))
     });
-    group.bench_function("names of one metric", |b| b.iter(|| index.label_names(Some(&within))));
+    group.bench_function("values of pod of one metric", |b| {
+        b.iter(|| index.witnesses(Terms::ValuesOf("pod"), Some(&within), &|_| true))
+    });
+    group.bench_function("names of one metric", |b| {
+        b.iter(|| index.witnesses(Terms::Names, Some(&within), &|_| true))
+    });
     group.throughput(Throughput::Elements(within.len()));
     group.bench_function("labels of one metric", |b| {
         b.iter(|| index.visit_labels(&within, &mut |_, labels| black_box(labels).as_bytes().len() < 10_000));

@@ -158,3 +158,13 @@ fn a_prometheus_with_nothing_but_a_url_sends_samples_and_metadata_through_a_rest
     assert!(scraped >= 13.0, "scrapes each second arrive without a gap: {scraped} in 14 s");
     Ok(())
 }
+
+/// The settings are a symbol that nothing in the program names: a linker may drop it.
+#[test]
+fn the_allocator_has_its_settings() -> Result<()> {
+    let output =
+        Command::new(binary()).arg("version").env("_RJEM_MALLOC_CONF", "stats_print:true").output()?;
+    let told = String::from_utf8_lossy(&output.stderr);
+    assert!(told.contains("opt.dirty_decay_ms: 1000 "), "{told}");
+    Ok(())
+}

@@ -58,7 +58,7 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
 
 /// A JSON answer from `pieces`: with a length when it fits one piece, else streamed.
 pub(crate) fn stream_json(mut pieces: impl Pieces + Send + Unpin + 'static) -> Response {
-    let mut first = String::new();
+    let mut first = String::with_capacity(1 << 10);
     let body = if pieces.fill(&mut first, PIECE_BYTES) {
         Body::from(first)
     } else {

@@ -6,6 +6,9 @@ use model::histogram::exponential_bound;
 use model::{Histogram, Labels, number};
 use query::{Between, HistogramPoint, Point, QueryStats, Sample, SampleValue, Series, StepSamples, Value};
 
+/// About the text of a time with its value, or of a label's value.
+const ELEMENT_BYTES: usize = 40;
+
 /// Something that is written piece by piece.
 pub(crate) trait Pieces {
     /// Appends to `out` until it holds at least `target` bytes or nothing is left; true when nothing is left.
@@ -88,7 +91,27 @@ pub(crate) fn push_list<T>(
 
 /// Appends a label set as an object.
 pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
-    push_pairs(out, labels);
+    // One look at all their bytes is quicker than one at each text. The lengths between the texts are among them.
+    let is_odd = |byte: u8| (byte < 0x20) | (byte == b'"') | (byte == b'\\');
+    let odd_among =
+        |part: &[u8]| usize::from(part.iter().fold(0u8, |sum, byte| sum + u8::from(is_odd(*byte))));
+    let mut odd: usize = labels.as_bytes().chunks(224).map(odd_among).sum();
+    let start = out.len();
+    out.push('{');
+    for (name, value) in labels {
+        odd -= [name, value].iter().filter(|text| u8::try_from(text.len()).is_ok_and(is_odd)).count();
+        out.push('"');
+        out.push_str(name);
+        out.push_str(r#"":""#);
+        out.push_str(value);
+        out.push_str(r#"","#);
+    }
+    if odd > 0 || labels.is_empty() {
+        out.truncate(start);
+        return push_pairs(out, labels);
+    }
+    out.pop();
+    out.push('}');
 }
 
 /// Appends pairs of texts as an object.
@@ -123,18 +146,7 @@ pub(crate) fn push_time(out: &mut String, ms: i64) {
 
 /// Appends a whole number.
 pub(crate) fn push_unsigned(out: &mut String, value: u64) {
-    let mut digits = [0u8; 20];
-    let mut at = digits.len();
-    let mut rest = value;
-    loop {
-        at -= 1;
-        digits[at] = b'0' + (rest % 10) as u8;
-        rest /= 10;
-        if rest == 0 {
-            break;
-        }
-    }
-    out.push_str(std::str::from_utf8(&digits[at..]).unwrap_or("0"));
+    out.push_str(itoa::Buffer::new().format(value));
 }
 
 /// Appends a sample value in quotes.
@@ -205,6 +217,7 @@ fn push_series(out: &mut String, series: &Series) {
     out.push_str(r#"{"metric":"#);
     push_labels(out, &series.labels);
     if !series.floats.is_empty() {
+        out.reserve(series.floats.len() * ELEMENT_BYTES);
         out.push_str(r#","values":"#);
         push_list(out, &series.floats, push_point);
     }
@@ -337,6 +350,51 @@ impl ResultEncoder {
         push_missing(&mut self.tail, regions);
         self.tail.push('}');
         self
+    }
+}
+
+/// Writes an answer that is a list piece by piece.
+pub(crate) struct ListEncoder<T> {
+    rest: std::vec::IntoIter<T>,
+    one: fn(&mut String, &T),
+    begun: bool,
+    /// Everything after the last element.
+    tail: String,
+}
+
+impl<T> ListEncoder<T> {
+    /// The encoder of `all`, whose elements `one` writes, of an answer that is without these `regions`.
+    pub(crate) fn new(
+        all: Vec<T>,
+        one: fn(&mut String, &T),
+        warnings: &[String],
+        regions: &[String],
+    ) -> Self {
+        let mut tail = String::from("]");
+        push_missing(&mut tail, regions);
+        push_notes(&mut tail, warnings, &[]);
+        tail.push('}');
+        Self { rest: all.into_iter(), one, begun: false, tail }
+    }
+}
+
+impl<T> Pieces for ListEncoder<T> {
+    fn fill(&mut self, out: &mut String, target: usize) -> bool {
+        if !self.begun {
+            out.reserve((self.rest.len() * ELEMENT_BYTES).min(target));
+            out.push_str(r#"{"status":"success","data":["#);
+        }
+        for element in &mut self.rest {
+            if std::mem::replace(&mut self.begun, true) {
+                out.push(',');
+            }
+            (self.one)(out, &element);
+            if out.len() >= target {
+                return false;
+            }
+        }
+        out.push_str(&self.tail);
+        true
     }
 }
 
@@ -517,12 +575,36 @@ mod tests {
                 prop_assert_eq!(fast, plain);
             }
         }
+
+        #[test]
+        fn labels_are_escaped_wherever_they_need_it(
+            pairs in prop::collection::btree_map("[a-z]{1,40}|[a\"]{2}", "[a-zé]{1,140}|[a-z]{0,99}[\"\\\\\n\u{1}]", 0..6),
+        ) {
+            let labels = Labels::from_pairs(&pairs).unwrap();
+            prop_assert_eq!(text(|out| push_labels(out, &labels)), serde_json::to_string(&pairs).unwrap());
+        }
     }
 
     fn text(write: impl FnOnce(&mut String)) -> String {
         let mut out = String::new();
         write(&mut out);
         out
+    }
+
+    #[test]
+    fn lists_are_the_same_in_pieces_of_any_size() {
+        let whole = |all: &[&'static str], target| {
+            let one = |out: &mut String, text: &&str| push_string(out, text);
+            let mut list = ListEncoder::new(all.to_vec(), one, &["cut".into()], &["eu".into()]);
+            text(|out| while !list.fill(out, target) {})
+        };
+        let around = |data| {
+            format!(r#"{{"status":"success","data":{data},"missingRegions":["eu"],"warnings":["cut"]}}"#)
+        };
+        for target in [1, 1000] {
+            assert_eq!(whole(&[], target), around("[]"));
+            assert_eq!(whole(&["a", "b"], target), around(r#"["a","b"]"#));
+        }
     }
 
     #[test]

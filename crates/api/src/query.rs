@@ -12,7 +12,7 @@ use query::{Annotation, AnnotationKind, Lacks, Options, Outcome, Value};
 
 use crate::body::{stream_json, success};
 use crate::encode::{
-    ResultEncoder, push_labels, push_list, push_string, push_time, push_unsigned, push_value,
+    ListEncoder, ResultEncoder, push_labels, push_list, push_string, push_time, push_unsigned, push_value,
 };
 use crate::error::{ApiError, ErrorKind};
 use crate::options::{lacks, options, parsed_selectors, selectors};
@@ -107,18 +107,20 @@ fn one_more(limit: usize) -> usize {
     if limit == 0 { 0 } else { limit.saturating_add(1) }
 }
 
-fn list_answer<T>(
+fn list_answer<T: Send + Unpin + 'static>(
     mut all: Vec<T>,
     limit: usize,
     options: &Options,
-    one: impl FnMut(&mut String, T),
+    one: fn(&mut String, &T),
 ) -> Response {
     let mut warnings = Vec::new();
     if limit > 0 && all.len() > limit {
         all.truncate(limit);
         warnings.push(TRUNCATED.into());
     }
-    success_lacking(&lacks(options), warnings, |out| push_list(out, all, one))
+    let lacks = lacks(options);
+    warnings.extend(lacks.list());
+    with_missing(stream_json(ListEncoder::new(all, one, &warnings, &lacks.regions())), &lacks)
 }
 
 pub(crate) async fn series(State(state): Shared, params: Params) -> Result<Response, ApiError> {
@@ -130,7 +132,7 @@ pub(crate) async fn series(State(state): Shared, params: Params) -> Result<Respo
     let sets = selectors(&state, &params)?;
     let options = options(&params)?;
     let all = state.frontend.series(sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(all, limit, &options, |out, labels| push_labels(out, &labels)))
+    Ok(list_answer(all, limit, &options, push_labels))
 }
 
 pub(crate) async fn labels(State(state): Shared, params: Params) -> Result<Response, ApiError> {
@@ -139,7 +141,7 @@ pub(crate) async fn labels(State(state): Shared, params: Params) -> Result<Respo
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_names(sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(all, limit, &options, |out, name| push_string(out, &name)))
+    Ok(list_answer(all, limit, &options, |out, name| push_string(out, name)))
 }
 
 pub(crate) async fn label_values(
@@ -156,7 +158,7 @@ pub(crate) async fn label_values(
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_values(&name, sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(all, limit, &options, |out, value| push_string(out, &value)))
+    Ok(list_answer(all, limit, &options, |out, value| push_string(out, value)))
 }
 
 /// A name as clients escape UTF-8 names in paths: `U__` before it, `__` for `_`, `_<hex>_` for other characters. A

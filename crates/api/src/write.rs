@@ -20,8 +20,9 @@ use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::tenant;
 use crate::state::{ApiState, Shared};
 
-/// Above this many decompressed bytes a body is decoded on a thread of its own, so that it delays no other request.
-const DECODE_ASIDE_BYTES: usize = 512 << 10;
+/// Above this many decompressed bytes a body is decoded on a thread of its own, so that it delays no other request. Not
+/// Prometheus's usual 2,000 samples: their bytes would be read twice from memory, on two cores.
+const DECODE_ASIDE_BYTES: usize = 1 << 20;
 
 /// What is stored of a 2.0 request, in its answer's headers: samples, histograms, exemplars.
 const WRITTEN: [&str; 3] = [

@@ -40,6 +40,14 @@ impl<'a> Reader<'a> {
         Ok(u64::from_le_bytes(word))
     }
 
+    /// A number of `len` (at most 8) bytes, little endian.
+    #[inline]
+    pub(crate) fn uint_le(&mut self, len: usize) -> Result<u64, ChunkError> {
+        let number = varint::read_sized(&self.bytes[self.at..], len).ok_or(ChunkError::Truncated(self.at))?;
+        self.at += len;
+        Ok(number)
+    }
+
     pub(crate) fn varint(&mut self) -> Result<u64, ChunkError> {
         let (value, len) = varint::read(&self.bytes[self.at..]).map_err(|error| match error {
             VarintError::Cut => ChunkError::Truncated(self.bytes.len()),

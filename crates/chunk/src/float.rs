@@ -12,6 +12,8 @@
 //!               gap since the run before varint | kind:4, length - 1:4 | [length - 16 varint] [8 bytes]
 //! ```
 
+use std::ops::Range;
+
 use crate::bytes::{Reader, expect_empty, push_varint};
 use crate::{ChunkError, Encoder, decimal, pack};
 
@@ -235,7 +237,13 @@ fn read_exceptions(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exceptio
     Ok(exceptions)
 }
 
-pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), ChunkError> {
+/// Appends `rows` of the `count` floats of a column.
+pub(crate) fn decode(
+    bytes: &[u8],
+    count: usize,
+    rows: &Range<usize>,
+    out: &mut Vec<f64>,
+) -> Result<(), ChunkError> {
     if count == 0 {
         return expect_empty(bytes);
     }
@@ -251,13 +259,15 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
             word.get_mut(..rest.len())
                 .ok_or(ChunkError::Trailing(rest.len().saturating_sub(8)))?
                 .copy_from_slice(rest);
-            out.resize(out.len() + count, f64::from_bits(u64::from_be_bytes(word)));
+            out.resize(out.len() + rows.len(), f64::from_bits(u64::from_be_bytes(word)));
             return Ok(());
         }
         6 if tag == Tag::Raw as u8 => {
             reader.u8()?;
             let values = reader.take(8 * count)?;
-            out.extend(values.as_chunks().0.iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))));
+            out.extend(
+                values.as_chunks().0[rows.clone()].iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))),
+            );
             return reader.finish();
         }
         _ => return Err(ChunkError::UnknownTag(tag)),
@@ -266,21 +276,21 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
     let head = pack::Head::read(&mut reader)?;
     let exceptions = if head.has_exceptions { read_exceptions(&mut reader, count)? } else { Vec::new() };
     let start = out.len();
-    out.reserve(count);
+    out.reserve(rows.len());
     let power = *decimal::POWERS.get(usize::from(head.exponent)).ok_or(ChunkError::Invalid("exponent"))?;
     if head.tag == Tag::OrderedBits as u8 {
         if head.exponent != 0 {
             return Err(ChunkError::Invalid("exponent"));
         }
-        pack::decode(&head, &mut reader, count, |block| {
+        pack::decode(&head, &mut reader, (count, rows), |block| {
             out.extend(block.iter().map(|int| f64::from_bits(ordered(int.cast_unsigned()).cast_unsigned())));
         })?;
     } else if head.exponent == 0 {
-        pack::decode(&head, &mut reader, count, |block| {
+        pack::decode(&head, &mut reader, (count, rows), |block| {
             out.extend(block.iter().map(|int| decimal::unscaled(*int)));
         })?;
     } else {
-        pack::decode(&head, &mut reader, count, |block| {
+        pack::decode(&head, &mut reader, (count, rows), |block| {
             out.extend(block.iter().map(|int| decimal::unscaled(*int) / power));
         })?;
     }
@@ -290,7 +300,7 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
             return Err(ChunkError::Invalid("distances"));
         }
         let mut values = out[start..].iter_mut();
-        pack::decode(&head, &mut reader, count, |block| {
+        pack::decode(&head, &mut reader, (count, rows), |block| {
             for (distance, value) in block.iter().zip(values.by_ref()) {
                 let bits = ordered(value.to_bits()).wrapping_add(*distance);
                 *value = f64::from_bits(ordered(bits.cast_unsigned()).cast_unsigned());
@@ -298,7 +308,8 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(
         })?;
     }
     for run in &exceptions {
-        out[start + run.at..start + run.at + run.len].fill(f64::from_bits(run.bits));
+        let place = |row: usize| start + row.clamp(rows.start, rows.end) - rows.start;
+        out[place(run.at)..place(run.at + run.len)].fill(f64::from_bits(run.bits));
     }
     reader.finish()
 }

@@ -29,6 +29,7 @@ pub use float::Tag;
 pub use histogram::{is_same_layout, put_layout, read_layout_of};
 
 use std::borrow::Borrow;
+use std::ops::Range;
 use std::sync::Arc;
 
 use model::Histogram;
@@ -97,7 +98,18 @@ impl Encoder {
 
 /// Appends the `count` floats of the column `bytes` to `out`. After an error `out` may hold a part of them.
 pub fn decode_values(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), ChunkError> {
-    float::decode(bytes, check_count(count)?, out)
+    decode_rows(bytes, count, 0..count, out)
+}
+
+/// The same for those of `rows` that there are. Damage in what they do not depend on may go unnoticed.
+pub fn decode_rows(
+    bytes: &[u8],
+    count: usize,
+    rows: Range<usize>,
+    out: &mut Vec<f64>,
+) -> Result<(), ChunkError> {
+    let end = rows.end.min(count);
+    float::decode(bytes, check_count(count)?, &(rows.start.min(end)..end), out)
 }
 
 /// Appends the `count` integers of the column `bytes` to `out`. After an error `out` may hold a part of them.
@@ -114,7 +126,7 @@ pub fn decode_stamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(
         return Err(ChunkError::Invalid("flag of a stamp column"));
     }
     out.reserve(count);
-    pack::decode(&head, &mut reader, count, |block| out.extend_from_slice(block))?;
+    pack::decode(&head, &mut reader, (count, &(0..count)), |block| out.extend_from_slice(block))?;
     reader.finish()
 }
 

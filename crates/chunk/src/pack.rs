@@ -16,6 +16,8 @@
     reason = "numbers of bits, and of values in a mini-block, are below 2^8"
 )]
 
+use std::ops::Range;
+
 use crate::ChunkError;
 use crate::bits::{self, BLOCK, Block};
 use crate::bytes::{Reader, push_varint, push_zigzag, unzigzag, zigzag};
@@ -373,9 +375,7 @@ impl Head {
         if base_len > 8 {
             return Err(ChunkError::Invalid("base"));
         }
-        let mut word = [0; 8];
-        word[..base_len].copy_from_slice(reader.take(base_len)?);
-        let base = unzigzag(u64::from_le_bytes(word));
+        let base = unzigzag(reader.uint_le(base_len)?);
         let divisor = if first & 0x40 != 0 { reader.varint()?.cast_signed() } else { 1 };
         let parameter = match kind {
             Differences::ToMinimum | Differences::Steps => 0,
@@ -386,81 +386,94 @@ impl Head {
     }
 }
 
-/// Reads one mini-block of `count` integers that is not left out.
-fn read_block(reader: &mut Reader<'_>, count: usize, out: &mut Block) -> Result<(), ChunkError> {
-    let head = reader.u8()?;
-    if head & 0x80 == 0 {
-        let width = u32::from(head);
-        return match width {
-            0 => {
-                out.fill(0);
-                Ok(())
-            }
-            1..=64 => {
-                bits::unpack(reader.take(bits::packed_len(count, width))?, count, width, out);
-                Ok(())
-            }
-            _ => Err(ChunkError::Invalid("width")),
-        };
-    }
-    let width = u32::from(head & 0x3f);
-    let second = reader.u8()?;
-    let patches = usize::from((head >> 6 & 1) << 3 | second >> 5) + 1;
-    let patch_width = u32::from(PATCH_WIDTHS[usize::from(second & 31)]);
-    if width == 0 {
-        out.fill(0);
-    } else {
-        bits::unpack(reader.take(bits::packed_len(count, width))?, count, width, out);
-    }
-    let mut positions = [0u64; BLOCK];
-    let place = reader.take(positions_len(patches as u32))?;
-    if let (true, Ok(mask)) = (patches as u32 >= MASK_FROM, <[u8; 4]>::try_from(place)) {
-        let mask = u32::from_le_bytes(mask);
-        if mask.count_ones() as usize != patches {
-            return Err(ChunkError::Invalid("patch mask"));
-        }
-        for (position, i) in positions.iter_mut().zip(ones(mask)) {
-            *position = u64::from(i);
-        }
-    } else {
-        bits::unpack(place, patches, 5, &mut positions);
-    }
-    let mut highs = [0u64; BLOCK];
-    bits::unpack(reader.take(bits::packed_len(patches, patch_width))?, patches, patch_width, &mut highs);
-    for (&position, &high) in positions.iter().zip(&highs).take(patches) {
-        out[position as usize % BLOCK] |= high << width;
-    }
-    Ok(())
+/// A mini-block that is not left out, in its parts.
+struct Packed<'a> {
+    width: u32,
+    bits: &'a [u8],
+    patches: usize,
+    positions: &'a [u8],
+    patch_width: u32,
+    highs: &'a [u8],
 }
 
-/// Decodes the rest of a packed column of `count` (at least 1) integers and gives them to `sink` in order, at most
-/// 32 at a time.
+impl<'a> Packed<'a> {
+    /// Passes over one of `count` integers.
+    #[inline]
+    fn read(reader: &mut Reader<'a>, count: usize) -> Result<Self, ChunkError> {
+        let head = reader.u8()?;
+        let (width, patches, patch_width) = match head {
+            0..=64 => (u32::from(head), 0, 0),
+            65..0x80 => return Err(ChunkError::Invalid("width")),
+            _ => {
+                let second = reader.u8()?;
+                let patches = usize::from((head >> 6 & 1) << 3 | second >> 5) + 1;
+                (u32::from(head & 0x3f), patches, u32::from(PATCH_WIDTHS[usize::from(second & 31)]))
+            }
+        };
+        let bits = reader.take(bits::packed_len(count, width))?;
+        let positions = reader.take(positions_len(patches as u32))?;
+        let highs = reader.take(bits::packed_len(patches, patch_width))?;
+        Ok(Self { width, bits, patches, positions, patch_width, highs })
+    }
+
+    fn unpack(&self, count: usize, out: &mut Block) -> Result<(), ChunkError> {
+        match self.width {
+            0 => out.fill(0),
+            width => bits::unpack(self.bits, count, width, out),
+        }
+        if self.patches == 0 {
+            return Ok(());
+        }
+        let mut highs = [0u64; BLOCK];
+        bits::unpack(self.highs, self.patches, self.patch_width, &mut highs);
+        let positions = self.positions.iter().rfold(0u32, |word, byte| word << 8 | u32::from(*byte));
+        let patch = |(position, high): (u32, &u64)| out[position as usize % BLOCK] |= high << self.width;
+        if (self.patches as u32) < MASK_FROM {
+            (0..self.patches).map(|at| positions >> (5 * at)).zip(&highs).for_each(patch);
+        } else if positions.count_ones() as usize == self.patches {
+            ones(positions).zip(&highs).for_each(patch);
+        } else {
+            return Err(ChunkError::Invalid("patch mask"));
+        }
+        Ok(())
+    }
+}
+
+/// Reads the rest of a packed column of `count` (at least 1) integers and gives those of `rows` to `sink` in order, at most
+/// 32 at a time. Of other mini-blocks no more is decoded than these depend on.
 #[inline]
 pub(crate) fn decode(
     head: &Head,
     reader: &mut Reader<'_>,
-    count: usize,
+    (count, rows): (usize, &Range<usize>),
     mut sink: impl FnMut(&[i64]),
 ) -> Result<(), ChunkError> {
     let given = head.kind.given();
     let packed = count.checked_sub(given).ok_or(ChunkError::Invalid("number of rows"))?;
     let blocks = packed.div_ceil(BLOCK);
     let bitmap = reader.take(bitmap_len(blocks))?;
-    let (mut value, mut step) = (head.base, head.parameter.wrapping_mul(head.divisor));
-    match head.kind {
-        Differences::ToMinimum => {}
-        Differences::Steps | Differences::StepsAboveMinimum => sink(&[value]),
-        Differences::StepsOfSteps => {
-            sink(&[value, value.wrapping_add(step)]);
-            value = value.wrapping_add(step);
+    let mut sink = |first: usize, ints: &[i64]| {
+        let wanted = rows.start.saturating_sub(first)..rows.end.saturating_sub(first).min(ints.len());
+        if !wanted.is_empty() {
+            sink(&ints[wanted]);
         }
+    };
+    let (mut value, mut step) = (head.base, head.parameter.wrapping_mul(head.divisor));
+    sink(0, &[value, value.wrapping_add(step)][..given]);
+    if head.kind == Differences::StepsOfSteps {
+        value = value.wrapping_add(step);
     }
     let divisor = head.divisor;
     let (mut words, mut ints) = ([0u64; BLOCK], [0i64; BLOCK]);
     for block in 0..blocks {
-        let len = (packed - block * BLOCK).min(BLOCK);
+        let (first, len) = (given + block * BLOCK, (packed - block * BLOCK).min(BLOCK));
         let zero = blocks >= 2 && bitmap[block / 8] >> (block % 8) & 1 == 0;
-        if zero {
+        let packed = if zero { None } else { Some(Packed::read(reader, len)?) };
+        let is_before = first + len <= rows.start;
+        if first >= rows.end || is_before && head.kind == Differences::ToMinimum {
+            continue;
+        }
+        let Some(packed) = packed else {
             match head.kind {
                 Differences::ToMinimum | Differences::Steps => ints.fill(value),
                 Differences::StepsAboveMinimum | Differences::StepsOfSteps => {
@@ -470,11 +483,20 @@ pub(crate) fn decode(
                     value = ints[len - 1];
                 }
             }
-            sink(&ints[..len]);
+            sink(first, &ints[..len]);
             continue;
-        }
-        read_block(reader, len, &mut words)?;
+        };
+        packed.unpack(len, &mut words)?;
+        let sum =
+            |of: fn(u64) -> i64| words[..len].iter().fold(0i64, |sum, word| sum.wrapping_add(of(*word)));
         match head.kind {
+            Differences::Steps if is_before => {
+                value = value.wrapping_add(sum(unzigzag).wrapping_mul(divisor))
+            }
+            Differences::StepsAboveMinimum if is_before => {
+                let above = sum(u64::cast_signed).wrapping_mul(divisor);
+                value = value.wrapping_add(step.wrapping_mul(len as i64)).wrapping_add(above);
+            }
             Differences::ToMinimum if divisor == 1 => {
                 for (int, word) in ints.iter_mut().zip(&words) {
                     *int = value.wrapping_add(word.cast_signed());
@@ -506,7 +528,7 @@ pub(crate) fn decode(
                 }
             }
         }
-        sink(&ints[..len]);
+        sink(first, &ints[..len]);
     }
     Ok(())
 }
@@ -519,12 +541,15 @@ mod tests {
     fn check(values: &[i64]) -> usize {
         let mut bytes = Vec::new();
         Packer::default().encode(values, 3, 0, &[], &mut bytes);
-        let mut reader = Reader::new(&bytes);
-        let head = Head::read(&mut reader).unwrap();
-        let mut out = Vec::new();
-        decode(&head, &mut reader, values.len(), |block| out.extend_from_slice(block)).unwrap();
-        reader.finish().unwrap();
-        assert_eq!(out, values);
+        let count = values.len();
+        for rows in [0..count, count / 2..count, count - 1..count, count / 3..count / 2, 0..1] {
+            let mut reader = Reader::new(&bytes);
+            let head = Head::read(&mut reader).unwrap();
+            let mut out = Vec::new();
+            decode(&head, &mut reader, (count, &rows), |block| out.extend_from_slice(block)).unwrap();
+            reader.finish().unwrap();
+            assert_eq!(out, values[rows]);
+        }
         bytes.len()
     }
 
@@ -561,6 +586,10 @@ mod tests {
             check(&multiples);
             let sums: Vec<i64> = multiples.iter().scan(0i64, |sum, v| { *sum = sum.wrapping_add(*v); Some(*sum) }).collect();
             check(&sums);
+            let rising = small.iter().scan(0i64, |sum, v| { *sum += 1000 + (v & 63) * factor; Some(*sum) });
+            let rising: Vec<i64> = rising.collect();
+            check(&rising);
+            check(&rising.iter().scan(0i64, |sum, v| { *sum += v; Some(*sum) }).collect::<Vec<_>>());
         }
 
         #[test]
@@ -580,7 +609,7 @@ mod tests {
             let mut reader = Reader::new(&bytes);
             let mut rows = 0;
             if let Ok(head) = Head::read(&mut reader)
-                && decode(&head, &mut reader, count, |block| rows += block.len()).is_ok()
+                && decode(&head, &mut reader, (count, &(0..count)), |block| rows += block.len()).is_ok()
             {
                 prop_assert_eq!(rows, count);
             }

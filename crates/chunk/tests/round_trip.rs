@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use chunk::{ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_stamps, decode_values};
+use chunk::{
+    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_rows, decode_stamps, decode_values,
+};
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 use proptest::prelude::*;
@@ -16,6 +18,11 @@ fn check(values: &[f64]) -> (Tag, usize) {
         .unwrap_or_else(|e| panic!("{e}: {values:?} as {bytes:02x?}"));
     let bits = |values: &[f64]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&out[1..]), bits(values));
+    for (from, to) in (0..values.len()).step_by(11).flat_map(|from| [(from, from + 40), (from / 2, from)]) {
+        out.truncate(1);
+        decode_rows(&bytes, values.len(), from..to, &mut out).expect("a part of a good column");
+        assert_eq!(bits(&out[1..]), bits(&values[from..to.min(values.len())]), "rows {from} to {to}");
+    }
     for cut in 0..bytes.len() {
         // A shorter column of a constant is a column too.
         let cut = decode_values(&bytes[..cut], values.len(), &mut Vec::new());

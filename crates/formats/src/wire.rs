@@ -165,6 +165,7 @@ impl<'a> Wire<'a> {
     }
 
     /// The same, until `each` fails.
+    #[inline]
     pub(crate) fn try_varints(
         &mut self,
         kind: Kind,

@@ -106,7 +106,7 @@ impl Labels {
 
     /// The set of `pairs`, which come ascending by name, each name once, without empty texts: they were a set before.
     pub fn from_sorted<'p>(pairs: impl IntoIterator<Item = (&'p str, &'p str)>) -> Self {
-        let mut bytes = Vec::with_capacity(256);
+        let mut bytes = Vec::with_capacity(1024);
         for (name, value) in pairs {
             push_pair(&mut bytes, name, value);
         }

@@ -13,6 +13,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
+mod budget;
 mod clock;
 mod cluster;
 pub mod fake;
@@ -22,6 +23,7 @@ mod shared;
 mod views;
 mod write;
 
+pub use budget::QueryBudget;
 pub use clock::{Clock, SystemClock};
 pub use cluster::{
     ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ReplicaView,
@@ -29,8 +31,8 @@ pub use cluster::{
 };
 pub use fence::{Fence, FencingToken};
 pub use read::{
-    FragmentRunner, Projection, QueryBudget, ReadLevel, SelectRequest, SeriesData, SeriesExemplars,
-    SeriesIter, SeriesSource, ShardReader, ShardWork,
+    FoundTerms, FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesData, SeriesExemplars,
+    SeriesIter, SeriesSource, ShardReader, ShardWork, Terms,
 };
 pub use shared::Shared;
 pub use views::{

@@ -40,7 +40,8 @@ pub fn parse(text: &str) -> Result<u64, String> {
 /// A size with the largest unit that divides it.
 pub fn format(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let step = (1..units.len()).rev().find(|i| bytes.is_multiple_of(1u64 << (10 * i))).unwrap_or(0);
+    let step =
+        (1..units.len()).rev().find(|i| bytes > 0 && bytes.is_multiple_of(1u64 << (10 * i))).unwrap_or(0);
     format!("{}{}", bytes >> (10 * step), units[step])
 }
 
@@ -64,5 +65,6 @@ mod tests {
         }
         assert_eq!(format(10 << 20), "10MiB");
         assert_eq!(format(1500), "1500B");
+        assert_eq!(format(0), "0B");
     }
 }

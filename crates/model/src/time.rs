@@ -52,6 +52,7 @@ impl StepGrid {
     }
 
     /// The time of step `index`.
+    #[inline]
     pub fn at(&self, index: usize) -> i64 {
         self.start + index as i64 * self.step
     }

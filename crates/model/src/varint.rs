@@ -43,6 +43,24 @@ pub fn push(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
+/// The number of the first `len` (at most 8) of `bytes`, little endian; for numbers whose length is told elsewhere.
+#[inline]
+pub fn read_sized(bytes: &[u8], len: usize) -> Option<u64> {
+    // A copy of a length that is not known in advance is a call, and stalls the load after it.
+    match bytes.first_chunk() {
+        Some(word) if len < 8 => Some(u64::from_le_bytes(*word) & ((1 << (8 * len)) - 1)),
+        _ => Some(bytes.get(..len)?.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))),
+    }
+}
+
+/// Appends the lowest `len` (at most 8) bytes of `value`, little endian.
+#[inline]
+pub fn push_sized(out: &mut Vec<u8>, value: u64, len: usize) {
+    let end = out.len() + len;
+    out.extend_from_slice(&value.to_le_bytes());
+    out.truncate(end);
+}
+
 /// Folds a signed number.
 #[inline]
 pub fn zigzag(value: i64) -> u64 {
@@ -58,6 +76,20 @@ pub fn unzigzag(value: u64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sized_numbers_come_back_whatever_follows() {
+        for (len, following) in (0..=8).flat_map(|len| [(len, 0), (len, 9)]) {
+            let mut bytes = Vec::new();
+            push_sized(&mut bytes, 0x0807_0605_0403_0201, len);
+            assert_eq!(bytes, [1, 2, 3, 4, 5, 6, 7, 8][..len]);
+            let mut word = [0; 8];
+            word[..len].copy_from_slice(&bytes);
+            bytes.resize(len + following, 0xff);
+            assert_eq!(read_sized(&bytes, len), Some(u64::from_le_bytes(word)));
+        }
+        assert_eq!(read_sized(&[1, 2], 3), None);
+    }
 
     #[test]
     fn numbers_come_back() {

@@ -494,13 +494,13 @@ impl Frontend {
         context: EvalContext,
         call: &Call,
     ) -> Result<engine::Answer, QueryError> {
-        let is_small = crate::small::is_small(&expr, grid, &source, &context);
+        let may_be_small = source.announces_waits() && crate::small::may_be_small(&expr, &context);
         let work = move || {
             let answer = engine::evaluate(&expr, grid, &source, &context);
             answer.map_err(|e| QueryError::from(model::Failure::from(e)))
         };
-        if is_small {
-            return self.inner.evaluations.run_here(work);
+        if may_be_small && let Some(done) = self.inner.evaluations.try_here(&call.budget, &work) {
+            return done;
         }
         call.active.mirror();
         self.inner.evaluations.run(place, call.deadline, &call.budget, work).await
@@ -590,7 +590,7 @@ impl Frontend {
         if selectors.is_empty() {
             selectors.push(Vec::new());
         }
-        let call = self.admit(kind, selectors_text(&selectors), options);
+        let call = self.admit_unmirrored(kind, selectors_text(&selectors), options);
         until_stopped(&call.active, self.run_lookup(&call, ask, selectors, range, limit)).await
     }
 
@@ -618,14 +618,22 @@ impl Frontend {
                     budget: Arc::clone(&call.budget),
                 };
                 let requests: Vec<SelectRequest> = selectors.iter().cloned().map(request).collect();
+                let may_be_small = source.announces_waits() && matches!(ask, LookupRequest::Values(_));
                 let ask = ask.clone();
                 let work = move || Ok(ask.of(&source, &requests, limit)?);
-                let found = inner.lookups.run(place, call.deadline, &call.budget, work).await;
+                let found = match may_be_small.then(|| inner.lookups.try_here(&call.budget, &work)) {
+                    Some(Some(found)) => found,
+                    _ => {
+                        call.active.mirror();
+                        inner.lookups.run(place, call.deadline, &call.budget, work).await
+                    }
+                };
                 if has_left(self.reader(), &here, &found) {
                     continue;
                 }
                 return found;
             }
+            call.active.mirror();
             let fan = self.fan_out(call, epoch);
             if let Some(told) = fan.lookup(ask.clone(), selectors.clone(), range, limit, groups).await? {
                 return Ok(told);

@@ -98,9 +98,16 @@ impl Pool {
         }
     }
 
-    /// Runs `work`, which takes microseconds, on the caller's thread.
-    pub(crate) fn run_here<T>(&self, work: impl FnOnce() -> Result<T, QueryError>) -> Result<T, QueryError> {
-        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|payload| Err(self.panicked(payload.as_ref())))
+    /// Tries `work` on the caller's thread; `None` where it is [not small](crate::small).
+    pub(crate) fn try_here<T>(
+        &self,
+        budget: &QueryBudget,
+        work: impl FnOnce() -> Result<T, QueryError>,
+    ) -> Option<Result<T, QueryError>> {
+        budget.in_place(crate::small::ALLOWANCE, || {
+            catch_unwind(AssertUnwindSafe(work))
+                .unwrap_or_else(|payload| Err(self.panicked(payload.as_ref())))
+        })
     }
 
     fn panicked(&self, payload: &(dyn std::any::Any + Send)) -> QueryError {
@@ -145,7 +152,8 @@ mod tests {
         let place = pool.place(soon()).await.unwrap();
         let result: Result<(), _> = pool.run(place, soon(), &budget, || panic!("boom")).await;
         assert_eq!(result.unwrap_err().to_string(), "unexpected error: boom");
-        assert_eq!(pool.run_here::<()>(|| panic!("here")).unwrap_err().to_string(), "unexpected error: here");
+        let here = pool.try_here::<()>(&budget, || panic!("here")).unwrap();
+        assert_eq!(here.unwrap_err().to_string(), "unexpected error: here");
         assert!(pool.place(soon()).await.is_ok());
     }
 

@@ -1,40 +1,17 @@
-//! Which queries are evaluated where they arrive: handing one to a thread for computing and back takes longer than the newest
-//! values of a few series do. Only what neither waits nor computes for long may keep a thread of the runtime.
-
-use std::sync::Arc;
+//! Which queries are tried where they arrive: handing one to a thread for computing and back takes longer than a few series do.
+//! Only what neither waits nor computes for long may keep a thread of the runtime; a try ends when it would.
 
 use engine::EvalContext;
-use model::StepGrid;
-use model::seam::{SelectRequest, SeriesSource};
-use promql::ast::{Expr, ExprKind, Extended};
+use promql::ast::{AggregateOp, Expr, ExprKind, Extended};
 
-use crate::candidates::{self, Need};
-
-/// Series of a selector, at most.
-const SERIES: usize = 32;
+/// The work that a try may do, in samples: about as long as a slice of a thread for computing.
+pub(crate) const ALLOWANCE: u64 = 16_384;
 /// Height of the expression, at most.
 const HEIGHT: usize = 4;
 
-/// Whether `expr` is made of operators and aggregations over the newest values of few series, which `source` has in memory.
-pub(crate) fn is_small(
-    expr: &Expr,
-    grid: StepGrid,
-    source: &dyn SeriesSource,
-    context: &EvalContext,
-) -> bool {
-    let is_in_memory = |need: &Need<'_>| {
-        let request = SelectRequest {
-            tenant: context.tenant.clone(),
-            matchers: need.matchers.to_vec(),
-            range: need.range,
-            budget: Arc::clone(&context.budget),
-        };
-        source.newest_in_memory(&request, SERIES).is_some()
-    };
-    let EvalContext { end_ms, lookback_ms, subquery_step_ms, is_instant, .. } = *context;
-    is_instant
-        && is_plain(expr, HEIGHT)
-        && candidates::needs(expr, grid, end_ms, lookback_ms, subquery_step_ms).iter().all(is_in_memory)
+/// Whether the work for `expr` is in proportion to what it reads, and can be begun again.
+pub(crate) fn may_be_small(expr: &Expr, context: &EvalContext) -> bool {
+    context.steps.is_none() && is_plain(expr, HEIGHT)
 }
 
 fn is_plain(expr: &Expr, height: usize) -> bool {
@@ -43,6 +20,8 @@ fn is_plain(expr: &Expr, height: usize) -> bool {
         ExprKind::Selector(selector) => {
             selector.extended == Extended::None && selector.modifiers.offset_expr.is_none()
         }
+        // A column for each sample.
+        ExprKind::Aggregate(aggregate) if aggregate.op == AggregateOp::CountValues => false,
         ExprKind::Aggregate(_) | ExprKind::Binary(_) | ExprKind::Unary(..) | ExprKind::Paren(_) => {
             height > 1 && expr.children().into_iter().all(|child| is_plain(child, height - 1))
         }
@@ -55,9 +34,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_short_expressions_over_newest_values_are_plain() {
+    fn only_short_expressions_over_instant_selectors_are_plain() {
         let plain = |text| is_plain(&promql::parse(text, &promql::ParseOptions::default()).unwrap(), HEIGHT);
         assert_eq!(["up", "up == 0", "sum(a) / sum(-b)"].map(plain), [true; 3]);
         assert_eq!(["up[1d]", "up[1d:1s]", "1 + abs(up)", "a + b + c + d + e"].map(plain), [false; 4]);
+        assert!(!plain("count_values('value', up)"));
     }
 }

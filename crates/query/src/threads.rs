@@ -104,6 +104,19 @@ impl Drop for Core<'_> {
     }
 }
 
+/// Moves this thread to another processor, if it runs on `busy`. Kernels that pack the threads of a nearly idle machine on few
+/// processors spread them later than most queries end.
+fn leave_cpu(busy: usize) -> rustix::io::Result<()> {
+    if rustix::thread::sched_getcpu() != busy {
+        return Ok(());
+    }
+    let allowed = rustix::thread::sched_getaffinity(None)?;
+    let mut others = allowed;
+    others.unset(busy);
+    rustix::thread::sched_setaffinity(None, &others)?;
+    rustix::thread::sched_setaffinity(None, &allowed)
+}
+
 /// Does `work` on each of `items` until it says false: on this thread, and on more from when it calls what it is given.
 pub(crate) fn each<T: Sync>(items: &[T], work: impl Fn(&T, &dyn Fn()) -> bool + Sync) {
     each_on(&FREE_CORES, items, work);
@@ -121,7 +134,10 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
     };
     // Replicas on other nodes are read by way of the runtime.
     let runtime = Handle::try_current().ok();
-    let help = |_core: Core<'_>| {
+    let help = &|_core: Core<'_>, busy: usize| {
+        if let Err(error) = leave_cpu(busy) {
+            tracing::debug!(%error, "a helper stays on the processor of its query");
+        }
         let _inside = runtime.as_ref().map(Handle::enter);
         begin_slice(Duration::ZERO);
         while free.load(Ordering::Relaxed) >= 0 && one(&|| ()) {}
@@ -136,10 +152,13 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
             let left = items.len().saturating_sub(next.load(Ordering::Relaxed));
             for core in std::iter::from_fn(|| Core::take_free(free)).take(left) {
                 let helper = std::thread::Builder::new().name("query-helper".into());
-                if let Err(error) = helper.spawn_scoped(scope, || help(core)) {
+                let own = rustix::thread::sched_getcpu();
+                if let Err(error) = helper.spawn_scoped(scope, move || help(core, own)) {
                     tracing::debug!(%error, "a query gets no further thread");
                     break;
                 }
+                // One that was put on this processor leaves it as soon as it runs.
+                std::thread::yield_now();
             }
         };
         while one(&more_threads) {}
@@ -185,6 +204,14 @@ mod tests {
         assert_eq!(left(), Some(Duration::from_millis(10)));
         tokio::time::advance(Duration::from_millis(10)).await;
         assert_eq!(left(), Some(SLICE));
+    }
+
+    #[test]
+    fn a_helper_may_run_anywhere_after_it_left_a_processor() {
+        let allowed = rustix::thread::sched_getaffinity(None).unwrap();
+        // With a single one there is no other to go to.
+        assert_eq!(leave_cpu(rustix::thread::sched_getcpu()).is_ok(), allowed.count() > 1);
+        assert_eq!(rustix::thread::sched_getaffinity(None).unwrap(), allowed);
     }
 
     #[test]

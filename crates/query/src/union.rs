@@ -4,12 +4,17 @@
 //! map: then the same series may have samples in two shards, and those series are merged by labels.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use model::seam::{
-    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
+    FoundTerms, Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
+    Terms,
 };
 use model::{Exemplar, Failure, Labels, MetricMetadata, TenantId};
+
+/// Label sets that take several times as long as it takes to start a thread.
+const WORTH_THREADS: usize = 512;
 
 /// The union of snapshots.
 pub(crate) struct Union {
@@ -40,25 +45,6 @@ impl Union {
         }
         Ok(shared)
     }
-
-    fn sorted_strings(
-        &self,
-        limit: usize,
-        one: impl Fn(&dyn SeriesSource) -> Result<Vec<String>, Failure>,
-    ) -> Result<Vec<String>, Failure> {
-        if let [only] = self.shards.as_slice() {
-            return one(only.as_ref());
-        }
-        let mut all = Vec::new();
-        for shard in &self.shards {
-            all.append(&mut one(shard.as_ref())?);
-        }
-        // Merges the sorted runs.
-        all.sort();
-        all.dedup();
-        cut(&mut all, limit);
-        Ok(all)
-    }
 }
 
 impl SeriesSource for Union {
@@ -66,10 +52,8 @@ impl SeriesSource for Union {
         self.select_projected(request, &Projection::default())
     }
 
-    fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
-        let add =
-            |sum, shard: &Arc<dyn SeriesSource>| Some(sum + shard.newest_in_memory(request, limit - sum)?);
-        if self.overlapping { None } else { self.shards.iter().try_fold(0, add) }
+    fn announces_waits(&self) -> bool {
+        !self.overlapping && self.shards.iter().all(|shard| shard.announces_waits())
     }
 
     fn each_shard(&self, work: &ShardWork<'_>) -> bool {
@@ -101,12 +85,19 @@ impl SeriesSource for Union {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let mut all: Vec<Labels> = Vec::new();
-        for shard in &self.shards {
-            all.append(&mut shard.series(request, limit)?);
-            if !self.overlapping && limit > 0 && all.len() >= limit {
-                break;
+        let answers: Vec<_> = self.shards.iter().map(|shard| (shard, OnceLock::new())).collect();
+        let count = AtomicUsize::new(0);
+        crate::threads::each(&answers, |(shard, answer), more_threads| {
+            let Ok(series) = answer.get_or_init(|| shard.series(request, limit)) else { return false };
+            let so_far = count.fetch_add(series.len(), Ordering::Relaxed) + series.len();
+            if so_far >= WORTH_THREADS {
+                more_threads();
             }
+            self.overlapping || limit == 0 || so_far < limit
+        });
+        let mut all: Vec<Labels> = Vec::with_capacity(count.into_inner());
+        for answer in answers.into_iter().filter_map(|(_, answer)| answer.into_inner()) {
+            all.append(&mut answer?);
         }
         if self.overlapping {
             all.sort_unstable();
@@ -117,7 +108,7 @@ impl SeriesSource for Union {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        self.sorted_strings(limit, |shard| shard.label_names(request, limit))
+        Terms::Names.sorted(self, request, limit)
     }
 
     fn label_values(
@@ -126,7 +117,17 @@ impl SeriesSource for Union {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        self.sorted_strings(limit, |shard| shard.label_values(request, name, limit))
+        Terms::ValuesOf(name).sorted(self, request, limit)
+    }
+
+    fn add_terms(
+        &self,
+        request: &SelectRequest,
+        terms: Terms<'_>,
+        limit: usize,
+        found: &mut FoundTerms,
+    ) -> Result<(), Failure> {
+        self.shards.iter().try_for_each(|shard| shard.add_terms(request, terms, limit, found))
     }
 
     fn digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {

@@ -6,6 +6,13 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// Freed pages go back to the system within a second, not ten: under load these were a quarter of a node's memory.
+#[allow(unsafe_code, reason = "jemalloc reads its settings from this symbol before `main`")]
+// SAFETY: it is the pointer to a C string that jemalloc declares, weakly, under this name.
+#[unsafe(export_name = "_rjem_malloc_conf")]
+#[used]
+static ALLOCATOR_SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
+
 fn main() -> ExitCode {
     server::cli::run(&std::env::args().collect::<Vec<_>>())
 }

@@ -86,6 +86,14 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
+    /// A number of `len` (at most 8) bytes, little endian.
+    #[inline]
+    pub(crate) fn uint_le(&mut self, len: usize) -> Result<u64, DecodeError> {
+        let number = varint::read_sized(self.rest(), len).ok_or(DecodeError::Truncated(self.at))?;
+        self.at += len;
+        Ok(number)
+    }
+
     pub(crate) fn varint32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
         u32::try_from(self.varint()?).map_err(|_| self.invalid(what))
     }

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::seam::Terms;
 use model::seam::fake::ManualClock;
 use model::seam::{SeriesData, ShardBatch};
 use model::{Labels, LogIndex, Matcher, ReplicaId, ShardId, TimeRange};
@@ -43,11 +44,12 @@ pub(crate) fn index(data: &[u8]) {
         bytes[4..8].copy_from_slice(&sum.to_le_bytes());
     }
     let Ok(index) = SealedIndex::open(bytes) else { return };
-    let _ = index.label_names(None);
-    let _ = index.label_values("job", None);
+    let _ = index.witnesses(Terms::Names, None, &|_| true);
+    let _ = index.witnesses(Terms::ValuesOf("job"), None, &|_| true);
+    let _ = index.having(Terms::Names, "job");
     for matcher in [Matcher::equal("job", "a"), Matcher::equal("job", "")] {
         if let Ok(found) = index.select(&[matcher]) {
-            let _ = index.label_names(Some(&found));
+            let _ = index.witnesses(Terms::Names, Some(&found), &|_| true);
         }
     }
     let mut all = 0u64;

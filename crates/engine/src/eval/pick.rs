@@ -96,6 +96,9 @@ impl Evaluator<'_> {
                 return Err(EvalError::Execution(format!("Scalar value {} overflows int64", general(high))));
             }
         }
+        if let ([k], [], false) = (&params[..], &group.labels[..], group.without) {
+            keep_contenders(group.op, *k as usize, &mut columns.list);
+        }
         // What is picked depends on labels; these are the ones without a name that was dropped, merged or not.
         if !self.delayed() {
             for column in columns.list.iter_mut().filter(|column| column.drop_name) {
@@ -184,6 +187,15 @@ impl Evaluator<'_> {
                 keep(&mut kept[*at], &columns[*at], step);
             }
         }
+    }
+}
+
+/// Of one group at one step, leaves out the floats that `k` (at least 1) others are better than: their labels need no look.
+fn keep_contenders(op: AggregateOp, k: usize, columns: &mut Vec<Column>) {
+    let mut values: Vec<f64> = columns.iter().map(|c| c.floats[0]).filter(|v| !is_absent(*v)).collect();
+    if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) && k < values.len() {
+        let (_, last, _) = values.select_nth_unstable_by(k - 1, |a, b| by_value(op, *a, *b));
+        columns.retain(|c| is_absent(c.floats[0]) || by_value(op, c.floats[0], *last).is_le());
     }
 }
 

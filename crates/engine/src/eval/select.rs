@@ -74,6 +74,7 @@ impl Evaluator<'_> {
         while series.next_series(&mut data)? {
             self.ctx.budget.check()?;
             let samples = data.stamps.len() as u64;
+            self.ctx.budget.spend(self.steps() as u64)?;
             if let Some(progress) = self.reading.progress {
                 progress(SERIES_WORK + samples);
             }

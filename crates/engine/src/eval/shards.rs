@@ -31,7 +31,7 @@ impl Evaluator<'_> {
         fill: impl Fn(&Evaluator<'_>, &mut T) -> Result<(), EvalError> + Sync,
         join: impl Fn(&mut T, T) -> Result<(), EvalError>,
     ) -> Result<T, EvalError> {
-        let splits = !self.reading.is_split && splits();
+        let splits = !self.reading.is_split && !self.ctx.budget.is_in_place() && splits();
         let shares = if splits { self.shares(&new, &fill)? } else { Vec::new() };
         let mut made = shares.into_iter().map(|share| {
             self.note(|notes| notes.merge(share.notes.into_inner()));

@@ -203,7 +203,7 @@ fn pass_labels(buf: &[u8], mut at: usize, end: usize) -> usize {
 /// A sample field as every sender writes it: tag, length, value, timestamp of at most 8 bytes. `None` for any other
 /// form and near the buffer's end.
 #[inline]
-fn fast_sample(buf: &[u8], at: usize, end: usize) -> Option<(Sample, usize)> {
+pub(super) fn fast_sample(buf: &[u8], at: usize, end: usize) -> Option<(Sample, usize)> {
     let window: &[u8; 20] = buf.get(at..at + 20)?.try_into().ok()?;
     if window[0] != 0x12 || window[2] != 0x09 || window[11] != 0x10 {
         return None;

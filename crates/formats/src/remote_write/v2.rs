@@ -1,17 +1,17 @@
 //! Remote write 2.0: `io.prometheus.write.v2.Request`. Labels come as references into a table of symbols that holds
 //! for one request only, so they are written out as canonical label bytes; what repeats is counted after expansion.
 
-use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use hashbrown::HashSet;
 use model::labels::push_pair;
 use model::seam::{BatchSeries, WriteBatch};
 use model::{
     Exemplar, Labels, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL, TenantId, UNIT_LABEL,
 };
 
-use super::v1::{MAX_EXEMPLAR_LABELS, NO_LABEL_SET, TOO_LONG};
+use super::v1::{MAX_EXEMPLAR_LABELS, NO_LABEL_SET, TOO_LONG, fast_sample};
 use super::{Decoded, LeftOut, histogram};
 use crate::wire::{Kind, Wire, short_varint};
 use crate::{DecodeError, RequestLimits, check_limit};
@@ -23,12 +23,13 @@ pub(super) fn decode(
     typed: bool,
 ) -> Result<Decoded, DecodeError> {
     check_limit("body in bytes", body.len(), i32::MAX as usize)?;
-    let batch = WriteBatch { buffer: Vec::with_capacity(body.len()).into(), ..WriteBatch::new(tenant) };
     let mut decoder = Decoder {
         limits,
         typed,
         symbols: Vec::new(),
-        batch,
+        batch: WriteBatch::new(tenant),
+        buffer: Vec::new(),
+        all: Vec::new(),
         has_starts: false,
         has_histogram_starts: false,
         families: HashSet::new(),
@@ -69,15 +70,15 @@ pub(super) fn decode(
     }
     let n_series = series.len();
     let room = n_series.min(MAX_RESERVED / 64);
-    decoder.batch.series.reserve(room);
+    decoder.all.reserve(room);
     decoder.batch.samples.reserve(room);
     decoder.batch.starts.reserve(room);
     for (number, range) in series.into_iter().enumerate() {
         decoder.series(number, Wire::part(body, range, "timeseries"))?;
         if number == 0 {
             // Series of a request are much alike: what the first takes tells what all will, give or take a half.
-            let all = decoder.batch.buffer.len().saturating_mul(n_series + n_series / 2);
-            decoder.batch.buffer.reserve(all.min(MAX_RESERVED.min(limits.label_bytes())));
+            let all = decoder.buffer.len().saturating_mul(n_series + n_series / 2);
+            decoder.buffer.reserve(all.min(MAX_RESERVED.min(limits.label_bytes())));
         }
     }
     Ok(decoder.finish())
@@ -102,6 +103,9 @@ struct Decoder<'a> {
     /// `None` is one that is not UTF-8.
     symbols: Vec<Option<&'a str>>,
     batch: WriteBatch,
+    /// The batch's buffer and series: there they may be shared, which each change would have to look at.
+    buffer: Vec<u8>,
+    all: Vec<BatchSeries>,
     /// Whether any sample had a start timestamp.
     has_starts: bool,
     /// Whether any histogram had one.
@@ -134,6 +138,12 @@ impl<'a> Decoder<'a> {
         let mut metadata = None;
         let mut created = 0;
         while !wire.is_done() {
+            if let Some((sample, next)) = fast_sample(wire.buf, wire.at, wire.end) {
+                self.batch.samples.push(sample);
+                self.batch.starts.push(0);
+                wire.at = next;
+                continue;
+            }
             match wire.tag()? {
                 (1, kind) => references(&mut wire, kind, &mut self.refs)?,
                 (2, Kind::Bytes) => {
@@ -187,7 +197,7 @@ impl<'a> Decoder<'a> {
         }
         let labels = self.write_labels()?;
         let range = |first: usize, end: usize| first as u32..end as u32;
-        self.batch.series.push(BatchSeries {
+        self.all.push(BatchSeries {
             labels,
             samples: range(first.0, self.batch.samples.len()),
             histograms: range(first.1, self.batch.histograms.len()),
@@ -234,7 +244,7 @@ impl<'a> Decoder<'a> {
 
     /// Appends the labels in `self.pairs` to the buffer. A repeated name stays repeated, so that decoding fails.
     fn write_labels(&mut self) -> Result<Range<u32>, DecodeError> {
-        let buffer: &mut Vec<u8> = &mut self.batch.buffer;
+        let buffer = &mut self.buffer;
         let start = buffer.len();
         let limit = self.limits.label_bytes();
         self.written.resize(self.pairs.len(), (("", ""), 0));
@@ -322,12 +332,13 @@ impl<'a> Decoder<'a> {
         if self.typed {
             self.add_type(kind, unit_text);
         }
-        let family = family_of(name, kind);
-        if family.is_empty() || (kind == MetricKind::Unknown && help == 0 && unit == 0) {
+        let key = (name.as_ptr(), kind, help as u32, unit as u32);
+        let is_empty = kind == MetricKind::Unknown && help == 0 && unit == 0;
+        if is_empty || self.last_family.replace(key) == Some(key) || !self.families.insert(key) {
             return Ok(Ok(()));
         }
-        let key = (name.as_ptr(), kind, help as u32, unit as u32);
-        if self.last_family.replace(key) != Some(key) && self.families.insert(key) {
+        let family = family_of(name, kind);
+        if !family.is_empty() {
             self.metadata_bytes += family.len() + help_text.len() + unit_text.len();
             check_limit(
                 "bytes of metadata after expansion",
@@ -364,6 +375,7 @@ impl<'a> Decoder<'a> {
         if !self.has_histogram_starts {
             self.batch.histogram_starts = Vec::new();
         }
+        (self.batch.buffer, self.batch.series) = (self.buffer.into(), self.all.into());
         Decoded { batch: self.batch, left_out: self.left_out }
     }
 }

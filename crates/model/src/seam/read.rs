@@ -1,129 +1,14 @@
 //! Reading series: asked by `engine` and `query`, answered by `storage`, `replication` and `rpc`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::BoxFuture;
+use super::{BoxFuture, QueryBudget};
 use crate::digest::Digest;
 use crate::{
     Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId,
     TimeRange,
 };
-
-/// What bounds one query wherever it runs: cancellation, deadline (set by whoever owns a timer) and memory.
-/// Shared by all parts of a query; cheap to check.
-#[derive(Debug)]
-pub struct QueryBudget {
-    stopped: AtomicBool,
-    timed_out: AtomicBool,
-    used_bytes: AtomicU64,
-    peak_bytes: AtomicU64,
-    limit_bytes: u64,
-    samples: AtomicU64,
-    received_bytes: AtomicU64,
-    give_way: fn(),
-}
-
-impl QueryBudget {
-    /// A budget of `limit_bytes` (0 = no limit).
-    pub fn new(limit_bytes: u64) -> Arc<Self> {
-        Self::cooperative(limit_bytes, || ())
-    }
-
-    /// The same, whose every check calls `give_way`: there the query's thread may let others run.
-    pub fn cooperative(limit_bytes: u64, give_way: fn()) -> Arc<Self> {
-        Arc::new(Self {
-            give_way,
-            stopped: AtomicBool::new(false),
-            timed_out: AtomicBool::new(false),
-            used_bytes: AtomicU64::new(0),
-            peak_bytes: AtomicU64::new(0),
-            limit_bytes,
-            samples: AtomicU64::new(0),
-            received_bytes: AtomicU64::new(0),
-        })
-    }
-
-    /// A budget without limits.
-    pub fn unlimited() -> Arc<Self> {
-        Self::new(0)
-    }
-
-    /// Stops the query at its next check: the caller went away, or an operator cancelled it.
-    pub fn cancel(&self) {
-        self.stopped.store(true, Ordering::Relaxed);
-    }
-
-    /// Stops the query at its next check because its deadline passed.
-    pub fn time_out(&self) {
-        self.timed_out.store(true, Ordering::Relaxed);
-        self.stopped.store(true, Ordering::Relaxed);
-    }
-
-    /// Fails when the query should stop. To be called every few thousand samples, with no lock that writers need.
-    pub fn check(&self) -> Result<(), Failure> {
-        if !self.stopped.load(Ordering::Relaxed) {
-            (self.give_way)();
-            return Ok(());
-        }
-        if self.timed_out.load(Ordering::Relaxed) {
-            return Err(Failure::new(Code::Timeout, "query timed out in expression evaluation"));
-        }
-        Err(Failure::new(Code::Cancelled, "query was canceled in expression evaluation"))
-    }
-
-    /// Takes `bytes` of memory, or fails when the budget is used up.
-    pub fn charge(&self, bytes: u64) -> Result<(), Failure> {
-        let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.peak_bytes.fetch_max(used, Ordering::Relaxed);
-        if self.limit_bytes != 0 && used > self.limit_bytes {
-            return Err(Failure::new(
-                Code::TooMany,
-                format!(
-                    "query processing would load too much data into memory: limit {} bytes (--query.max-memory)",
-                    self.limit_bytes
-                ),
-            ));
-        }
-        Ok(())
-    }
-
-    /// Gives `bytes` back.
-    pub fn release(&self, bytes: u64) {
-        self.used_bytes.fetch_sub(bytes.min(self.used_bytes.load(Ordering::Relaxed)), Ordering::Relaxed);
-    }
-
-    /// Counts `samples` as touched, for the query's statistics: done once, by who reads them of a [`SeriesSource`].
-    pub fn count_samples(&self, samples: u64) {
-        self.samples.fetch_add(samples, Ordering::Relaxed);
-    }
-
-    /// Samples touched so far.
-    pub fn samples(&self) -> u64 {
-        self.samples.load(Ordering::Relaxed)
-    }
-
-    /// Counts `bytes` as received from other nodes, for the query's statistics.
-    pub fn count_received(&self, bytes: u64) {
-        self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Bytes received from other nodes so far.
-    pub fn received_bytes(&self) -> u64 {
-        self.received_bytes.load(Ordering::Relaxed)
-    }
-
-    /// The memory it may use, bytes; 0 = no limit.
-    pub fn limit_bytes(&self) -> u64 {
-        self.limit_bytes
-    }
-
-    /// The most memory that was in use at a time, bytes.
-    pub fn peak_bytes(&self) -> u64 {
-        self.peak_bytes.load(Ordering::Relaxed)
-    }
-}
 
 /// Which samples a selector wants.
 #[derive(Clone, Debug)]
@@ -145,6 +30,37 @@ pub struct Projection {
     pub labels: Option<Arc<[String]>>,
     /// Only the newest sample in the range.
     pub newest: bool,
+}
+
+/// The texts that a label call asks for.
+#[derive(Clone, Copy, Debug)]
+pub enum Terms<'n> {
+    /// The names of labels.
+    Names,
+    /// The values of this label.
+    ValuesOf(&'n str),
+}
+
+/// Names or values, each once. The order in which they came is kept, since that is nearly sorted.
+pub type FoundTerms = indexmap::IndexSet<String, hashbrown::DefaultHashBuilder>;
+
+impl Terms<'_> {
+    /// The first `limit` (0 = all) that `source` [adds](SeriesSource::add_terms), sorted.
+    pub fn sorted(
+        self,
+        source: &dyn SeriesSource,
+        request: &SelectRequest,
+        limit: usize,
+    ) -> Result<Vec<String>, Failure> {
+        let mut found = FoundTerms::default();
+        source.add_terms(request, self, limit, &mut found)?;
+        let mut all = Vec::from_iter(found);
+        all.sort();
+        if limit > 0 {
+            all.truncate(limit);
+        }
+        Ok(all)
+    }
 }
 
 /// Work on one shard of a source: is given the shard, and what to call once the work proves worth more threads. Says whether to
@@ -241,11 +157,9 @@ pub trait SeriesSource: Send + Sync {
         self.select(request)
     }
 
-    /// How many series match, if they are at most `limit` and their newest samples in the range can be selected just now without
-    /// waiting for a lock, the disk or the network. It waits for none of these itself.
-    fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
-        let _ = (request, limit);
-        None
+    /// Whether it announces its work and its waits to the request's budget, and so may be read [in place](QueryBudget::in_place).
+    fn announces_waits(&self) -> bool {
+        false
     }
 
     /// Does `work` on each of its shards, in any order and perhaps side by side, and returns true; or does nothing and returns
@@ -264,6 +178,22 @@ pub trait SeriesSource: Send + Sync {
     /// Values of label `name`, sorted, each once; at most `limit` (0 = all). Empty `matchers` means every series.
     fn label_values(&self, request: &SelectRequest, name: &str, limit: usize)
     -> Result<Vec<String>, Failure>;
+
+    /// Adds what [`SeriesSource::label_names`] or [`SeriesSource::label_values`] gives to `found`, in any order and perhaps more
+    /// than `limit`. What is there already need not be looked for.
+    fn add_terms(
+        &self,
+        request: &SelectRequest,
+        terms: Terms<'_>,
+        limit: usize,
+        found: &mut FoundTerms,
+    ) -> Result<(), Failure> {
+        found.extend(match terms {
+            Terms::Names => self.label_names(request, limit)?,
+            Terms::ValuesOf(name) => self.label_values(request, name, limit)?,
+        });
+        Ok(())
+    }
 
     /// The labels of all series of the tenant that have samples in the range, and perhaps of more; matchers are ignored. Fails with
     /// [`Code::Unimplemented`] where no index is at hand.

@@ -50,8 +50,7 @@ impl Out {
         let trail = differs.trailing_zeros() / 8;
         let len = 8 - lead - trail;
         self.0.push((lead << 4 | len) as u8);
-        let bytes = (differs << (lead * 8)).to_be_bytes();
-        self.0.extend_from_slice(&bytes[..len as usize]);
+        varint::push_sized(&mut self.0, (differs << (lead * 8)).swap_bytes(), len as usize);
     }
 }
 
@@ -131,9 +130,9 @@ impl<'a> In<'a> {
         if len == 0 || lead + len > 8 {
             return Err(Malformed("a float has an impossible length"));
         }
-        let mut bytes = [0; 8];
-        bytes[lead..lead + len].copy_from_slice(self.take(len)?);
-        Ok(before ^ u64::from_be_bytes(bytes))
+        let bytes = varint::read_sized(self.0, len).ok_or(Malformed("cut off"))?;
+        self.0 = &self.0[len..];
+        Ok(before ^ bytes.swap_bytes() >> (8 * lead))
     }
 
     /// Fails when bytes are left over.

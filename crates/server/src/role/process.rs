@@ -17,7 +17,7 @@ const LARGE: usize = 16 << 20;
 /// RocksDB's blocks from this size on go back to the system when it frees them, bytes.
 const LARGE_BLOCK: libc::c_int = 256 << 10;
 
-/// Has memory that was freed go back to the system: large buffers at once, everything else within seconds.
+/// Has memory that was freed go back to the system: large buffers at once, everything else within a second.
 pub(super) fn give_memory_back() {
     // RocksDB allocates by the system's allocator, which otherwise keeps ever larger blocks once it has freed one. (With
     // jemalloc in its place no tool that shifts the clock could be loaded before the program.)

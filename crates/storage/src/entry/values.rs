@@ -9,6 +9,8 @@
 //! | 10-12 | low bytes of the exclusive or | 6, 7, 8 |
 //! | 13-15 | high bytes of the exclusive or, the rest 0 | 2, 4, 6 |
 
+use model::varint::push_sized;
+
 use crate::codec::{DecodeError, Reader, unzigzag, zigzag};
 
 const LENGTHS: [u8; 16] = [1, 2, 3, 4, 7, 1, 2, 4, 3, 5, 6, 7, 8, 2, 4, 6];
@@ -32,9 +34,7 @@ pub(crate) fn encode(bases: &[u64], values: &[u64], scratch: &mut ValueScratch, 
             out[bitmap_at + i / 8] |= 1 << (i % 8);
             let (code, bytes) = choose(base, value);
             scratch.codes.push(code);
-            scratch
-                .payload
-                .extend_from_slice(&bytes.to_le_bytes()[..usize::from(LENGTHS[usize::from(code)])]);
+            push_sized(&mut scratch.payload, bytes, usize::from(LENGTHS[usize::from(code)]));
         }
     }
     for pair in scratch.codes.chunks(2) {
@@ -57,10 +57,7 @@ pub(crate) fn decode(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>)
         let Some(pair) = codes.get(k / 2) else { return Err(reader.invalid("changed bit")) };
         let code = pair >> (4 * (k % 2)) & 15;
         k += 1;
-        let part = reader.take(usize::from(LENGTHS[usize::from(code)]))?;
-        let mut word = [0; 8];
-        word[..part.len()].copy_from_slice(part);
-        out.push(undo(base, code, u64::from_le_bytes(word)));
+        out.push(undo(base, code, reader.uint_le(usize::from(LENGTHS[usize::from(code)]))?));
     }
     if k != changed {
         return Err(reader.invalid("changed bit"));

@@ -125,10 +125,13 @@ impl Tile {
                     return;
                 }
                 let first = dense.stamps.partition_point(|t| t < range.start());
-                for row in first..dense.stamps.len() {
-                    if dense.stamps[row] > *range.end() {
-                        break;
-                    }
+                let rows = first..dense.stamps.partition_point(|t| t <= range.end()).max(first);
+                if dense.samples == dense.stamps.len() * dense.stride {
+                    stamps.extend_from_slice(&dense.stamps[rows.clone()]);
+                    values.extend(rows.map(|row| f64::from_bits(dense.values[row * dense.stride + slot])));
+                    return;
+                }
+                for row in rows {
                     if dense.present[row * dense.words + slot / 64] >> (slot % 64) & 1 == 1 {
                         stamps.push(dense.stamps[row]);
                         values.push(f64::from_bits(dense.values[row * dense.stride + slot]));

@@ -64,6 +64,7 @@ impl Forward {
     }
 
     /// The pairs of `ordinal`, in the order of the labels' names; none if it is not there.
+    #[inline]
     pub(super) fn pairs(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
         let (block, at) = place(ordinal);
         let block = self.blocks.get(block).and_then(Option::as_deref);

@@ -6,11 +6,12 @@ use std::hash::BuildHasher;
 
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::labels::push_pair;
+use model::seam::Terms;
 use model::{Labels, Matcher};
 use roaring::RoaringBitmap;
 
 use super::forward::Forward;
-use super::postings::{Ids, Postings, Union};
+use super::postings::{Ids, Postings};
 use super::query::{self, View};
 use super::{IndexError, SeriesIndex, seal};
 use crate::blocks::Blocks;
@@ -58,6 +59,8 @@ pub(super) struct Pair {
     pub(super) name: u32,
     pub(super) value: Box<str>,
     pub(super) postings: Postings,
+    /// The last of them, which there takes up to three cache misses to get at.
+    last: u32,
 }
 
 impl MemIndex {
@@ -92,7 +95,9 @@ impl MemIndex {
         let mut more = Vec::new();
         for (name, value) in labels {
             let number = self.pair(name, value);
-            self.pairs[number].postings.insert(ordinal);
+            let pair = &mut self.pairs[number];
+            pair.postings.insert(ordinal);
+            pair.last = pair.last.max(ordinal);
             match pairs.get_mut(len) {
                 Some(slot) => {
                     *slot = number;
@@ -145,7 +150,9 @@ impl MemIndex {
         for number in touched {
             let pair = &mut self.pairs[number];
             pair.postings.remove_all(&ordinals);
-            if pair.postings.is_empty() {
+            if let Some(last) = pair.postings.ids().last() {
+                pair.last = last;
+            } else {
                 let hash = hash(&self.hasher, pair.name, &pair.value);
                 if let Ok(entry) = self.pair_numbers.find_entry(spread(hash), |(_, n)| *n == number) {
                     entry.remove();
@@ -217,23 +224,14 @@ impl MemIndex {
         }
     }
 
-    /// The values of label `name` whose last series `counts`, and all series of the other values.
-    pub(crate) fn values_by_last(
-        &self,
-        name: &str,
-        counts: impl Fn(u32) -> bool,
-    ) -> (Vec<String>, RoaringBitmap) {
-        let (mut values, mut rest) = (Vec::new(), Union::default());
-        let name = self.name_numbers.get(name).map(|number| &self.names[*number as usize]);
-        for number in name.map(|name| self.sorted_values(name)).unwrap_or_default() {
-            let Pair { value, postings, .. } = &self.pairs[number];
-            if postings.ids().last().is_some_and(&counts) {
-                values.push(value.to_string());
-            } else {
-                rest.add(&postings.ids());
-            }
-        }
-        (values, rest.finish())
+    /// Has the processor fetch the pairs of these series, so that their cache misses overlap.
+    pub(crate) fn prefetch(&self, ordinals: impl Iterator<Item = u32>) {
+        std::hint::black_box(ordinals.filter_map(|ordinal| self.forward.pairs(ordinal).next()).max());
+    }
+
+    /// How many values label `name` has.
+    pub(crate) fn n_values(&self, name: &str) -> usize {
+        self.name_numbers.get(name).map_or(0, |number| self.names[*number as usize].values())
     }
 
     /// Appends the sealed form, see [`super::SealedIndex`].
@@ -262,11 +260,6 @@ impl MemIndex {
         self.forward.pairs(ordinal)
     }
 
-    /// All pairs of a name, ascending by value.
-    pub(super) fn sorted_values(&self, name: &Name) -> Vec<u32> {
-        self.merged(name, "")
-    }
-
     /// The number of the pair, made if it is new.
     #[allow(clippy::cast_possible_truncation, reason = "2^32 pairs would not fit into memory")]
     fn pair(&mut self, name: &str, value: &str) -> u32 {
@@ -289,7 +282,7 @@ impl MemIndex {
         if let Some((_, number)) = self.pair_numbers.find(spread(hash_of_pair), same) {
             return *number;
         }
-        let pair = Pair { name: name_number, value: value.into(), postings: Postings::None };
+        let pair = Pair { name: name_number, value: value.into(), postings: Postings::None, last: 0 };
         let number = self.pairs.insert(pair);
         self.text_bytes += value.len();
         let entry = (hash_of_pair, number);
@@ -305,7 +298,7 @@ impl MemIndex {
         let many = name.fresh.len() * 8 > name.sorted.len() || name.fresh.len() >= MAX_FRESH;
         if name.fresh.len() > MIN_FRESH && many {
             let name = &self.names[name_number as usize];
-            let sorted = self.merged(name, "");
+            let sorted = self.sorted_values(name);
             let name = &mut self.names[name_number as usize];
             name.sorted = sorted;
             name.fresh.clear();
@@ -313,14 +306,10 @@ impl MemIndex {
         number
     }
 
-    /// The pairs of `name` whose values start with `prefix`, ascending by value.
-    fn merged(&self, name: &Name, prefix: &str) -> Vec<u32> {
+    /// All pairs of a name, ascending by value.
+    pub(super) fn sorted_values(&self, name: &Name) -> Vec<u32> {
         let value = |number: u32| &*self.pairs[number].value;
-        let start = name.sorted.partition_point(|n| value(*n) < prefix);
-        let len = name.sorted[start..].partition_point(|n| value(*n).starts_with(prefix));
-        let sorted = &name.sorted[start..start + len];
-        let mut fresh: Vec<u32> =
-            name.fresh.iter().copied().filter(|n| value(*n).starts_with(prefix)).collect();
+        let (sorted, mut fresh) = (&name.sorted[..], name.fresh.clone());
         fresh.sort_unstable_by(|a, b| value(*a).cmp(value(*b)));
         let mut merged = Vec::with_capacity(sorted.len() + fresh.len());
         let mut rest = sorted;
@@ -384,9 +373,23 @@ impl View for MemIndex {
         prefix: &str,
         each: &mut query::EachValue<'_, 's>,
     ) -> Result<(), IndexError> {
-        for number in self.merged(&self.names[name as usize], prefix) {
-            let pair = &self.pairs[number];
+        let Name { sorted, fresh, .. } = &self.names[name as usize];
+        let value = |number: &u32| &*self.pairs[*number].value;
+        let sorted = &sorted[sorted.partition_point(|n| value(n) < prefix)..];
+        let sorted = &sorted[..sorted.partition_point(|n| value(n).starts_with(prefix))];
+        for number in sorted.iter().chain(fresh.iter().filter(|n| value(n).starts_with(prefix))) {
+            let pair = &self.pairs[*number];
             if !each(&pair.value, &|| Ok(pair.postings.ids()))? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_last<'s>(&'s self, name: u32, each: &mut query::EachValue<'_, 's>) -> Result<(), IndexError> {
+        let Name { sorted, fresh, .. } = &self.names[name as usize];
+        for Pair { value, last, .. } in sorted.iter().chain(fresh).map(|number| &self.pairs[*number]) {
+            if !each(value, &|| Ok(Ids::Few(Cow::Borrowed(std::slice::from_ref(last)))))? {
                 break;
             }
         }
@@ -398,6 +401,7 @@ impl View for MemIndex {
     }
 
     fn visit_pairs(&self, within: &RoaringBitmap, each: &mut query::EachPairs<'_>) -> Result<(), IndexError> {
+        self.prefetch(within.iter().take(1 << 12));
         let mut pairs = Vec::new();
         for ordinal in within {
             pairs.clear();
@@ -419,12 +423,17 @@ impl SeriesIndex for MemIndex {
         query::select(self, matchers)
     }
 
-    fn label_names(&self, within: Option<&RoaringBitmap>) -> Result<Vec<String>, IndexError> {
-        query::label_names(self, within)
+    fn witnesses(
+        &self,
+        terms: Terms<'_>,
+        within: Option<&RoaringBitmap>,
+        wanted: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<(String, u32)>, IndexError> {
+        query::witnesses(self, terms, within, wanted)
     }
 
-    fn label_values(&self, name: &str, within: Option<&RoaringBitmap>) -> Result<Vec<String>, IndexError> {
-        query::label_values(self, name, within)
+    fn having(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
+        query::having(self, terms, term)
     }
 
     fn digest(&self) -> Result<model::digest::Digest, IndexError> {

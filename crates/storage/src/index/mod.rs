@@ -31,6 +31,7 @@ pub use sealed::SealedIndex;
 
 use std::borrow::Cow;
 
+use model::seam::Terms;
 use model::{Labels, Matcher};
 use roaring::RoaringBitmap;
 
@@ -64,11 +65,16 @@ pub trait SeriesIndex {
     /// The series that satisfy all `matchers`; all series when there is none.
     fn select(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError>;
 
-    /// Names of the labels of all series, or of those `within`; ascending.
-    fn label_names(&self, within: Option<&RoaringBitmap>) -> Result<Vec<String>, IndexError>;
+    /// The names or values that are `wanted` and that a series has, or one of those `within`; each with a late such series.
+    fn witnesses(
+        &self,
+        terms: Terms<'_>,
+        within: Option<&RoaringBitmap>,
+        wanted: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<(String, u32)>, IndexError>;
 
-    /// Values of label `name` of all series, or of those `within`; ascending.
-    fn label_values(&self, name: &str, within: Option<&RoaringBitmap>) -> Result<Vec<String>, IndexError>;
+    /// The series with the name or value `term`.
+    fn having(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError>;
 
     /// Names and values of all series.
     fn digest(&self) -> Result<model::digest::Digest, IndexError>;

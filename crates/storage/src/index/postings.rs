@@ -1,11 +1,14 @@
 //! The ordinals of one label pair: one, a few in a sorted list, or a bitmap.
 
 use std::borrow::Cow;
+use std::ops::RangeInclusive;
 
 use roaring::RoaringBitmap;
 
 /// Longer lists become bitmaps.
 const FEW: usize = 64;
+/// Fewer series than these are looked up in postings one by one.
+const NEAR: usize = 8;
 
 /// The ordinals of a pair in memory.
 #[derive(Clone, Debug)]
@@ -63,10 +66,6 @@ impl Postings {
                 }
             }
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        matches!(self, Self::None)
     }
 
     /// How many there are that are not `gone`.
@@ -131,9 +130,25 @@ impl Ids<'_> {
         }
     }
 
+    /// From the first to the last.
+    fn span(&self) -> Option<RangeInclusive<u32>> {
+        let first = match self {
+            Self::Few(few) => few.first().copied(),
+            Self::Many(many) => many.min(),
+        };
+        Some(first?..=self.last()?)
+    }
+
+    fn contains(&self, id: u32) -> bool {
+        match self {
+            Self::Few(few) => few.binary_search(&id).is_ok(),
+            Self::Many(many) => many.contains(id),
+        }
+    }
+
     pub(super) fn into_bitmap(self) -> RoaringBitmap {
         match self {
-            Self::Few(few) => few.iter().copied().collect(),
+            Self::Few(few) => bitmap(few.iter().copied()),
             Self::Many(many) => many.into_owned(),
         }
     }
@@ -141,15 +156,19 @@ impl Ids<'_> {
     /// What of `set` is among them.
     pub(super) fn intersect(&self, set: &RoaringBitmap) -> RoaringBitmap {
         match self {
-            Self::Few(few) => few.iter().copied().filter(|id| set.contains(*id)).collect(),
+            Self::Few(few) => bitmap(few.iter().copied().filter(|id| set.contains(*id))),
             Self::Many(many) => &**many & set,
         }
     }
 
-    pub(super) fn is_disjoint(&self, set: &RoaringBitmap) -> bool {
+    /// The last one that is in `set`.
+    pub(super) fn last_among(&self, set: &RoaringBitmap) -> Option<u32> {
+        // The series of a value mostly lie together: then this is it, or there is none.
+        let last = set.range(self.span()?).next_back()?;
         match self {
-            Self::Few(few) => !few.iter().any(|id| set.contains(*id)),
-            Self::Many(many) => !self.last().is_some_and(|id| set.contains(id)) && many.is_disjoint(set),
+            Self::Few(few) => few.iter().rev().copied().find(|id| *id <= last && set.contains(*id)),
+            Self::Many(many) if many.len() < set.len() => many.range(..=last).rfind(|id| set.contains(*id)),
+            Self::Many(many) => set.range(..=last).rfind(|id| many.contains(*id)),
         }
     }
 
@@ -163,15 +182,32 @@ impl Ids<'_> {
     }
 }
 
+/// The set of `ids`; quickly where they ascend.
+pub(super) fn bitmap(ids: impl Iterator<Item = u32> + Clone) -> RoaringBitmap {
+    RoaringBitmap::from_sorted_iter(ids.clone()).unwrap_or_else(|_| ids.collect())
+}
+
 /// Collects the union of many postings: short ones in a list that is sorted once.
-#[derive(Debug, Default)]
-pub(super) struct Union {
+#[derive(Debug)]
+pub(super) struct Union<'w> {
+    within: Option<&'w RoaringBitmap>,
     few: Vec<u32>,
     many: RoaringBitmap,
 }
 
-impl Union {
+impl<'w> Union<'w> {
+    /// An empty one that takes all series, or only those `within`.
+    pub(super) fn within(within: Option<&'w RoaringBitmap>) -> Self {
+        Self { within, few: Vec::new(), many: RoaringBitmap::new() }
+    }
+
     pub(super) fn add(&mut self, ids: &Ids<'_>) {
+        // The series of a value mostly lie together, and few of the others there.
+        if let (Some(set), Some(span)) = (self.within, ids.span())
+            && set.range(span.clone()).take(NEAR).count() < NEAR
+        {
+            return self.few.extend(set.range(span).filter(|id| ids.contains(*id)));
+        }
         match ids {
             Ids::Few(few) => self.few.extend_from_slice(few),
             Ids::Many(many) => self.many |= &**many,
@@ -179,10 +215,47 @@ impl Union {
     }
 
     pub(super) fn finish(mut self) -> RoaringBitmap {
-        if !self.few.is_empty() {
-            self.few.sort_unstable();
-            self.many |= self.few.into_iter().collect::<RoaringBitmap>();
+        self.few.sort_unstable();
+        self.many |= bitmap(self.few.iter().copied());
+        if let Some(set) = self.within {
+            self.many &= set;
         }
         self.many
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Stretches of every or every other ordinal around the ends of containers, in each form that these have.
+    fn set() -> impl Strategy<Value = RoaringBitmap> {
+        let length = prop_oneof![4 => 1u32..12, 2 => 1u32..300, 1 => 1u32..20_000];
+        let stretch = (0u32..3, 65_200u32..65_800, length, 1usize..3);
+        (prop::collection::vec(stretch, 0..8), any::<bool>()).prop_map(|(stretches, optimized)| {
+            let ids = |(container, first, length, step)| {
+                (first..first + length).step_by(step).map(move |id| id + (container << 16))
+            };
+            let mut set: RoaringBitmap = stretches.into_iter().flat_map(ids).collect();
+            if optimized {
+                set.optimize();
+            }
+            set
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn short_cuts_give_what_an_intersection_gives(postings in set(), within in set()) {
+            let both = &postings & &within;
+            for ids in [Ids::Few(postings.iter().collect()), Ids::Many(Cow::Borrowed(&postings))] {
+                prop_assert_eq!(ids.last_among(&within), both.max());
+                let mut union = Union::within(Some(&within));
+                union.add(&ids);
+                prop_assert!(union.finish().iter().eq(&both));
+            }
+        }
     }
 }

@@ -5,13 +5,14 @@
 
 use std::borrow::Cow;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use model::digest::Digest;
+use model::seam::Terms;
 use model::{MatchOp, Matcher};
 use roaring::RoaringBitmap;
 
 use super::IndexError;
-use super::postings::{Ids, Union};
+use super::postings::{Ids, Union, bitmap};
 
 /// Is given a value and how to get its postings; says whether to go on.
 pub(super) type EachValue<'a, 'i> =
@@ -34,13 +35,17 @@ pub(super) trait View {
     fn values(&self, name: u32) -> Result<usize, IndexError>;
     /// The series with that pair.
     fn find(&self, name: u32, value: &str) -> Result<Option<Ids<'_>>, IndexError>;
-    /// The values of a name that start with `prefix`, ascending.
+    /// The values of a name that start with `prefix`; nearly all of them ascending.
     fn visit_values<'s>(
         &'s self,
         name: u32,
         prefix: &str,
         each: &mut EachValue<'_, 's>,
     ) -> Result<(), IndexError>;
+    /// All values of a name, as [`Self::visit_values`]; postings may be cut to their last series.
+    fn visit_last<'s>(&'s self, name: u32, each: &mut EachValue<'_, 's>) -> Result<(), IndexError> {
+        self.visit_values(name, "", each)
+    }
     /// The text of a value that [`Self::visit_pairs`] gave.
     fn value(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
     /// The pairs of each series `within` that exists, ascending.
@@ -108,8 +113,8 @@ pub(super) fn select<V: View>(view: &V, matchers: &[Matcher]) -> Result<RoaringB
         result = Some(match result {
             Some(set) if set.is_empty() => return Ok(set),
             Some(set) if filter_is_cheaper(view, &set, matcher, name)? => filter(view, &set, matcher, name)?,
-            Some(set) => set & with_value(view, matcher, name, true)?,
-            None => with_value(view, matcher, name, true)?,
+            Some(set) => with_value(view, matcher, name, true, Some(&set))?,
+            None => with_value(view, matcher, name, true, None)?,
         });
     }
     let mut result = result.unwrap_or_else(|| view.series().clone());
@@ -126,7 +131,7 @@ pub(super) fn select<V: View>(view: &V, matchers: &[Matcher]) -> Result<RoaringB
         } else if filter_is_cheaper(view, &result, matcher, name)? {
             result = filter(view, &result, matcher, name)?;
         } else {
-            result -= with_value(view, matcher, name, false)?;
+            result -= with_value(view, matcher, name, false, Some(&result))?;
         }
     }
     Ok(result)
@@ -184,17 +189,18 @@ fn filter<V: View>(
         }
         Ok(true)
     })?;
-    Ok(result.into_iter().collect())
+    Ok(bitmap(result.iter().copied()))
 }
 
-/// The series that have a value that the matcher says `verdict` to.
+/// The series, or those `within`, that have a value that the matcher says `verdict` to.
 fn with_value<V: View>(
     view: &V,
     matcher: &Matcher,
     name: u32,
     verdict: bool,
+    within: Option<&RoaringBitmap>,
 ) -> Result<RoaringBitmap, IndexError> {
-    let mut union = Union::default();
+    let mut union = Union::within(within);
     let negated = matches!(matcher.op(), MatchOp::NotEqual | MatchOp::NotRegex);
     // The values that the expression itself matches are the wanted ones.
     let direct = negated != verdict;
@@ -220,85 +226,95 @@ fn with_value<V: View>(
     Ok(union.finish())
 }
 
-/// Names of the labels of the series `within`.
-pub(super) fn label_names<V: View>(
+/// See [`super::SeriesIndex::witnesses`].
+pub(super) fn witnesses<V: View>(
     view: &V,
+    terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
-) -> Result<Vec<String>, IndexError> {
-    let mut names: Vec<(u32, String)> = Vec::new();
-    view.visit_names(&mut |number, name| names.push((number, name.to_owned())))?;
-    if let Some(within) = within {
-        let mut found: HashSet<u32> = HashSet::new();
-        if within.len() <= 1024 {
-            view.visit_pairs(within, &mut |_, pairs| {
-                found.extend(pairs.iter().map(|(name, _)| *name));
-                Ok(true)
-            })?;
-        } else {
-            for (number, _) in &names {
-                view.visit_values(*number, "", &mut |_, ids| {
-                    let apart = ids()?.is_disjoint(within);
-                    if !apart {
-                        found.insert(*number);
-                    }
-                    Ok(apart)
+    wanted: &dyn Fn(&str) -> bool,
+) -> Result<Vec<(String, u32)>, IndexError> {
+    let witness = |ids: Ids<'_>| within.map_or_else(|| ids.last(), |set| ids.last_among(set));
+    let mut found = Vec::new();
+    // Where series are few, their pairs tell: the last series by the number of a name, or of a value of one.
+    let last_by_pairs = |set, number: &dyn Fn(&(u32, u32)) -> Option<u32>| {
+        let mut last: HashMap<u32, u32> = HashMap::new();
+        view.visit_pairs(set, &mut |ordinal, pairs| {
+            last.extend(pairs.iter().filter_map(number).map(|number| (number, ordinal)));
+            Ok(true)
+        })?;
+        Ok::<_, IndexError>(last)
+    };
+    let Terms::ValuesOf(name) = terms else {
+        let few = within.filter(|set| set.len() <= 1024);
+        let last = few.map(|set| last_by_pairs(set, &|(name, _)| Some(*name))).transpose()?;
+        for (number, name) in names(view)?.into_iter().filter(|(_, name)| wanted(name)) {
+            let mut series = last.as_ref().and_then(|last| last.get(&number).copied());
+            if last.is_none() {
+                view.visit_values(number, "", &mut |_, ids| {
+                    series = witness(ids()?);
+                    Ok(series.is_none())
                 })?;
             }
+            found.extend(series.map(|series| (name, series)));
         }
-        names.retain(|(number, _)| found.contains(number));
+        return Ok(found);
+    };
+    let Some(name) = view.name(name)? else { return Ok(found) };
+    let n_values = view.values(name)?;
+    if let Some(few) = within.filter(|set| set.len() * V::PAIRS_COST < n_values as u64) {
+        for (value, series) in last_by_pairs(few, &|(of, value)| (*of == name).then_some(*value))? {
+            let value = view.value(name, value)?;
+            found.extend(wanted(&value).then(|| (value.into_owned(), series)));
+        }
+        return Ok(found);
     }
-    Ok(names.into_iter().map(|(_, name)| name).collect())
+    found.reserve(n_values.min(1 << 12));
+    let each: &mut EachValue<'_, '_> = &mut |value, ids| {
+        if wanted(value) {
+            found.extend(witness(ids()?).map(|series| (value.to_owned(), series)));
+        }
+        Ok(true)
+    };
+    if within.is_some() {
+        view.visit_values(name, "", each)?
+    } else {
+        view.visit_last(name, each)?
+    }
+    Ok(found)
 }
 
-/// Values of label `name` of the series `within`.
-pub(super) fn label_values<V: View>(
-    view: &V,
-    name: &str,
-    within: Option<&RoaringBitmap>,
-) -> Result<Vec<String>, IndexError> {
-    let Some(name) = view.name(name)? else { return Ok(Vec::new()) };
-    let n_values = view.values(name)?;
-    let mut values = Vec::new();
-    match within {
-        None => {
-            values.reserve(n_values);
-            view.visit_values(name, "", &mut |value, _| {
-                values.push(value.to_owned());
-                Ok(true)
-            })?;
-        }
-        Some(within) if within.len() * V::PAIRS_COST < n_values as u64 => {
-            let mut found: HashSet<u32> = HashSet::new();
-            view.visit_pairs(within, &mut |_, pairs| {
-                found.extend(pairs.iter().filter(|(n, _)| *n == name).map(|(_, value)| *value));
-                Ok(true)
-            })?;
-            for value in found {
-                values.push(view.value(name, value)?.into_owned());
-            }
-            values.sort_unstable();
-        }
-        Some(within) => {
-            view.visit_values(name, "", &mut |value, ids| {
-                if !ids()?.is_disjoint(within) {
-                    values.push(value.to_owned());
-                }
-                Ok(true)
-            })?;
-        }
+/// See [`super::SeriesIndex::having`].
+pub(super) fn having<V: View>(view: &V, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
+    let (name, value) = match terms {
+        Terms::Names => (term, None),
+        Terms::ValuesOf(name) => (name, Some(term)),
+    };
+    let Some(name) = view.name(name)? else { return Ok(RoaringBitmap::new()) };
+    if let Some(value) = value {
+        return Ok(view.find(name, value)?.map(Ids::into_bitmap).unwrap_or_default());
     }
-    Ok(values)
+    let mut union = Union::within(None);
+    view.visit_values(name, "", &mut |_, ids| {
+        union.add(&ids()?);
+        Ok(true)
+    })?;
+    Ok(union.finish())
+}
+
+/// All names with their numbers, ascending.
+fn names<V: View>(view: &V) -> Result<Vec<(u32, String)>, IndexError> {
+    let mut names = Vec::new();
+    view.visit_names(&mut |number, name| names.push((number, name.to_owned())))?;
+    Ok(names)
 }
 
 /// Names and values of all series; values that are too many for it are not read.
 pub(super) fn digest<V: View>(view: &V) -> Result<Digest, IndexError> {
-    let mut names: Vec<(u32, String)> = Vec::new();
-    view.visit_names(&mut |number, name| names.push((number, name.to_owned())))?;
     let mut digest = Digest::default();
-    for (number, name) in names {
+    for (number, name) in names(view)? {
         let are_few = view.values(number)? <= Digest::most_values(&name);
-        let values = are_few.then(|| label_values(view, &name, None)).transpose()?;
-        digest.add(name, values.map(|values| values.into_iter().collect()));
+        let values = are_few.then(|| witnesses(view, Terms::ValuesOf(&name), None, &|_| true)).transpose()?;
+        digest.add(name, values.map(|values| values.into_iter().map(|(value, _)| value).collect()));
     }
     Ok(digest)
 }

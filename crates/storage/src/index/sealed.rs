@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use model::labels::push_pair;
+use model::seam::Terms;
 use model::varint::{self, VarintError};
 use model::{Labels, Matcher};
 use roaring::RoaringBitmap;
@@ -324,12 +325,17 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         query::select(self, matchers)
     }
 
-    fn label_names(&self, within: Option<&RoaringBitmap>) -> Result<Vec<String>, IndexError> {
-        query::label_names(self, within)
+    fn witnesses(
+        &self,
+        terms: Terms<'_>,
+        within: Option<&RoaringBitmap>,
+        wanted: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<(String, u32)>, IndexError> {
+        query::witnesses(self, terms, within, wanted)
     }
 
-    fn label_values(&self, name: &str, within: Option<&RoaringBitmap>) -> Result<Vec<String>, IndexError> {
-        query::label_values(self, name, within)
+    fn having(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
+        query::having(self, terms, term)
     }
 
     fn digest(&self) -> Result<model::digest::Digest, IndexError> {

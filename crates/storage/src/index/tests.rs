@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use model::seam::Terms;
 use model::{Labels, MatchOp, Matcher};
 use proptest::prelude::*;
 use roaring::RoaringBitmap;
@@ -15,6 +16,12 @@ fn scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
     model.iter().filter(|(_, labels)| satisfies(labels)).map(|(ordinal, _)| *ordinal).collect()
 }
 
+fn sorted(index: &dyn SeriesIndex, terms: Terms<'_>, within: Option<&RoaringBitmap>) -> Vec<String> {
+    let mut all = index.witnesses(terms, within, &|_| true).unwrap();
+    all.sort();
+    all.into_iter().map(|(term, _)| term).collect()
+}
+
 fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
     let expected = scan(model, matchers);
     assert_eq!(index.select(matchers).unwrap(), expected, "{matchers:?}");
@@ -23,10 +30,23 @@ fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
         let of: Vec<&Labels> =
             model.iter().filter(|(o, _)| within.is_none_or(|w| w.contains(**o))).map(|(_, l)| l).collect();
         let names: BTreeSet<&str> = of.iter().flat_map(|l| l.iter()).map(|(n, _)| n).collect();
-        assert_eq!(index.label_names(within).unwrap(), Vec::from_iter(names));
+        assert_eq!(sorted(index, Terms::Names, within), Vec::from_iter(names));
         for name in ["__name__", "a", "b", "nothing"] {
             let values: BTreeSet<&str> = of.iter().filter_map(|l| l.get(name)).collect();
-            assert_eq!(index.label_values(name, within).unwrap(), Vec::from_iter(values), "{name}");
+            assert_eq!(sorted(index, Terms::ValuesOf(name), within), Vec::from_iter(values), "{name}");
+        }
+        for terms in [Terms::Names, Terms::ValuesOf("a")] {
+            for (term, witness) in index.witnesses(terms, within, &|term| term != "v1").unwrap() {
+                let has = |labels: &Labels| match terms {
+                    Terms::Names => labels.get(&term).is_some(),
+                    Terms::ValuesOf(name) => labels.get(name) == Some(&term),
+                };
+                assert!(term != "v1" && has(&model[&witness]) && within.is_none_or(|w| w.contains(witness)));
+                if matchers.is_empty() {
+                    let all = model.iter().filter(|(_, labels)| has(labels)).map(|(ordinal, _)| *ordinal);
+                    assert_eq!(index.having(terms, &term).unwrap(), all.collect(), "{term}");
+                }
+            }
         }
     }
     let mut labels = Model::new();

@@ -35,10 +35,11 @@ pub(crate) type SharedPage = Arc<PageReader<Arc<[u8]>>>;
 #[derive(Debug, Default)]
 pub struct PageScratch {
     columns: Vec<Vec<i64>>,
+    /// The bytes that the first column was decoded from: the pages of a source's groups mostly have the same.
+    first_coded: Vec<u8>,
     /// Bit k: column k is decoded.
     decoded: u64,
     stamps: Vec<i64>,
-    values: Vec<f64>,
     positions: Vec<i64>,
     starts: Vec<i64>,
 }
@@ -112,6 +113,18 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         self.table.series.binary_search_by_key(&slot, |entry| entry.slot).ok()
     }
 
+    /// Has the processor fetch what [`Self::read`] will need for `slot`. Done for several pages in a row, their cache misses
+    /// overlap; they are most of the time of a query that wants one series of each page.
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        let Some(entry) = self.table.series.get(slot as usize % MAX_SERIES).map(PackedEntry::unpack) else {
+            return;
+        };
+        let stamps = self.table.columns.first().map_or(0, |column| column.start);
+        let byte = |at: usize| self.bytes().get(at).copied().unwrap_or(0);
+        std::hint::black_box(byte(stamps) ^ byte(entry.start) ^ byte(entry.start + entry.len));
+    }
+
     /// The memory of its bytes and tables.
     pub(crate) fn memory(&self) -> usize {
         size_of::<Self>()
@@ -139,7 +152,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let bytes = self.blob(entry);
         let mut reader = Reader { bytes, at: 0 };
         self.decode_column(entry.column, scratch)?;
-        let PageScratch { columns, stamps, values, positions, starts, .. } = scratch;
+        let PageScratch { columns, stamps, positions, starts, .. } = scratch;
         let column = &columns[entry.column];
         let stamps: &[i64] = if entry.flags & PRESENCE != 0 {
             stamps.clear();
@@ -163,14 +176,8 @@ impl<B: AsRef<[u8]>> PageReader<B> {
             [SAME_AS, position] => self.values_of(usize::from(*position), entry)?,
             bytes => bytes,
         };
-        if (low, high) == (0, entry.rows) {
-            out.values.truncate(before);
-            chunk::decode_values(column_bytes, entry.rows, &mut out.values).map_err(damaged)?;
-        } else {
-            values.clear();
-            chunk::decode_values(column_bytes, entry.rows, values).map_err(damaged)?;
-            out.values.extend_from_slice(&values[low..high]);
-        }
+        out.values.truncate(before);
+        chunk::decode_rows(column_bytes, entry.rows, low..high, &mut out.values).map_err(damaged)?;
         out.stamps.extend_from_slice(&stamps[low..high]);
 
         if entry.flags & HISTOGRAMS != 0 {
@@ -230,12 +237,20 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         }
         let entry = self.table.columns[column];
         let stamps = &mut scratch.columns[column];
-        stamps.clear();
         let bytes = &self.bytes.as_ref()[entry.start..entry.start + entry.len];
-        chunk::decode_stamps(bytes, entry.rows, stamps)
-            .map_err(|error| PageError::Stamps { column, error })?;
-        if !stamps.is_sorted_by(|a, b| a < b) {
-            return Err(PageError::Format("order of stamps"));
+        let is_known =
+            column == 0 && stamps.len() == entry.rows && !bytes.is_empty() && scratch.first_coded == bytes;
+        if !is_known {
+            stamps.clear();
+            scratch.first_coded.clear();
+            chunk::decode_stamps(bytes, entry.rows, stamps)
+                .map_err(|error| PageError::Stamps { column, error })?;
+            if !stamps.is_sorted_by(|a, b| a < b) {
+                return Err(PageError::Format("order of stamps"));
+            }
+            if column == 0 {
+                scratch.first_coded.extend_from_slice(bytes);
+            }
         }
         scratch.decoded |= 1 << column;
         Ok(())

@@ -13,7 +13,8 @@
 //! | `look_up.rs` | what is stored already, for plans |
 //! | `pick.rs` | which series a request is about |
 //! | `read.rs` | their samples |
-//! | `present.rs` | which of them have samples in a range: label calls |
+//! | `present.rs` | which of them have samples in a range |
+//! | `terms.rs` | the names and values of their labels |
 //! | `days.rs` | partitions |
 //! | `day_index.rs` | their sealed indexes |
 //! | `merge.rs` | background work: merge pages, seal indexes, drop what expired |
@@ -44,6 +45,7 @@ mod planner;
 mod present;
 mod read;
 mod seal;
+mod terms;
 #[cfg(test)]
 mod tests;
 mod transfer;

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use model::TimeRange;
+use model::seam::QueryBudget;
+use model::{Failure, TimeRange};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
@@ -19,6 +20,9 @@ use crate::page::{PageReader, SharedPage};
 const USUAL_BYTES: usize = 16 << 10;
 /// Memory of an entry without pages, bytes.
 const ENTRY_BYTES: usize = 200;
+
+/// What it costs to read a series of a page, in samples.
+const PAGE_WORK: u64 = 64;
 
 /// Day, shard, and source with group.
 type Key = (i64, u32, (u32, u32));
@@ -81,8 +85,9 @@ impl<'a> StoredPages<'a> {
         day: i64,
         group: (u32, u32),
         range: TimeRange,
+        budget: &QueryBudget,
         each: impl FnMut(&SharedPage),
-    ) -> Result<(), StorageError> {
+    ) -> Result<(), Failure> {
         let (shard, version) = (self.shard, self.version);
         let (key, prefix) = ((day, shard.id.0, group), keys::group(day, shard.id, group.0, group.1));
         let is_enough = |kept: &Arc<Pages>| {
@@ -93,12 +98,16 @@ impl<'a> StoredPages<'a> {
         let found = match shard.page_cache.0.get(&key).filter(is_enough) {
             Some(kept) => kept,
             None => {
+                budget.may_wait()?;
                 let read = Arc::new(self.read(&prefix, range)?);
                 shard.page_cache.0.insert(key, Arc::clone(&read));
                 read
             }
         };
-        found.pages.iter().filter(|page| page.overlaps(range)).for_each(each);
+        // Counted first, so that their cache misses overlap.
+        let wanted = found.pages.iter().filter(|page| page.overlaps(range));
+        budget.spend(PAGE_WORK * wanted.clone().count() as u64)?;
+        wanted.for_each(each);
         Ok(())
     }
 

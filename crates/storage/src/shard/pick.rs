@@ -6,6 +6,7 @@
 use hashbrown::{HashMap, HashSet};
 use model::seam::{Projection, SelectRequest};
 use model::{Code, Failure, Labels, MatchOp, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
+use parking_lot::RwLockReadGuard;
 use roaring::RoaringBitmap;
 
 use super::{CHUNK, Shard};
@@ -13,6 +14,9 @@ use crate::StorageError;
 use crate::head::{DAY_MS, Head, Tombstone};
 use crate::index::{IndexError, SeriesIndex};
 use crate::page::MAX_SERIES;
+
+/// What it costs to find a series and its labels, in samples; generous, so that a try in place that will not do ends early.
+const SERIES_WORK: u64 = 192;
 
 /// Where samples of a series are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,6 +27,7 @@ pub(super) struct Place {
 }
 
 impl Place {
+    #[inline]
     fn of(head: &Head, sid: u32) -> Self {
         let (source, slot) = head.series.place(sid);
         Self { source, slot, reference: head.series.reference(sid) }
@@ -60,9 +65,21 @@ pub(super) enum Presence {
     Unknown,
 }
 
-/// Whether series `sid` of the head has samples in `range`, staleness markers aside.
-pub(super) fn presence(head: &Head, sid: u32, range: TimeRange) -> Presence {
-    let (source, slot) = head.series.place(sid);
+/// Where these series of the head are, and what is known of their samples in `range`. Step by step for all, so that their cache
+/// misses overlap.
+pub(super) fn locate(
+    head: &Head,
+    sids: impl Iterator<Item = u32>,
+    range: TimeRange,
+) -> Vec<(Place, Presence)> {
+    let mut all: Vec<_> = sids.map(|sid| (Place::of(head, sid), Presence::Unknown)).collect();
+    all.iter_mut().for_each(|(place, known)| *known = presence(head, *place, range));
+    all
+}
+
+/// Whether a series of the head has samples in `range`, staleness markers aside.
+#[inline]
+fn presence(head: &Head, Place { source, slot, .. }: Place, range: TimeRange) -> Presence {
     let source = &head.sources[source as usize];
     let state = &source.slots[slot as usize];
     if state.last <= range.after {
@@ -152,32 +169,20 @@ impl Shard {
         Ok(refs)
     }
 
-    /// See [`model::seam::SeriesSource::newest_in_memory`].
-    pub(super) fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
+    /// Takes `picking` for reading, and announces what may take long whatever the number of series.
+    pub(super) fn begin_picking(&self, request: &SelectRequest) -> Result<RwLockReadGuard<'_, ()>, Failure> {
         // Any other matcher may have to look at all values of its label.
         let is_one_posting = |matcher: &Matcher| matcher.op() == MatchOp::Equal && !matcher.matches_empty();
-        if !request.matchers.iter().all(is_one_posting) || !self.indexed_days(request.range).is_empty() {
-            return None;
-        }
-        let (_picking, state) = (self.picking.try_read()?, self.state.try_read()?);
-        let head = &state.head;
-        let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Some(0) };
-        let ids = head.indexes[tenant as usize].select(&request.matchers).ok()?;
-        let count = usize::try_from(ids.len()).ok().filter(|count| *count <= limit)?;
-        let range = clip(head, request.range);
-        let is_at_hand = |sid| {
-            let place = Place::of(head, sid);
-            match presence(head, sid, range) {
-                Presence::None => true,
-                Presence::Unknown => false,
-                Presence::Some => {
-                    !head.series.is_evicted(sid)
-                        && !is_deleted(&head.tombstones, place.reference, range)
-                        && newest_float(head, place).is_some()
-                }
-            }
+        let is_quick = || {
+            request.matchers.iter().all(is_one_posting)
+                && !self.picking.is_locked_exclusive()
+                && !self.state.is_locked_exclusive()
+                && self.indexed_days(request.range).is_empty()
         };
-        ids.iter().all(is_at_hand).then_some(count)
+        if request.budget.is_in_place() && !is_quick() {
+            request.budget.may_wait()?;
+        }
+        Ok(self.picking.read())
     }
 
     /// The series that match `request`, each set of labels once, with their labels: those of the head that may have samples
@@ -204,6 +209,7 @@ impl Shard {
             let ids = ids.map_err(|e| index_failure(&e))?;
             (tenant, clip(head, request.range), ids, head.tombstones.clone())
         };
+        request.budget.spend(SERIES_WORK * ids.len())?;
         let days = self.indexed_days(range);
         let names = projection.labels.as_deref().filter(|_| days.is_empty());
         let mut picks = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
@@ -212,14 +218,14 @@ impl Shard {
             request.budget.check()?;
             let state = self.readable()?;
             let head = &state.head;
+            head.indexes[tenant as usize].prefetch(part.iter().copied());
             let mut labels_of = head.indexes[tenant as usize].label_reader(names);
-            for sid in part {
-                let known = if refs.is_some() { Presence::Unknown } else { presence(head, sid, range) };
+            for (&sid, (place, known)) in part.iter().zip(locate(head, part.iter().copied(), range)) {
+                let known = if refs.is_some() { Presence::Unknown } else { known };
                 if known == Presence::None {
                     continue;
                 }
                 may_repeat |= head.series.is_evicted(sid);
-                let place = Place::of(head, sid);
                 let sure = known == Presence::Some && !is_deleted(&tombstones, place.reference, range);
                 let newest = if sure && projection.newest { newest_float(head, place) } else { None };
                 picks.push(Pick { labels: labels_of(sid), place, more: Vec::new(), sure, newest });

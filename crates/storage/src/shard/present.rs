@@ -1,9 +1,8 @@
-//! Label names, label values and series of what has samples in a range that no deletion hides.
+//! Which series have samples in a range that no deletion hides.
 //!
 //! Indexes answer first, with what is known of each series: the newest sample of those in the head, the day of those in a
-//! sealed index. Samples are read only of series that could add something and of which neither tells.
+//! sealed index. Samples are read only of series of which neither tells.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use model::digest::Digest;
@@ -12,25 +11,11 @@ use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::Shard;
-use super::day_index::DayIndex;
-use super::pick::{
-    Pick, Place, Presence, chunks, clip, index_failure, is_deleted, is_whole, presence, times_of,
-};
+use super::pick::{Pick, Place, index_failure};
 use super::read::Charge;
+use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
-use crate::head::{Head, Tombstone, day_of};
-use crate::index::{IndexError, SeriesIndex};
-
-/// Asks an index for names or values: of all its series or of those given.
-type Ask<'a> = dyn Fn(&dyn SeriesIndex, Option<&RoaringBitmap>) -> Result<Vec<String>, IndexError> + 'a;
-/// Gives the names or values of a series.
-type Terms<'a> = dyn Fn(&Labels, &mut dyn FnMut(&str)) + 'a;
-
-/// Series of an index of which only their samples tell whether they count.
-enum Unknown {
-    Head(RoaringBitmap),
-    Day(Arc<DayIndex>, RoaringBitmap),
-}
+use crate::index::SeriesIndex;
 
 impl Shard {
     /// Labels of the series that match and have samples in the range, at most `limit` (0 = all).
@@ -70,30 +55,6 @@ impl Shard {
             all.truncate(limit);
         }
         Ok(all)
-    }
-
-    /// Names of the labels of those series, ascending.
-    pub(super) fn names_with_data(
-        &self,
-        request: &SelectRequest,
-        limit: usize,
-    ) -> Result<Vec<String>, Failure> {
-        let ask = |index: &dyn SeriesIndex, within: Option<&RoaringBitmap>| index.label_names(within);
-        let terms =
-            |labels: &Labels, each: &mut dyn FnMut(&str)| labels.iter().for_each(|(name, _)| each(name));
-        self.terms_with_data(request, None, limit, &ask, &terms)
-    }
-
-    /// Values of label `name` of those series, ascending.
-    pub(super) fn values_with_data(
-        &self,
-        request: &SelectRequest,
-        name: &str,
-        limit: usize,
-    ) -> Result<Vec<String>, Failure> {
-        let ask = |index: &dyn SeriesIndex, within: Option<&RoaringBitmap>| index.label_values(name, within);
-        let terms = |labels: &Labels, each: &mut dyn FnMut(&str)| labels.get(name).into_iter().for_each(each);
-        self.terms_with_data(request, Some(name), limit, &ask, &terms)
     }
 
     /// What the indexes of the head and of the range's days have, whatever the samples.
@@ -152,211 +113,5 @@ impl Shard {
             }
         }
         deleted
-    }
-
-    /// `values_of`: the label, where its values are asked for.
-    fn terms_with_data(
-        &self,
-        request: &SelectRequest,
-        values_of: Option<&str>,
-        limit: usize,
-        ask: &Ask<'_>,
-        terms: &Terms<'_>,
-    ) -> Result<Vec<String>, Failure> {
-        let _picking = self.picking.read();
-        let Some((tenant, range, tombstones, plain)) = ({
-            let state = self.readable()?;
-            let head = &state.head;
-            let tenant = head.find_tenant(request.tenant.as_str());
-            let range = clip(head, request.range);
-            // Every series of the head has samples in a range without end, unless some were deleted.
-            let plain = range.after < head.floor.max(i64::MIN + 1)
-                && range.until == i64::MAX
-                && head.tombstones.is_empty()
-                && head.sources.iter().all(|source| source.gone.is_empty());
-            tenant.map(|tenant| (tenant, range, Arc::clone(&head.tombstones), plain))
-        }) else {
-            return Ok(Vec::new());
-        };
-        let mut found: Vec<String> = Vec::new();
-        let mut unknown: Vec<Unknown> = Vec::new();
-        if !self.is_indexed(range) {
-            let of_head = self.ask_head(request, values_of, tenant, range, &tombstones, plain, ask)?;
-            found = of_head.0;
-            unknown.extend((!of_head.1.is_empty()).then_some(Unknown::Head(of_head.1)));
-        }
-        for day in self.indexed_days(range) {
-            request.budget.check()?;
-            let Some(sealed) = self.day_index(day, tenant)? else { continue };
-            let index = &sealed.index;
-            let matching =
-                (!request.matchers.is_empty()).then(|| index.select(&request.matchers)).transpose();
-            let matching = matching.map_err(|e| index_failure(&e))?;
-            let times = times_of(day);
-            let is_touched = tombstones.iter().any(|t| super::pick::overlaps(t.range, times));
-            if is_whole(day, range) && !is_touched {
-                found.extend(ask(index, matching.as_ref()).map_err(|e| index_failure(&e))?);
-                continue;
-            }
-            let matching = matching.unwrap_or_else(|| index.all().into_owned());
-            let is_sure = |id: &u32| {
-                let place = sealed.place(*id);
-                is_whole(day, range) && place.is_some_and(|(.., r)| !is_deleted(&tombstones, r, times))
-            };
-            let sure: RoaringBitmap = matching.iter().filter(is_sure).collect();
-            found.extend(ask(index, Some(&sure)).map_err(|e| index_failure(&e))?);
-            let rest = matching - sure;
-            unknown.extend((!rest.is_empty()).then(|| Unknown::Day(Arc::clone(&sealed), rest)));
-        }
-        found.sort_unstable();
-        found.dedup();
-        if !unknown.is_empty() {
-            let more = self.read_unknown(request, tenant, &found, &unknown, ask, terms)?;
-            found.extend(more);
-            found.sort_unstable();
-        }
-        if limit != 0 {
-            found.truncate(limit);
-        }
-        Ok(found)
-    }
-
-    /// Whether the indexes of ended days name every series with samples in `range`, so that the head need not be asked.
-    fn is_indexed(&self, range: TimeRange) -> bool {
-        let (first, last) = (day_of(range.after.saturating_add(1)), day_of(range.until));
-        let known = self.days.known.read();
-        // A day without pages may have samples in memory.
-        last.saturating_sub(first) < known.len() as i64
-            && (first..=last).all(|day| known.get(&day).is_some_and(|day| day.sealed))
-    }
-
-    /// What the index of the head knows, and the series of which it does not.
-    fn ask_head(
-        &self,
-        request: &SelectRequest,
-        values_of: Option<&str>,
-        tenant: u32,
-        range: TimeRange,
-        tombstones: &[Tombstone],
-        plain: bool,
-        ask: &Ask<'_>,
-    ) -> Result<(Vec<String>, RoaringBitmap), Failure> {
-        let is_kept = |head: &Head, sid| !is_deleted(tombstones, head.series.reference(sid), range);
-        let (mut found, matching) = {
-            let state = self.readable()?;
-            let index = &state.head.indexes[tenant as usize];
-            let matching =
-                (!request.matchers.is_empty()).then(|| index.select(&request.matchers)).transpose();
-            let matching = matching.map_err(|e| index_failure(&e))?;
-            if plain {
-                let found = ask(index, matching.as_ref()).map_err(|e| index_failure(&e))?;
-                return Ok((found, RoaringBitmap::new()));
-            }
-            let is_sure =
-                |sid| presence(&state.head, sid, range) == Presence::Some && is_kept(&state.head, sid);
-            match (matching, values_of) {
-                (Some(matching), _) => (Vec::new(), matching),
-                // One series is enough for a value, and the last one mostly takes samples.
-                (None, Some(name)) => index.values_by_last(name, is_sure),
-                (None, None) => (Vec::new(), index.all().into_owned()),
-            }
-        };
-        let (mut sure, mut unknown) = (Vec::new(), Vec::new());
-        for part in chunks(&matching) {
-            request.budget.check()?;
-            let state = self.readable()?;
-            for sid in part {
-                match presence(&state.head, sid, range) {
-                    Presence::None => {}
-                    Presence::Some if is_kept(&state.head, sid) => sure.push(sid),
-                    _ => unknown.push(sid),
-                }
-            }
-        }
-        let set = |sorted: Vec<u32>| RoaringBitmap::from_sorted_iter(sorted).unwrap_or_default();
-        let (sure, unknown) = (set(sure), set(unknown));
-        let state = self.readable()?;
-        found.extend(ask(&state.head.indexes[tenant as usize], Some(&sure)).map_err(|e| index_failure(&e))?);
-        Ok((found, unknown))
-    }
-
-    /// Reads samples of series until it is known of each term that is not `found` whether one of them has any.
-    fn read_unknown(
-        &self,
-        request: &SelectRequest,
-        tenant: u32,
-        found: &[String],
-        unknown: &[Unknown],
-        ask: &Ask<'_>,
-        terms: &Terms<'_>,
-    ) -> Result<BTreeSet<String>, Failure> {
-        let mut missing: BTreeSet<String> = BTreeSet::new();
-        for of_index in unknown {
-            let possible = match of_index {
-                Unknown::Head(ids) => ask(&self.readable()?.head.indexes[tenant as usize], Some(ids)),
-                Unknown::Day(sealed, ids) => ask(&sealed.index, Some(ids)),
-            };
-            let possible = possible.map_err(|e| index_failure(&e))?;
-            missing.extend(possible.into_iter().filter(|term| found.binary_search(term).is_err()));
-        }
-        let mut more = BTreeSet::new();
-        for of_index in unknown {
-            let ids = match of_index {
-                Unknown::Head(ids) | Unknown::Day(_, ids) => ids,
-            };
-            for part in chunks(ids) {
-                if missing.is_empty() {
-                    return Ok(more);
-                }
-                request.budget.check()?;
-                // Series that could still add something, each with what.
-                let mut useful: Vec<(Place, Vec<String>)> = Vec::new();
-                let mut visit = |place: Place, labels: &Labels| {
-                    let mut wanted = Vec::new();
-                    terms(labels, &mut |term| {
-                        if missing.contains(term) {
-                            wanted.push(term.to_owned());
-                        }
-                    });
-                    if !wanted.is_empty() {
-                        useful.push((place, wanted));
-                    }
-                };
-                let visited = match of_index {
-                    Unknown::Head(_) => {
-                        let state = self.readable()?;
-                        let series = &state.head.series;
-                        state.head.indexes[tenant as usize].visit_labels(
-                            &part.into_iter().collect(),
-                            &mut |sid, labels| {
-                                let ((source, slot), reference) = (series.place(sid), series.reference(sid));
-                                visit(Place { source, slot, reference }, &labels);
-                                true
-                            },
-                        )
-                    }
-                    Unknown::Day(sealed, _) => {
-                        sealed.index.visit_labels(&part.into_iter().collect(), &mut |id, labels| {
-                            if let Some((source, slot, reference)) = sealed.place(id) {
-                                visit(Place { source, slot, reference }, &labels);
-                            }
-                            true
-                        })
-                    }
-                };
-                visited.map_err(|e| index_failure(&e))?;
-                useful.sort_by_key(|(place, _)| *place);
-                let charge = Charge::new(&request.budget, 0)?;
-                let mut samples = self.samples(useful.iter().map(|(place, _)| *place), request, charge)?;
-                for (place, terms) in &useful {
-                    if terms.iter().any(|term| missing.contains(term)) && samples.has_any(*place)? {
-                        for term in terms {
-                            more.extend(missing.take(term));
-                        }
-                    }
-                }
-            }
-        }
-        Ok(more)
     }
 }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::histogram::ResetHint;
 use model::seam::{
-    Projection, QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
+    FoundTerms, Projection, QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
+    SeriesSource, Terms,
 };
 use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, TenantId, TimeRange, is_stale};
 
@@ -95,7 +96,7 @@ impl SeriesSource for Reader {
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let _picking = self.0.picking.read();
+        let _picking = self.0.begin_picking(request)?;
         let mut picks = self.0.pick(request, None, projection)?;
         let charged: u64 = picks.iter().map(|p| (p.labels.as_bytes().len() + size_of::<Pick>()) as u64).sum();
         let charge = Charge::new(&request.budget, charged)?;
@@ -109,8 +110,8 @@ impl SeriesSource for Reader {
         Ok(Box::new(Walk { shard: &self.0, samples, picks: picks.into_iter(), charge }))
     }
 
-    fn newest_in_memory(&self, request: &SelectRequest, limit: usize) -> Option<usize> {
-        self.0.newest_in_memory(request, limit)
+    fn announces_waits(&self) -> bool {
+        true
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
@@ -118,7 +119,7 @@ impl SeriesSource for Reader {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        self.0.names_with_data(request, limit)
+        Terms::Names.sorted(self, request, limit)
     }
 
     fn label_values(
@@ -127,7 +128,17 @@ impl SeriesSource for Reader {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        self.0.values_with_data(request, name, limit)
+        Terms::ValuesOf(name).sorted(self, request, limit)
+    }
+
+    fn add_terms(
+        &self,
+        request: &SelectRequest,
+        terms: Terms<'_>,
+        _limit: usize,
+        found: &mut FoundTerms,
+    ) -> Result<(), Failure> {
+        self.0.add_terms(request, terms, found)
     }
 
     fn digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
@@ -226,7 +237,7 @@ struct Group {
     /// In order, then late; each by time.
     pages: Vec<OpenPage>,
     bytes: u64,
-    /// Of the pages of groups before.
+    /// Of the pages of groups before; that of the oldest page last.
     spare: Vec<PageScratch>,
 }
 
@@ -287,7 +298,9 @@ impl SeriesIter for Walk<'_> {
             }
             join(&all, out);
         }
+        self.charge.budget.spend(out.stamps.len() as u64)?;
         if !out.histograms.is_empty() {
+            self.charge.budget.may_wait()?;
             tell_resets(out);
         }
         out.labels = pick.labels;
@@ -373,6 +386,7 @@ impl Samples<'_> {
     /// Appends the samples of one place.
     fn read_place(&mut self, place: Place, out: &mut SeriesData) -> Result<(), Failure> {
         self.open_group(place.group())?;
+        self.group.pages.iter().for_each(|open| open.page.prefetch(place.slot));
         let memory = self.memory.get(&place.source);
         let has_late = memory.is_some_and(|m| !m.late_of(place.slot).is_empty())
             || self.group.pages.iter().any(|p| p.page.meta().late && p.page.find(place.slot).is_some());
@@ -445,17 +459,20 @@ impl Samples<'_> {
         }
         let (source, group) = of;
         self.group.of = None;
-        self.group.spare.extend(self.group.pages.drain(..).map(|open| open.scratch));
+        self.group.spare.extend(self.group.pages.drain(..).rev().map(|open| open.scratch));
         let base = self.charge.bytes - self.group.bytes;
         self.group.bytes = 0;
         self.charge.set(base, 0)?;
         for day in &self.days {
-            self.stored.visit(*day, of, self.range, |page| {
+            self.stored.visit(*day, of, self.range, &self.charge.budget, |page| {
                 self.group.bytes += page.bytes().len() as u64;
                 self.group.add(Arc::clone(page));
             })?;
         }
         if let Some(memory) = self.memory.get_mut(&source) {
+            if memory.late.is_some() || memory.extras.is_some() {
+                self.charge.budget.may_wait()?;
+            }
             memory.sort_late();
             for (_, page) in memory.sealed.iter().filter(|(of, _)| *of == group) {
                 self.group

@@ -41,25 +41,53 @@ fn delete(node: &mut Node, i: usize, range: TimeRange) {
 }
 
 #[test]
-fn newest_samples_are_in_memory_unless_anything_would_be_waited_for() {
+fn reads_in_place_end_where_they_would_wait_or_take_long() {
     let mut node = Node::new();
     // Values to which `batch` gives no start timestamps.
-    let samples = vec![(START + 1, 7), (START + 9, 14)];
-    node.write(batch(&[(0, samples.clone()), (1, samples)], None));
+    let samples: Vec<_> = (1..=40).map(|k| (START + k, 7)).collect();
+    for sample in &samples {
+        node.write(batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
+    }
     let reader = node.shard.reader();
-    let count = |op, until, limit| {
-        let job = Matcher::new("job", op, "a").unwrap();
-        reader.newest_in_memory(&request(vec![job], TimeRange::closed(START, START + until)), limit)
+    let count = |op, allowance| {
+        let request = request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
+        let read = || {
+            let (mut series, mut data, mut count) = (reader.select(&request)?, SeriesData::default(), 0);
+            while series.next_series(&mut data)? {
+                count += data.stamps.len();
+            }
+            Ok::<_, model::Failure>(count)
+        };
+        request.budget.in_place(allowance, read).map(Result::unwrap)
     };
-    assert_eq!(count(MatchOp::Equal, 9, 2), Some(2));
-    assert_eq!(count(MatchOp::Equal, 9, 1), None, "too many");
-    assert_eq!(count(MatchOp::Equal, 8, 2), None, "older ones may be on the disk");
-    assert_eq!(count(MatchOp::NotEqual, 9, 2), None);
-    let applying = node.shard.state.write();
-    assert_eq!(count(MatchOp::Equal, 9, 2), None);
-    drop(applying);
-    delete(&mut node, 0, TimeRange::closed(START + 9, START + 9));
-    assert_eq!(count(MatchOp::Equal, 9, 2), None, "the newest is deleted");
+    let values = |until| {
+        let request = request(Vec::new(), TimeRange::closed(START, START + until));
+        request.budget.in_place(100, || reader.label_values(&request, "__name__", 0)).map(Result::unwrap)
+    };
+    node.shard.flush().unwrap();
+    assert_eq!(count(MatchOp::Equal, 10_000), None, "pages are on the disk");
+    node.read(any_series(), TimeRange::ALL);
+    assert_eq!(count(MatchOp::Equal, 10_000), Some(80));
+    assert_eq!(count(MatchOp::Equal, 400), None, "too much");
+    assert_eq!(count(MatchOp::Regex, 10_000), None);
+    assert_eq!(values(40), Some(vec!["m0".into(), "m1".into()]));
+    assert_eq!(values(39), None, "only samples tell");
+    let _applying = node.shard.state.write();
+    assert_eq!((count(MatchOp::Equal, 10_000), values(40)), (None, None));
+}
+
+/// More series without samples than are looked at together stand between the newest one and the one that has any.
+#[test]
+fn one_series_among_thousands_is_enough_for_a_value() {
+    let mut node = Node::new();
+    node.write(batch(&[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])], None));
+    let ended_or_later = |i: usize| (i, vec![(START + if i.is_multiple_of(2) { 1 } else { 9 }, 7)]);
+    node.write(batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
+    for (time, jobs) in [(5, vec!["b"]), (6, Vec::new())] {
+        let range = TimeRange::closed(START + time, START + time);
+        assert_eq!(node.shard.reader().label_values(&request(Vec::new(), range), "job", 0).unwrap(), jobs);
+        check(&node, range, &[Matcher::equal("job", "b")]);
+    }
 }
 
 proptest! {

@@ -1,0 +1,183 @@
+//! The limits of one query, as all who work for it see them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::{Code, Failure};
+
+const NOT_IN_PLACE: u64 = u64::MAX;
+
+/// What bounds one query wherever it runs: cancellation, deadline (set by whoever owns a timer) and memory.
+/// Shared by all parts of a query; cheap to check.
+#[derive(Debug)]
+pub struct QueryBudget {
+    stopped: AtomicBool,
+    timed_out: AtomicBool,
+    used_bytes: AtomicU64,
+    peak_bytes: AtomicU64,
+    limit_bytes: u64,
+    samples: AtomicU64,
+    received_bytes: AtomicU64,
+    /// The work that may still be done in place, or [`NOT_IN_PLACE`].
+    allowance: AtomicU64,
+    give_way: fn(),
+}
+
+impl QueryBudget {
+    /// A budget of `limit_bytes` (0 = no limit).
+    pub fn new(limit_bytes: u64) -> Arc<Self> {
+        Self::cooperative(limit_bytes, || ())
+    }
+
+    /// The same, whose every check calls `give_way`: there the query's thread may let others run.
+    pub fn cooperative(limit_bytes: u64, give_way: fn()) -> Arc<Self> {
+        Arc::new(Self {
+            give_way,
+            stopped: AtomicBool::new(false),
+            timed_out: AtomicBool::new(false),
+            used_bytes: AtomicU64::new(0),
+            peak_bytes: AtomicU64::new(0),
+            limit_bytes,
+            samples: AtomicU64::new(0),
+            received_bytes: AtomicU64::new(0),
+            allowance: AtomicU64::new(NOT_IN_PLACE),
+        })
+    }
+
+    /// A budget without limits.
+    pub fn unlimited() -> Arc<Self> {
+        Self::new(0)
+    }
+
+    /// Stops the query at its next check: the caller went away, or an operator cancelled it.
+    pub fn cancel(&self) {
+        self.stopped.store(true, Ordering::Relaxed);
+    }
+
+    /// Stops the query at its next check because its deadline passed.
+    pub fn time_out(&self) {
+        self.timed_out.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails when the query should stop. To be called every few thousand samples, with no lock that writers need.
+    pub fn check(&self) -> Result<(), Failure> {
+        if !self.stopped.load(Ordering::Relaxed) {
+            (self.give_way)();
+            return Ok(());
+        }
+        if self.timed_out.load(Ordering::Relaxed) {
+            return Err(Failure::new(Code::Timeout, "query timed out in expression evaluation"));
+        }
+        Err(Failure::new(Code::Cancelled, "query was canceled in expression evaluation"))
+    }
+
+    /// Tries `work` in place: on a thread that others need, where it may neither wait nor [spend](Self::spend) `allowance`. `None`
+    /// where it came to either; it is then to be done anew elsewhere.
+    pub fn in_place<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Option<T> {
+        let samples = self.samples();
+        self.allowance.store(allowance, Ordering::Relaxed);
+        let done = work();
+        if self.allowance.swap(NOT_IN_PLACE, Ordering::Relaxed) == 0 {
+            self.samples.store(samples, Ordering::Relaxed);
+            return None;
+        }
+        Some(done)
+    }
+
+    /// Whether this is inside [`Self::in_place`].
+    #[inline]
+    pub fn is_in_place(&self) -> bool {
+        self.allowance.load(Ordering::Relaxed) != NOT_IN_PLACE
+    }
+
+    /// Announces as much work as so many `samples` are. Fails only in place.
+    #[inline]
+    pub fn spend(&self, samples: u64) -> Result<(), Failure> {
+        if !self.is_in_place() {
+            return Ok(());
+        }
+        let left = self.allowance.load(Ordering::Relaxed).saturating_sub(samples);
+        self.allowance.store(left, Ordering::Relaxed);
+        if left == 0 {
+            Err(Failure::new(Code::Cancelled, "query is too large to run in place"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Announces a wait for a lock or the disk, or work of unknown size. Fails only in place.
+    pub fn may_wait(&self) -> Result<(), Failure> {
+        self.spend(u64::MAX)
+    }
+
+    /// Takes `bytes` of memory, or fails when the budget is used up.
+    pub fn charge(&self, bytes: u64) -> Result<(), Failure> {
+        let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.peak_bytes.fetch_max(used, Ordering::Relaxed);
+        if self.limit_bytes != 0 && used > self.limit_bytes {
+            return Err(Failure::new(
+                Code::TooMany,
+                format!(
+                    "query processing would load too much data into memory: limit {} bytes (--query.max-memory)",
+                    self.limit_bytes
+                ),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Gives `bytes` back.
+    pub fn release(&self, bytes: u64) {
+        self.used_bytes.fetch_sub(bytes.min(self.used_bytes.load(Ordering::Relaxed)), Ordering::Relaxed);
+    }
+
+    /// Counts `samples` as touched, for the query's statistics: done once, by who reads them of a source.
+    pub fn count_samples(&self, samples: u64) {
+        self.samples.fetch_add(samples, Ordering::Relaxed);
+    }
+
+    /// Samples touched so far.
+    pub fn samples(&self) -> u64 {
+        self.samples.load(Ordering::Relaxed)
+    }
+
+    /// Counts `bytes` as received from other nodes, for the query's statistics.
+    pub fn count_received(&self, bytes: u64) {
+        self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Bytes received from other nodes so far.
+    pub fn received_bytes(&self) -> u64 {
+        self.received_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The memory it may use, bytes; 0 = no limit.
+    pub fn limit_bytes(&self) -> u64 {
+        self.limit_bytes
+    }
+
+    /// The most memory that was in use at a time, bytes.
+    pub fn peak_bytes(&self) -> u64 {
+        self.peak_bytes.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_in_place_that_is_too_large_or_waits_leaves_no_trace() {
+        let budget = QueryBudget::unlimited();
+        let read = |samples| {
+            budget.count_samples(samples);
+            budget.spend(samples).is_ok()
+        };
+        assert_eq!(budget.in_place(10, || read(4) && read(5)), Some(true));
+        assert_eq!(budget.in_place(10, || read(4) && read(6)), None);
+        assert_eq!(budget.in_place(10, || (budget.may_wait().is_ok(), read(0))), None);
+        assert_eq!(budget.samples(), 9);
+        assert!(read(1 << 40) && budget.may_wait().is_ok());
+    }
+}
