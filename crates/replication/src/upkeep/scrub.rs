@@ -77,10 +77,10 @@ pub(crate) fn progress(local: &LocalShards) -> String {
     let all = parts(local);
     let done = all.iter().filter(|part| part.moment(every) <= now.rem_euclid(every)).count();
     format!(
-        "{done} of {} parts read in this round of {}, {} since the start; {}",
+        "{done} of {} parts read in this round of {}, {} MiB since the start; {}",
         all.len(),
         model::time::format_duration(every),
-        model::size::format(context.metrics.scrubbed.get()),
+        context.metrics.scrubbed.get().div_ceil(1 << 20),
         match local.damages.all().len() {
             0 => "nothing is damaged".to_owned(),
             count => format!("{count} copies are damaged"),

@@ -113,6 +113,11 @@ pub trait Kv: Send + Sync + Debug {
     fn scan(&self, family: Family) -> Box<dyn Cursor + '_> {
         self.cursor(family)
     }
+    /// Has the keys of `family` from `from` to `until` (excluded) come from the disk when they are read next, not from a cache.
+    fn uncache(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+        let _ = (family, from, until);
+        Ok(())
+    }
     /// When its pages were written.
     fn versions(&self) -> &Versions;
     /// Makes the changes visible; durable only after [`Kv::flush`].

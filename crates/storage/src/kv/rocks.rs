@@ -10,6 +10,7 @@ use rocksdb::{
     DBCompressionType, DBRawIterator, ErrorKind, FlushOptions, LiveFile, LogLevel, Options, Range,
     ReadOptions, WriteBatch, WriteOptions,
 };
+use rustix::fs::{Advice, fadvise};
 
 use super::{Batch, Change, Cursor, Family, Kv, KvMemory, Versions};
 use crate::StorageError;
@@ -36,6 +37,7 @@ impl Default for RocksConfig {
 pub struct RocksKv {
     db: DB,
     cache: Cache,
+    cache_bytes: usize,
     versions: Versions,
     /// The first error after which RocksDB takes no writes until it is opened again.
     failure: OnceLock<String>,
@@ -100,6 +102,7 @@ impl RocksKv {
         Ok(Self {
             db,
             cache,
+            cache_bytes: config.cache_bytes,
             versions: Versions::default(),
             failure: OnceLock::new(),
             damage: OnceLock::new(),
@@ -284,6 +287,21 @@ impl Kv for RocksKv {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         self.cursor_with(family, options)
+    }
+
+    fn uncache(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+        for name in self.files(family, from, until)? {
+            let file = std::fs::File::open(self.db.path().join(name.trim_start_matches('/')));
+            // A compaction may have replaced it meanwhile.
+            if let Err(error) = file.and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?)) {
+                tracing::debug!(%error, %name, "a file stays in the cache of the system");
+            }
+        }
+        // No read can be told to pass RocksDB's cache by, and no range can be taken out of it.
+        let mut cache = self.cache.clone();
+        cache.set_capacity(0);
+        cache.set_capacity(self.cache_bytes);
+        Ok(())
     }
 
     fn versions(&self) -> &Versions {

@@ -15,7 +15,7 @@ use crate::StorageError;
 use crate::codec::open_record;
 use crate::entry::put_histogram;
 use crate::head::{DAY_MS, Head, day_of};
-use crate::kv::Family;
+use crate::kv::{Family, prefix_end};
 use crate::salvage::{check_index, check_page, name_of};
 
 /// Memory that reading the series of one metric may take.
@@ -82,6 +82,11 @@ impl Shard {
             Some(day) => (&[Family::Pages, Family::Index], keys::day(day, self.id)),
             None => (&[Family::State], self.id.0.to_be_bytes().to_vec()),
         };
+        if from.is_none() {
+            // What is read often would never be checked, and be found damaged at the next start.
+            let until = prefix_end(&prefix).unwrap_or_else(|| vec![0xff; 10]);
+            families.iter().try_for_each(|family| self.kv.uncache(*family, &prefix, &until))?;
+        }
         let (first, mut key) = from.unwrap_or_else(|| (0, prefix.clone()));
         let mut bytes = 0;
         for (at, family) in families.iter().enumerate().skip(first) {

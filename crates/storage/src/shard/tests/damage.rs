@@ -148,6 +148,36 @@ fn a_block_in_the_wrong_place_is_no_answer() {
 }
 
 #[test]
+fn a_check_finds_damage_of_a_file_whose_blocks_are_cached() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), StoreConfig::default(), &mut Registry::default()).unwrap();
+    let shard = store.shard(ShardId(1), ReplicaId(1)).unwrap();
+    shard.begin_term(1);
+    let series: Vec<_> = (100..3100).map(|i| (i, vec![(START, i as u64 * 77_777_777)])).collect();
+    let plan = shard.plan(&[Arc::new(batch(&series, None))], START);
+    shard.apply(LogIndex(0), &plan.entry, b"mark").unwrap();
+    shard.flush().unwrap();
+    assert!(shard.check(None, None, u64::MAX).is_ok());
+    // As one does who gives the state to another node.
+    let read_all = || {
+        let mut cursor = shard.kv.cursor(Family::State);
+        cursor.seek(&[]);
+        while cursor.entry().is_some() {
+            cursor.advance();
+        }
+        cursor.check()
+    };
+    read_all().unwrap();
+    let path = largest_table(dir.path());
+    let mut file = std::fs::read(&path).unwrap();
+    let middle = file.len() / 2;
+    file[middle] ^= 1;
+    std::fs::write(&path, file).unwrap();
+    assert!(read_all().is_ok(), "the cache hides it");
+    assert!(matches!(shard.check(None, None, u64::MAX), Err(StorageError::Corrupt { .. })));
+}
+
+#[test]
 fn a_compaction_that_meets_damage_is_told_and_stops_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let (kv, length) = blocks(dir.path());
