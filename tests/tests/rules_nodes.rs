@@ -120,6 +120,7 @@ fn three_nodes_share_groups_and_go_on_without_a_gap_when_one_is_killed() -> Resu
     };
     let began = since(&nodes[0])?;
     // One dies before its alerts fire.
+    let killed = clock.now_ms() as f64 / 1e3;
     nodes.remove(2).kill()?;
     nodes[0].eventually(PATIENCE, "all alerts fire", |node| {
         let alerts = node.api("/api/v1/alerts")?;
@@ -131,9 +132,13 @@ fn three_nodes_share_groups_and_go_on_without_a_gap_when_one_is_killed() -> Resu
     ensure!(lost.is_empty(), "alerts wait anew: {lost:?}; killed: {:?}", shares[2]);
     for group in &shares[2] {
         let series = format!("r{}", &group[1..]);
-        let stamps = stamps(&nodes[1], &series, 20)?;
-        // The alert has waited for 15 slots at least.
-        ensure!(stamps.len() >= 15, "{series}: {stamps:?}");
+        // By the slots' own times: on a busy machine they are made up for late.
+        let mut stamps = nodes[1].eventually(PATIENCE, "ten slots follow the kill", |node| {
+            Ok(Some(stamps(node, &series, 600)?).filter(|all| all.last() > Some(&(killed + 10.0))))
+        })?;
+        let last_before =
+            stamps.iter().rposition(|stamp| *stamp <= killed).context("a slot before the kill")?;
+        stamps.drain(..last_before.saturating_sub(1));
         let gaps = stamps.windows(2).filter(|pair| (pair[1] - pair[0] - 1.0).abs() > 0.0005).count();
         ensure!(gaps == 0, "{series}: {stamps:?}");
     }
