@@ -115,9 +115,7 @@ fn count_empty(batch: &WriteBatch) -> EmptySeries {
         }
         empty.count += 1;
         if empty.first.is_none() {
-            let range = series.labels.start as usize..series.labels.end as usize;
-            let region = batch.buffer.get(range).unwrap_or_default();
-            let named = (batch.decode_labels)(region, &mut builder).and_then(|()| builder.build());
+            let named = batch.labels(series, &mut builder);
             let name = named.map_or_else(|error| error.to_string(), |labels| labels.metric_name().to_owned());
             let shown = shortened(&name);
             let text = format!("TimeSeries must contain at least one sample or histogram for series {shown}");

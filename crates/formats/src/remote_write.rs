@@ -2,11 +2,12 @@
 //! own. Labels are not decoded here: a series' label region is named by its place in the buffer, and decoded by
 //! [`WriteBatch::decode_labels`] when it is new to whoever asks.
 //!
-//! Version 1.0 lives in [`v1`], 2.0 in [`v2`], histograms of both in `histogram`. The other way, what senders write, is in
+//! Version 1.0 lives in [`v1`], 2.0 in [`v2`] and `symbols`, histograms of both in `histogram`. The other way, what senders write, is in
 //! [`encode`].
 
 pub mod encode;
 mod histogram;
+mod symbols;
 mod v1;
 mod v2;
 
@@ -70,8 +71,8 @@ pub fn decode_v1_limited(
 }
 
 /// Decodes a remote write 2.0 body (`io.prometheus.write.v2.Request`). With `typed`, series whose metadata says something get
-/// the labels `__type__` and `__unit__`. Label regions are canonical label bytes
-/// ([`model::Labels`]), except where a series repeats a label name: those fail when they are decoded. A series whose
+/// the labels `__type__` and `__unit__`. Label regions are digests, which hold for this process; a series that repeats a label name
+/// fails when it is decoded. A series whose
 /// references are odd in number or name no symbol is left out. Fails on damaged protobuf, on a first symbol that is not
 /// empty, and over the limits (labels are counted after expansion).
 pub fn decode_v2(

@@ -15,7 +15,7 @@ use crate::cache::Hit;
 use crate::known::KnownScrape;
 use crate::part::{Origin, Part};
 use crate::report::Outcome;
-use crate::text::{region, series_text};
+use crate::text::series_text;
 use crate::{Ingest, Rules, histogram, validate};
 
 /// Characters of an exemplar's labels, as upstream counts them.
@@ -34,8 +34,7 @@ impl Ingest {
             return Ok(parts);
         }
         let context = self.fingerprints.context(&batch.tenant, batch.decode_labels, rules.epoch);
-        let print =
-            |series: &model::seam::BatchSeries| self.fingerprints.of(context, region(batch, &series.labels));
+        let print = |series: &model::seam::BatchSeries| self.fingerprints.of(context, batch.region(series));
         let fingerprints: Vec<u128> = batch.series.iter().map(print).collect();
         let mut hits = Vec::with_capacity(fingerprints.len());
         let incarnations = {
@@ -126,8 +125,8 @@ impl Ingest {
 /// The labels of series `index` of `batch`, which was accepted before.
 pub(crate) fn labels_again(batch: &WriteBatch, rules: &Rules, index: u32) -> Result<Labels, Failure> {
     let series = batch.series.get(index as usize);
-    let bytes = series.map(|series| region(batch, &series.labels)).unwrap_or_default();
-    validate::labels(bytes, batch.decode_labels, &rules.limits, &mut LabelsBuilder::new()).map_err(
+    let bytes = series.map(|series| batch.label_bytes(series)).unwrap_or_default();
+    validate::labels(&bytes, batch.decode_labels, &rules.limits, &mut LabelsBuilder::new()).map_err(
         |rejection| Failure::internal(format!("a series of the cache is not valid: {}", rejection.text)),
     )
 }
@@ -241,8 +240,8 @@ impl<'a> Planner<'a> {
                 item.known = Some(Known { shard, version, reference, check });
             }
             None => {
-                let bytes = region(batch, &series.labels);
-                match validate::labels(bytes, batch.decode_labels, &self.rules.limits, &mut self.builder) {
+                let bytes = batch.label_bytes(series);
+                match validate::labels(&bytes, batch.decode_labels, &self.rules.limits, &mut self.builder) {
                     Ok(labels) => {
                         item.key = placement_key(&batch.tenant, &labels);
                         item.labels = Some(labels);

@@ -22,7 +22,6 @@ use crate::metrics::Cause;
 use crate::part::Part;
 use crate::plan::labels_again;
 use crate::report::Outcome;
-use crate::text::region;
 use crate::{Ingest, Rules};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -152,7 +151,7 @@ impl Ingest {
             let (ShardSeries::New { labels, key }, Some(reference)) = (series, reference) else { continue };
             let Some(source) = batch.series.get(origin.series as usize) else { continue };
             lessons.push(Lesson {
-                fingerprint: self.fingerprints.of(context, region(batch, &source.labels)),
+                fingerprint: self.fingerprints.of(context, batch.region(source)),
                 key: *key,
                 check: labels.hash128(),
                 shard: part.shard,
@@ -171,7 +170,8 @@ impl Ingest {
 
 /// How long a write may take. Patience is for shards that stand still: a large request takes its time where all is well.
 fn patience(batch: &WriteBatch, rules: &Rules) -> Duration {
-    rules.limits.patience + PER_MIB * (batch.buffer.len() >> 20) as u32
+    let bytes = batch.spelling.as_ref().map_or(batch.buffer.len(), |spelling| spelling.bytes());
+    rules.limits.patience + PER_MIB * (bytes >> 20) as u32
 }
 
 fn out_of_patience(shard: ShardId, patience: Duration, reason: &str) -> Failure {

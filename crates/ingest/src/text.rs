@@ -8,19 +8,12 @@ const MAX_ECHO: usize = 200;
 
 /// Series `index` of `batch` in words.
 pub(crate) fn series_text(batch: &WriteBatch, index: u32) -> String {
-    let mut builder = LabelsBuilder::new();
-    let region =
-        batch.series.get(index as usize).map(|series| region(batch, &series.labels)).unwrap_or_default();
-    match (batch.decode_labels)(region, &mut builder).and_then(|()| builder.build()) {
+    let labels =
+        batch.series.get(index as usize).map(|series| batch.labels(series, &mut LabelsBuilder::new()));
+    match labels.unwrap_or(Ok(Labels::empty())) {
         Ok(labels) => show(&labels),
         Err(error) => shorten(&error.to_string(), MAX_ECHO),
     }
-}
-
-/// The bytes of a label region; empty when it lies outside of the buffer.
-#[inline]
-pub(crate) fn region<'a>(batch: &'a WriteBatch, range: &std::ops::Range<u32>) -> &'a [u8] {
-    batch.buffer.get(range.start as usize..range.end as usize).unwrap_or_default()
 }
 
 /// `text`, or its first `limit` bytes and a mark that there is more.

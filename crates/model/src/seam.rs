@@ -40,7 +40,7 @@ pub use views::{
 };
 pub use write::{
     BatchSeries, Counts, DecodeLabels, MAX_ENTRY_BYTES, MetSeries, RejectReason, SampleSink, ScrapeMark,
-    ShardBatch, ShardReport, ShardSeries, ShardWriteError, ShardWriter, WriteBatch, WriteReport,
+    ShardBatch, ShardReport, ShardSeries, ShardWriteError, ShardWriter, Spelling, WriteBatch, WriteReport,
     decode_canonical,
 };
 

@@ -214,9 +214,7 @@ fn shown(body: &[u8], version: Version) -> String {
     };
     let mut text = String::new();
     for series in &batch.series {
-        let mut labels = LabelsBuilder::new();
-        let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let read = (batch.decode_labels)(region, &mut labels).and_then(|()| labels.build());
+        let read = batch.labels(series, &mut LabelsBuilder::new());
         let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
         let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
         // Writing into a String cannot fail.

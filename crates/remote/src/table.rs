@@ -98,16 +98,14 @@ impl Table {
 
     /// The number of a series of `batch`.
     pub(crate) fn number(&mut self, batch: &WriteBatch, series: &BatchSeries) -> Result<u32, LabelError> {
-        let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
         // The same bytes mean something else in another coding.
         let seed = self.seed ^ batch.decode_labels as usize as u64;
-        let key = xxh3_128_with_seed(region, seed);
+        let key = xxh3_128_with_seed(batch.region(series), seed);
         let entry = match self.numbers.entry(key) {
             Entry::Occupied(known) => return Ok(*known.get()),
             Entry::Vacant(entry) => entry,
         };
-        (batch.decode_labels)(region, &mut self.builder)?;
-        let known = Known { key, labels: self.builder.build()?, defined: 0, scrape: 0 };
+        let known = Known { key, labels: batch.labels(series, &mut self.builder)?, defined: 0, scrape: 0 };
         let number = match self.free.pop() {
             Some(number) => {
                 self.series[number as usize] = Some(known);

@@ -39,11 +39,9 @@ impl Transport for Receiver {
             written[0] = batch.samples.len() as u64;
             let mut taken = self.taken.lock();
             for series in &batch.series {
-                let mut labels = LabelsBuilder::new();
-                let region = series.labels.start as usize..series.labels.end as usize;
-                (batch.decode_labels)(&batch.buffer[region], &mut labels).unwrap();
+                let labels = batch.labels(series, &mut LabelsBuilder::new()).unwrap();
                 let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
-                let into = taken.entry(format!("{:?}", labels.build().unwrap())).or_default();
+                let into = taken.entry(format!("{labels:?}")).or_default();
                 into.extend(samples.iter().map(|sample| (sample.timestamp, sample.value)));
             }
         }

@@ -158,8 +158,7 @@ fn check_batch(batch: &WriteBatch) {
         inside(&series.samples, batch.samples.len());
         inside(&series.histograms, batch.histograms.len());
         inside(&series.exemplars, batch.exemplars.len());
-        let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let _ = (batch.decode_labels)(region, &mut LabelsBuilder::new());
+        let _ = batch.labels(series, &mut LabelsBuilder::new());
     }
     assert!(batch.starts.is_empty() || batch.starts.len() == batch.samples.len());
     assert!(batch.series.len() <= LIMITS.max_samples * 4);

@@ -259,11 +259,7 @@ mod tests {
     use crate::remote_write::{decode_v1, decode_v2};
 
     fn labels(batch: &WriteBatch, at: usize) -> Labels {
-        let region = &batch.series[at].labels;
-        let mut builder = LabelsBuilder::new();
-        (batch.decode_labels)(&batch.buffer[region.start as usize..region.end as usize], &mut builder)
-            .unwrap();
-        builder.build().unwrap()
+        batch.labels(&batch.series[at], &mut LabelsBuilder::new()).unwrap()
     }
 
     /// What a receiver reads is what was put in, in both versions.

@@ -81,9 +81,7 @@ fn decoded_v2(body: &[u8]) -> Result<Decoded, DecodeError> {
 /// One line a series: labels, samples, histograms, exemplars.
 fn show(batch: &WriteBatch) -> Vec<String> {
     let show = |series: &model::seam::BatchSeries| {
-        let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let mut builder = LabelsBuilder::new();
-        let labels = (batch.decode_labels)(region, &mut builder).and_then(|()| builder.build());
+        let labels = batch.labels(series, &mut LabelsBuilder::new());
         let mut out = labels.map_or_else(|error| error.to_string(), |labels| format!("{labels:?}"));
         for at in series.samples.clone() {
             let sample = batch.samples[at as usize];
@@ -461,8 +459,7 @@ proptest! {
                 request.message(5, msg().packed(1, &refs).message(2, sample(1, 1.0)))
             });
             let batch = decoded_v2(&request.0).unwrap().batch;
-            let regions = batch.series.iter().map(|one| one.labels.start as usize..one.labels.end as usize);
-            regions.map(|region| batch.buffer[region].to_vec()).collect::<Vec<_>>()
+            batch.series.iter().map(|one| [batch.region(one), &batch.label_bytes(one)].concat()).collect::<Vec<_>>()
         };
         prop_assert_eq!(labels(&series), series.chunks(1).flat_map(labels).collect::<Vec<_>>());
     }

@@ -1,16 +1,15 @@
-//! Remote write 2.0: `io.prometheus.write.v2.Request`. Labels come as references into a table of symbols that holds
-//! for one request only, so they are written out as canonical label bytes; what repeats is counted after expansion.
+//! Remote write 2.0: `io.prometheus.write.v2.Request`. Labels come as references into a table of symbols (`symbols.rs`); what
+//! repeats is counted as if it were written out.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use model::labels::push_pair;
-use model::seam::{BatchSeries, WriteBatch};
+use model::seam::{BatchSeries, Spelling as _, WriteBatch};
 use model::{
     Exemplar, Labels, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL, TenantId, UNIT_LABEL,
 };
 
+use super::symbols::{DIGEST, Pair, Symbols};
 use super::v1::{MAX_EXEMPLAR_LABELS, NO_LABEL_SET, TOO_LONG, fast_sample};
 use super::{Decoded, LeftOut, histogram};
 use crate::wire::{Kind, Wire, short_varint};
@@ -26,7 +25,7 @@ pub(super) fn decode(
     let mut decoder = Decoder {
         limits,
         typed,
-        symbols: Vec::new(),
+        symbols: Symbols::default(),
         batch: WriteBatch::new(tenant),
         buffer: Vec::new(),
         all: Vec::new(),
@@ -35,10 +34,6 @@ pub(super) fn decode(
         families: HashSet::new(),
         metadata_bytes: 0,
         refs: Vec::new(),
-        pairs: Vec::new(),
-        written: Vec::new(),
-        written_at: 0,
-        resolved: Vec::new(),
         last_family: None,
         left_out: LeftOut::default(),
         buckets: 0,
@@ -50,13 +45,12 @@ pub(super) fn decode(
         match wire.tag()? {
             (4, Kind::Bytes) => {
                 let symbol = &body[wire.bytes()?];
-                if decoder.symbols.is_empty() && !symbol.is_empty() {
+                if decoder.symbols.count() == 0 && !symbol.is_empty() {
                     return Err(wire.error("first symbol that is not empty"));
                 }
-                // What is no text costs the series that use it, not the others.
-                decoder.symbols.push(std::str::from_utf8(symbol).ok());
+                decoder.symbols.push(symbol);
                 let most = limits.max_series.saturating_mul(MAX_SYMBOLS_PER_SERIES);
-                check_limit("symbols of a request", decoder.symbols.len(), most)?;
+                check_limit("symbols of a request", decoder.symbols.count(), most)?;
             }
             (5, Kind::Bytes) => {
                 series.push(wire.bytes()?);
@@ -68,40 +62,34 @@ pub(super) fn decode(
             (_, kind) => wire.skip(kind)?,
         }
     }
-    let n_series = series.len();
-    let room = n_series.min(MAX_RESERVED / 64);
+    let room = series.len().min(MAX_RESERVED);
     decoder.all.reserve(room);
+    decoder.buffer.reserve(room * DIGEST);
     decoder.batch.samples.reserve(room);
     decoder.batch.starts.reserve(room);
     for (number, range) in series.into_iter().enumerate() {
         decoder.series(number, Wire::part(body, range, "timeseries"))?;
-        if number == 0 {
-            // Series of a request are much alike: what the first takes tells what all will, give or take a half.
-            let all = decoder.buffer.len().saturating_mul(n_series + n_series / 2);
-            decoder.buffer.reserve(all.min(MAX_RESERVED.min(limits.label_bytes())));
-        }
     }
     Ok(decoder.finish())
 }
 
-/// Far more names and values than a series may have; each costs 4 bytes here, and its pair 32.
+/// Far more names and values than a series may have; each costs 4 bytes here.
 const MAX_REFERENCES: usize = 1 << 18;
 
-/// Room for labels that is taken before they are there, bytes.
-const MAX_RESERVED: usize = 4 << 20;
+/// Series for which room is taken before they are decoded.
+const MAX_RESERVED: usize = 1 << 16;
 
 /// More distinct names and values than that a series are only there to cost memory.
 const MAX_SYMBOLS_PER_SERIES: usize = 100;
 
-/// Where a metric's name stands in the body, its kind, the references of help and unit.
-type Family = (*const u8, MetricKind, u32, u32);
+/// The reference of a metric's name, its kind, the references of help and unit.
+type Family = (u32, MetricKind, u32, u32);
 
 struct Decoder<'a> {
     limits: &'a RequestLimits,
     /// Labels for types and units are wanted.
     typed: bool,
-    /// `None` is one that is not UTF-8.
-    symbols: Vec<Option<&'a str>>,
+    symbols: Symbols,
     batch: WriteBatch,
     /// The batch's buffer and series: there they may be shared, which each change would have to look at.
     buffer: Vec<u8>,
@@ -115,21 +103,10 @@ struct Decoder<'a> {
     last_family: Option<Family>,
     metadata_bytes: usize,
     refs: Vec<u32>,
-    pairs: Vec<(&'a str, &'a str)>,
-    /// The pairs of the series before with the lengths of their bytes, and where those begin. Neighbours differ in one or two.
-    written: Vec<((&'a str, &'a str), usize)>,
-    written_at: usize,
-    /// The references that `pairs` are of, one by one; empty where they are not.
-    resolved: Vec<u32>,
     left_out: LeftOut,
     /// Of all histograms.
     buckets: usize,
 }
-
-/// What is told of references that name no symbol.
-const BEYOND: &str = "label reference beyond the symbols";
-/// What is told of references to a symbol that is not UTF-8.
-const NO_TEXT: &str = "label that is not UTF-8";
 
 impl<'a> Decoder<'a> {
     fn series(&mut self, number: usize, mut wire: Wire<'a>) -> Result<(), DecodeError> {
@@ -177,7 +154,7 @@ impl<'a> Decoder<'a> {
         let n_samples = self.batch.samples.len() + self.batch.histograms.len();
         check_limit("samples of a request", n_samples, self.limits.max_samples)?;
         check_limit("exemplars of a request", self.batch.exemplars.len(), self.limits.max_samples)?;
-        let readable = match self.resolve() {
+        let readable = match self.symbols.check(&self.refs) {
             Ok(()) => metadata.map_or(Ok(Ok(())), |message| self.metadata(message))?,
             Err(problem) => Err(problem),
         };
@@ -195,80 +172,17 @@ impl<'a> Decoder<'a> {
         if created != 0 {
             self.created(created, first.0, first.1);
         }
-        let labels = self.write_labels()?;
+        self.buffer.extend(self.symbols.add_series(self.refs.as_chunks().0));
+        check_limit("bytes of labels after expansion", self.symbols.bytes(), self.limits.label_bytes())?;
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.all.push(BatchSeries {
-            labels,
+            labels: range(self.buffer.len() - DIGEST, self.buffer.len()),
             samples: range(first.0, self.batch.samples.len()),
             histograms: range(first.1, self.batch.histograms.len()),
             exemplars: range(first.2, self.batch.exemplars.len()),
             untracked: false,
         });
         Ok(())
-    }
-
-    /// Resolves `self.refs` to `self.pairs`, in the order of names; fails with what is wrong with them.
-    fn resolve(&mut self) -> Result<(), &'static str> {
-        if !self.refs.len().is_multiple_of(2) {
-            return Err("odd number of label references");
-        }
-        if self.resolve_changes().is_some() {
-            return Ok(());
-        }
-        self.resolved.clear();
-        self.pairs.clear();
-        for pair in self.refs.chunks_exact(2) {
-            let symbol = |at: u32| self.symbols.get(at as usize).ok_or(BEYOND)?.ok_or(NO_TEXT);
-            self.pairs.push((symbol(pair[0])?, symbol(pair[1])?));
-        }
-        if self.pairs.is_sorted_by(|a, b| a.0 <= b.0) {
-            self.resolved.extend_from_slice(&self.refs);
-        } else {
-            self.pairs.sort_by_key(|(name, _)| *name);
-        }
-        Ok(())
-    }
-
-    /// The same where all is well and only values differ from those resolved before.
-    fn resolve_changes(&mut self) -> Option<()> {
-        if self.resolved.is_empty() || self.resolved.len() != self.refs.len() {
-            return None;
-        }
-        let both = self.refs.as_chunks::<2>().0.iter().zip(self.resolved.as_chunks_mut::<2>().0);
-        for ((now, before), pair) in both.zip(&mut self.pairs).filter(|((now, before), _)| now != before) {
-            pair.1 = self.symbols.get(now[1] as usize)?.filter(|_| now[0] == before[0])?;
-            *before = *now;
-        }
-        Some(())
-    }
-
-    /// Appends the labels in `self.pairs` to the buffer. A repeated name stays repeated, so that decoding fails.
-    fn write_labels(&mut self) -> Result<Range<u32>, DecodeError> {
-        let buffer = &mut self.buffer;
-        let start = buffer.len();
-        let limit = self.limits.label_bytes();
-        self.written.resize(self.pairs.len(), (("", ""), 0));
-        // Bytes of pairs with the same symbols as before, which are copied in one piece.
-        let mut same = self.written_at..self.written_at;
-        self.written_at = start;
-        let check = |bytes| check_limit("bytes of labels after expansion", bytes, limit);
-        for (&(name, value), (before, length)) in self.pairs.iter().zip(&mut self.written) {
-            if std::ptr::eq(name, before.0) && std::ptr::eq(value, before.1) {
-                same.end += *length;
-                continue;
-            }
-            let at = buffer.len() + same.len();
-            check(at)?;
-            let next = same.end + *length;
-            buffer.extend_from_within(std::mem::replace(&mut same, next..next));
-            if !value.is_empty() {
-                push_pair(buffer, name, value);
-            }
-            (*before, *length) = ((name, value), buffer.len() - at);
-        }
-        check(buffer.len() + same.len())?;
-        buffer.extend_from_within(same);
-        Ok(start as u32..buffer.len() as u32)
     }
 
     /// Gives samples from `sample` on and histograms from `histogram` on that say no start the one of their series.
@@ -296,18 +210,19 @@ impl<'a> Decoder<'a> {
                 (_, kind) => wire.skip(kind)?,
             }
         }
-        let labels = self.resolve().and_then(|()| {
-            let bytes: usize = self.pairs.iter().map(|(name, value)| name.len() + value.len()).sum();
-            if bytes > MAX_EXEMPLAR_LABELS {
+        let labels = self.symbols.check(&self.refs).and_then(|()| {
+            let text = |at: u32| self.symbols.text(at);
+            if self.refs.iter().map(|at| text(*at).len()).sum::<usize>() > MAX_EXEMPLAR_LABELS {
                 return Err(TOO_LONG);
             }
-            Labels::from_pairs(self.pairs.iter().copied()).map_err(|_| NO_LABEL_SET)
+            let pairs = self.refs.as_chunks().0.iter().map(|[name, value]| (text(*name), text(*value)));
+            Labels::from_pairs(pairs).map_err(|_| NO_LABEL_SET)
         });
         self.refs = series_refs;
         Ok(labels.map(|labels| Exemplar { labels, value, timestamp }))
     }
 
-    /// Takes the metadata of the series whose labels are in `self.pairs`, unless the same was there before; or says what
+    /// Takes the metadata of the series whose labels are in `self.refs`, unless the same was there before; or says what
     /// is wrong with it.
     fn metadata(&mut self, mut wire: Wire<'a>) -> Result<Result<(), &'static str>, DecodeError> {
         let (mut kind, mut help, mut unit) = (MetricKind::Unknown, 0, 0);
@@ -321,22 +236,22 @@ impl<'a> Decoder<'a> {
             }
         }
         // A request without symbols may still say "no help, no unit".
-        let text = |at: u64| match at {
-            0 => Some(""),
-            at => usize::try_from(at).ok().and_then(|at| self.symbols.get(at)).map(|text| text.unwrap_or("")),
-        };
-        let (Some(help_text), Some(unit_text)) = (text(help), text(unit)) else {
+        if help.max(unit) >= self.symbols.count().max(1) as u64 {
             return Ok(Err("metadata reference beyond the symbols"));
-        };
-        let name = self.pairs.iter().find(|(name, _)| *name == METRIC_NAME).map_or("", |(_, value)| *value);
-        if self.typed {
-            self.add_type(kind, unit_text);
         }
-        let key = (name.as_ptr(), kind, help as u32, unit as u32);
+        let (help, unit) = (help as u32, unit as u32);
+        let is_name = |[name, _]: &&Pair| self.symbols.text(*name) == METRIC_NAME;
+        let name = self.refs.as_chunks().0.iter().find(is_name).map(|[_, value]| *value);
+        if self.typed {
+            self.add_type(kind, unit);
+        }
+        let Some(name) = name else { return Ok(Ok(())) };
+        let key = (name, kind, help, unit);
         let is_empty = kind == MetricKind::Unknown && help == 0 && unit == 0;
         if is_empty || self.last_family.replace(key) == Some(key) || !self.families.insert(key) {
             return Ok(Ok(()));
         }
+        let [name, help_text, unit_text] = [name, help, unit].map(|at| self.symbols.text(at));
         let family = family_of(name, kind);
         if !family.is_empty() {
             self.metadata_bytes += family.len() + help_text.len() + unit_text.len();
@@ -355,17 +270,21 @@ impl<'a> Decoder<'a> {
         Ok(Ok(()))
     }
 
-    /// Puts the labels of types and units to `self.pairs`; what the sender says under their names gives way.
-    fn add_type(&mut self, kind: MetricKind, unit: &'a str) {
-        if kind == MetricKind::Unknown && unit.is_empty() {
+    /// Puts the labels of types and units to `self.refs`; what the sender says under their names gives way.
+    fn add_type(&mut self, kind: MetricKind, unit: u32) {
+        // Reference 0 is empty also in a request without symbols, where it comes to name one of ours.
+        let has_unit = unit != 0 && !self.symbols.text(unit).is_empty();
+        if kind == MetricKind::Unknown && !has_unit {
             return;
         }
-        self.resolved.clear();
-        self.pairs.retain(|(name, _)| *name != TYPE_LABEL && *name != UNIT_LABEL);
-        // A kind that is not known is no value, and those that are empty are not written.
-        let kind = if kind == MetricKind::Unknown { "" } else { kind.as_str() };
-        self.pairs.extend([(TYPE_LABEL, kind), (UNIT_LABEL, unit)]);
-        self.pairs.sort_by_key(|(name, _)| *name);
+        let stays = |[name, _]: &&Pair| ![TYPE_LABEL, UNIT_LABEL].contains(&self.symbols.text(*name));
+        self.refs = self.refs.as_chunks().0.iter().filter(stays).flatten().copied().collect();
+        if kind != MetricKind::Unknown {
+            self.refs.extend([TYPE_LABEL, kind.as_str()].map(|text| self.symbols.own(text)));
+        }
+        if has_unit {
+            self.refs.extend([self.symbols.own(UNIT_LABEL), unit]);
+        }
     }
 
     fn finish(mut self) -> Decoded {
@@ -376,6 +295,7 @@ impl<'a> Decoder<'a> {
             self.batch.histogram_starts = Vec::new();
         }
         (self.batch.buffer, self.batch.series) = (self.buffer.into(), self.all.into());
+        self.batch.spelling = Some(Arc::new(self.symbols));
         Decoded { batch: self.batch, left_out: self.left_out }
     }
 }

@@ -201,9 +201,7 @@ impl RecordingSink {
         let mut builder = LabelsBuilder::new();
         let mut out = Vec::new();
         for series in &batch.series {
-            let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-            (batch.decode_labels)(region, &mut builder).expect("a test writes decodable labels");
-            let labels = builder.build().expect("a test writes valid labels");
+            let labels = batch.labels(series, &mut builder).expect("a test writes valid labels");
             for sample in &batch.samples[series.samples.start as usize..series.samples.end as usize] {
                 out.push((labels.clone(), sample.timestamp, sample.value));
             }

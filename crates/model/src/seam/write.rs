@@ -1,5 +1,6 @@
 //! Writing samples: asked by `scrape`, `api` and `ingest`, answered by `ingest` and `replication`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,10 +19,19 @@ pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 /// Decodes a label region of a batch's buffer.
 pub type DecodeLabels = fn(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError>;
 
+/// The labels of a batch whose regions hold only digests of them: few of its series are new to whoever asks.
+pub trait Spelling: std::fmt::Debug + Send + Sync {
+    /// The label bytes that `region` stands for.
+    fn spell(&self, region: &Range<u32>) -> Vec<u8>;
+
+    /// How many bytes those of all series are.
+    fn bytes(&self) -> usize;
+}
+
 /// One series of a [`WriteBatch`].
 #[derive(Clone, Debug, Default)]
 pub struct BatchSeries {
-    /// Where in the buffer its labels stand, in the batch's label coding. The same bytes always mean the same
+    /// Where in the buffer its labels stand, in the batch's label coding or as a digest. The same bytes always mean the same
     /// series, so they serve as a cache key; two different regions may mean the same series.
     pub labels: Range<u32>,
     /// Its floats in `samples`.
@@ -43,6 +53,8 @@ pub struct WriteBatch {
     pub buffer: Shared<u8>,
     /// Decodes a label region; its address also tells label codings apart in caches.
     pub decode_labels: DecodeLabels,
+    /// Set where regions are digests: gives what `decode_labels` takes.
+    pub spelling: Option<Arc<dyn Spelling>>,
     /// The series. The same series may appear more than once. A scrape that finds the series of the one before has the same
     /// list and buffer.
     pub series: Shared<BatchSeries>,
@@ -71,6 +83,7 @@ impl WriteBatch {
             tenant,
             buffer: Shared::default(),
             decode_labels: decode_canonical,
+            spelling: None,
             series: Shared::default(),
             samples: Vec::new(),
             starts: Vec::new(),
@@ -81,6 +94,26 @@ impl WriteBatch {
             scrape: None,
             token: None,
         }
+    }
+
+    /// The region of one of its series, for recognising it; empty when it lies outside of the buffer.
+    #[inline]
+    pub fn region(&self, series: &BatchSeries) -> &[u8] {
+        self.buffer.get(series.labels.start as usize..series.labels.end as usize).unwrap_or_default()
+    }
+
+    /// The labels of one of its series, as `decode_labels` takes them.
+    pub fn label_bytes(&self, series: &BatchSeries) -> Cow<'_, [u8]> {
+        match &self.spelling {
+            Some(spelling) => Cow::Owned(spelling.spell(&series.labels)),
+            None => Cow::Borrowed(self.region(series)),
+        }
+    }
+
+    /// The labels of one of its series; `builder` is scratch. Fails where they are no label set.
+    pub fn labels(&self, series: &BatchSeries, builder: &mut LabelsBuilder) -> Result<Labels, LabelError> {
+        (self.decode_labels)(&self.label_bytes(series), builder)?;
+        builder.build()
     }
 
     /// For recognising the series of this batch.

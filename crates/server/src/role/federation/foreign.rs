@@ -204,12 +204,11 @@ impl Store {
         let mut builder = LabelsBuilder::new();
         let mut all = Vec::with_capacity(batch.series.len());
         for series in batch.series.iter() {
-            let region = series.labels.start as usize..series.labels.end as usize;
-            (batch.decode_labels)(&batch.buffer[region], &mut builder).map_err(broken)?;
+            let labels = batch.labels(series, &mut builder).map_err(broken)?;
             let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
             let histograms =
                 &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
-            let mut data = SeriesData { labels: builder.build().map_err(broken)?, ..SeriesData::default() };
+            let mut data = SeriesData { labels, ..SeriesData::default() };
             let mut histograms = histograms.iter().peekable();
             for sample in samples {
                 while let Some((at, histogram)) = histograms.next_if(|(at, _)| *at < sample.timestamp) {
