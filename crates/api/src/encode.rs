@@ -93,6 +93,7 @@ pub(crate) fn push_list<T>(
 pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
     // One look at all their bytes is quicker than one at each text. The lengths between the texts are among them.
     let is_odd = |byte: u8| (byte < 0x20) | (byte == b'"') | (byte == b'\\');
+    // In parts whose count fits a byte, so that it is summed in vector registers.
     let odd_among =
         |part: &[u8]| usize::from(part.iter().fold(0u8, |sum, byte| sum + u8::from(is_odd(*byte))));
     let mut odd: usize = labels.as_bytes().chunks(224).map(odd_among).sum();
