@@ -110,25 +110,27 @@ impl Query {
         )
     }
 
-    /// Does `work` while two clients for each core ask without a pause.
-    pub fn beside<T>(&self, server: &Server, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    /// Does `work` while two clients for each core ask without a pause; also says how many answers they got.
+    pub fn beside<T>(&self, server: &Server, work: impl FnOnce() -> Result<T>) -> Result<(T, u64)> {
         let clients = 2 * std::thread::available_parallelism()?.get();
         let done = AtomicBool::new(false);
-        let ask = || -> Result<()> {
-            let mut client = Client::new(&server.address);
+        let ask = || -> Result<u64> {
+            let (mut client, mut answers) = (Client::new(&server.address), 0);
             while !done.load(Ordering::Relaxed) {
                 self.time(&mut client)?;
+                answers += 1;
             }
-            Ok(())
+            Ok(answers)
         };
         std::thread::scope(|scope| {
             let asking: Vec<_> = (0..clients).map(|_| scope.spawn(ask)).collect();
             let result = work();
             done.store(true, Ordering::Relaxed);
+            let mut answers = 0;
             for client in asking {
-                client.join().map_err(|_| anyhow!("a client panicked"))??;
+                answers += client.join().map_err(|_| anyhow!("a client panicked"))??;
             }
-            result
+            Ok((result?, answers))
         })
     }
 }

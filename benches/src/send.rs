@@ -40,8 +40,19 @@ impl Sent {
 
 /// Sends `steps` (each a list of requests) to `path` of `address`. A request group keeps to one connection, so that
 /// every series arrives in order.
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
 pub fn send(address: &str, path: &str, steps: &[Vec<Request>], connections: usize) -> Result<Sent> {
+    send_paced(address, path, steps, connections, Duration::ZERO)
+}
+
+/// The same with one request due each `pace`, on the connections in turn. One that is late goes at once.
+#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
+pub fn send_paced(
+    address: &str,
+    path: &str,
+    steps: &[Vec<Request>],
+    connections: usize,
+    pace: Duration,
+) -> Result<Sent> {
     let begun = Instant::now();
     let (sender, receiver) = mpsc::channel();
     std::thread::scope(|scope| {
@@ -49,6 +60,11 @@ pub fn send(address: &str, path: &str, steps: &[Vec<Request>], connections: usiz
             let sender = sender.clone();
             scope.spawn(move || {
                 let mine = steps.iter().flat_map(|step| step.iter().skip(connection).step_by(connections));
+                let due = (connection as u32..).step_by(connections).map(|turn| begun + pace * turn);
+                let mine = mine.zip(due).map(|(request, due)| {
+                    std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                    request
+                });
                 // The receiver outlives this thread.
                 let _ = sender.send(send_some(address, path, mine));
             });

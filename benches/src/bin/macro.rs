@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use benches::generate::{Generator, Request, Shape};
@@ -16,15 +16,19 @@ use benches::http::{Client, encoded};
 use benches::options::Options;
 use benches::process::{Server, disk_bytes};
 use benches::queries::{self, Query};
-use benches::send::{Sent, send};
+use benches::send::{Sent, send, send_paced};
 use serde_json::{Value, json};
 
 /// First steps, which carry the cost of creating the series.
 const CREATION_STEPS: usize = 10;
 
-/// Turns of writes alone and beside queries, and the steps of each.
-const TURNS: usize = 4;
-const TURN_STEPS: usize = 200;
+/// Starts after which a query is the first.
+const COLD_STARTS: usize = 3;
+
+/// Turns of writes alone and beside queries: many short ones, since a machine's speed drifts.
+const TURNS: usize = 12;
+/// What senders that keep a pace send.
+const PACED_SAMPLES_PER_S: f64 = 250_000.0;
 
 /// What is measured: servers by their kind, and the rest.
 fn options() -> Result<(Vec<(String, String)>, Options)> {
@@ -88,21 +92,29 @@ fn start(kind: &str, program: &str, folder: &Path) -> Result<Server> {
     Server::start(program, &args, address, ready, &folder.join("server.log"))
 }
 
-/// Latencies of further writes to the first series, in turns alone and while `heavy` takes all cores.
+/// Latencies of further writes to the first series, in turns alone and while `heavy` takes all cores: from senders that keep a pace,
+/// and from those that wait for answers only.
 fn writes_beside(server: &Server, shape: &Shape, heavy: &Query) -> Result<Value> {
     let start_ms = shape.start_ms + shape.steps as i64 * shape.interval_ms;
     let more =
         Shape { series: 4 * shape.batch, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
     let mut generator = Generator::new(&more);
-    let (mut alone, mut beside) = (Sent::default(), Sent::default());
-    for _ in 0..TURNS {
-        let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).take(2 * TURN_STEPS).collect();
-        let write = |steps| send(&server.address, "/api/v1/write", steps, 4);
-        alone.add(write(&steps[..TURN_STEPS])?);
-        beside.add(heavy.beside(server, || write(&steps[TURN_STEPS..]))?);
-    }
-    let figures = |sent: Sent| json!({"p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99)});
-    Ok(json!({"alone": figures(alone), "beside_queries": figures(beside)}))
+    let mut turns = |pace, turn_steps: usize| -> Result<Value> {
+        let (mut alone, mut beside, mut answers) = (Sent::default(), Sent::default(), 0);
+        for _ in 0..TURNS {
+            let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).take(2 * turn_steps).collect();
+            let write = |steps| send_paced(&server.address, "/api/v1/write", steps, 4, pace);
+            alone.add(write(&steps[..turn_steps])?);
+            let (sent, answered) = heavy.beside(server, || write(&steps[turn_steps..]))?;
+            beside.add(sent);
+            answers += answered;
+        }
+        let figures = |sent: &Sent| json!({"p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99), "max_ms": sent.latency(1.0)});
+        Ok(json!({"alone": figures(&alone), "beside_queries": figures(&beside),
+            "queries_per_s": answers as f64 / beside.seconds}))
+    };
+    let pace = Duration::from_secs_f64(shape.batch as f64 / PACED_SAMPLES_PER_S);
+    Ok(json!({"paced": turns(pace, 50)?, "busy": turns(Duration::ZERO, 100)?}))
 }
 
 #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
@@ -148,9 +160,15 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>]) -> 
     }
     let first_answer_s = begun.elapsed().as_secs_f64();
     for (query, figures) in asked.iter().zip(&mut queries) {
-        server.stop()?;
-        server = start(kind, program, &folder)?;
-        figures["cold_ms"] = query.time(&mut Client::new(&server.address))?.into();
+        let mut times = Vec::new();
+        for _ in 0..COLD_STARTS {
+            server.stop()?;
+            server = start(kind, program, &folder)?;
+            times.push(query.time(&mut Client::new(&server.address))?);
+        }
+        times.sort_by(f64::total_cmp);
+        figures["cold_ms"] = times[COLD_STARTS / 2].into();
+        figures["cold_runs_ms"] = times.into();
     }
     let heavy = asked.iter().find(|query| query.name == queries::HEAVY).context("a heavy query")?;
     let turns = writes_beside(&server, shape, heavy)?;
@@ -202,8 +220,12 @@ fn report(results: &[Value]) {
         ("latency p50, ms", "/main/p50_ms"),
         ("latency p99, ms", "/main/p99_ms"),
         ("latency max, ms", "/main/max_ms"),
-        ("latency p99 in turns, alone, ms", "/turns/alone/p99_ms"),
-        ("the same while queries take all cores, ms", "/turns/beside_queries/p99_ms"),
+        ("latency p99 at 250,000 samples/s, ms", "/turns/paced/alone/p99_ms"),
+        ("the same while queries take all cores", "/turns/paced/beside_queries/p99_ms"),
+        ("queries/s then", "/turns/paced/queries_per_s"),
+        ("latency p99 of senders without a pause, ms", "/turns/busy/alone/p99_ms"),
+        ("the same while queries take all cores", "/turns/busy/beside_queries/p99_ms"),
+        ("queries/s then", "/turns/busy/queries_per_s"),
         ("RSS per active series, bytes", "/memory/rss_bytes_per_series"),
         ("of it anonymous, bytes", "/memory/anonymous_bytes_per_series"),
         ("bytes on disk per sample, not forced to merge", "/disk_bytes_per_sample"),
