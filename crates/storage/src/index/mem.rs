@@ -20,10 +20,12 @@ use crate::blocks::Blocks;
 const MIN_FRESH: usize = 32;
 /// New values that are sorted in at the latest: an insert must not take long for the many before it.
 const MAX_FRESH: usize = 1 << 14;
+/// Values whose cache misses overlap.
+const TOGETHER: usize = 128;
 
 /// The index of a growing set of series.
 ///
-/// About 25 bytes a series with ten ordinary labels, and about 90 bytes and its text for each distinct label pair.
+/// About 25 bytes a series with ten ordinary labels, and about 100 bytes and its text for each distinct label pair.
 #[derive(Clone, Debug, Default)]
 pub struct MemIndex {
     names: Vec<Name>,
@@ -59,8 +61,22 @@ pub(super) struct Pair {
     pub(super) name: u32,
     pub(super) value: Box<str>,
     pub(super) postings: Postings,
-    /// The last of them, which there takes up to three cache misses to get at.
+    /// The first and the last of them, which there take up to three cache misses to get at.
+    first: u32,
     last: u32,
+    /// From this one to the last, all ordinals are among them.
+    run: u32,
+}
+
+impl Pair {
+    fn insert(&mut self, ordinal: u32) {
+        let is_first = matches!(self.postings, Postings::None);
+        self.postings.insert(ordinal);
+        if is_first || ordinal > self.last.saturating_add(1) {
+            self.run = ordinal;
+        }
+        (self.first, self.last) = (self.first.min(ordinal), self.last.max(ordinal));
+    }
 }
 
 impl MemIndex {
@@ -95,9 +111,7 @@ impl MemIndex {
         let mut more = Vec::new();
         for (name, value) in labels {
             let number = self.pair(name, value);
-            let pair = &mut self.pairs[number];
-            pair.postings.insert(ordinal);
-            pair.last = pair.last.max(ordinal);
+            self.pairs[number].insert(ordinal);
             match pairs.get_mut(len) {
                 Some(slot) => {
                     *slot = number;
@@ -150,8 +164,8 @@ impl MemIndex {
         for number in touched {
             let pair = &mut self.pairs[number];
             pair.postings.remove_all(&ordinals);
-            if let Some(last) = pair.postings.ids().last() {
-                pair.last = last;
+            if let Some(span) = pair.postings.ids().span() {
+                (pair.first, pair.run, pair.last) = (*span.start(), *span.end(), *span.end());
             } else {
                 let hash = hash(&self.hasher, pair.name, &pair.value);
                 if let Ok(entry) = self.pair_numbers.find_entry(spread(hash), |(_, n)| *n == number) {
@@ -282,7 +296,14 @@ impl MemIndex {
         if let Some((_, number)) = self.pair_numbers.find(spread(hash_of_pair), same) {
             return *number;
         }
-        let pair = Pair { name: name_number, value: value.into(), postings: Postings::None, last: 0 };
+        let pair = Pair {
+            name: name_number,
+            value: value.into(),
+            postings: Postings::None,
+            first: u32::MAX,
+            last: 0,
+            run: 0,
+        };
         let number = self.pairs.insert(pair);
         self.text_bytes += value.len();
         let entry = (hash_of_pair, number);
@@ -386,14 +407,33 @@ impl View for MemIndex {
         Ok(())
     }
 
-    fn visit_last<'s>(&'s self, name: u32, each: &mut query::EachValue<'_, 's>) -> Result<(), IndexError> {
+    /// Step by step for many values, so that their cache misses overlap. The series of a value mostly lie together: then its
+    /// postings need no look.
+    fn last_of_values(
+        &self,
+        name: u32,
+        within: Option<&RoaringBitmap>,
+        wanted: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<(String, u32)>, IndexError> {
         let Name { sorted, fresh, .. } = &self.names[name as usize];
-        for Pair { value, last, .. } in sorted.iter().chain(fresh).map(|number| &self.pairs[*number]) {
-            if !each(value, &|| Ok(Ids::Few(Cow::Borrowed(std::slice::from_ref(last)))))? {
-                break;
+        let (mut found, mut near) = (Vec::new(), Vec::new());
+        for part in sorted.chunks(TOGETHER).chain(fresh.chunks(TOGETHER)) {
+            near.extend(part.iter().map(|number| &self.pairs[*number]).map(|pair| (pair, pair.last)));
+            if let Some(set) = within {
+                near.retain_mut(|(pair, last)| {
+                    set.range(pair.first..=*last).next_back().map(|series| *last = series).is_some()
+                });
+            }
+            std::hint::black_box(near.iter().filter_map(|(pair, _)| pair.value.bytes().next()).max());
+            for (pair, last) in near.drain(..).filter(|(pair, _)| wanted(&pair.value)) {
+                let series = match within {
+                    Some(set) if last < pair.run => pair.postings.ids().last_among(set),
+                    _ => Some(last),
+                };
+                found.extend(series.map(|series| (String::from(&*pair.value), series)));
             }
         }
-        Ok(())
+        Ok(found)
     }
 
     fn value(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {

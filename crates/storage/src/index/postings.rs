@@ -131,7 +131,7 @@ impl Ids<'_> {
     }
 
     /// From the first to the last.
-    fn span(&self) -> Option<RangeInclusive<u32>> {
+    pub(super) fn span(&self) -> Option<RangeInclusive<u32>> {
         let first = match self {
             Self::Few(few) => few.first().copied(),
             Self::Many(many) => many.min(),

@@ -42,9 +42,21 @@ pub(super) trait View {
         prefix: &str,
         each: &mut EachValue<'_, 's>,
     ) -> Result<(), IndexError>;
-    /// All values of a name, as [`Self::visit_values`]; postings may be cut to their last series.
-    fn visit_last<'s>(&'s self, name: u32, each: &mut EachValue<'_, 's>) -> Result<(), IndexError> {
-        self.visit_values(name, "", each)
+    /// The `wanted` values of a name, each with its last series, or its last one `within`.
+    fn last_of_values(
+        &self,
+        name: u32,
+        within: Option<&RoaringBitmap>,
+        wanted: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<(String, u32)>, IndexError> {
+        let mut found = Vec::new();
+        self.visit_values(name, "", &mut |value, ids| {
+            if wanted(value) {
+                found.extend(witness(&ids()?, within).map(|series| (value.to_owned(), series)));
+            }
+            Ok(true)
+        })?;
+        Ok(found)
     }
     /// The text of a value that [`Self::visit_pairs`] gave.
     fn value(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
@@ -233,54 +245,58 @@ pub(super) fn witnesses<V: View>(
     within: Option<&RoaringBitmap>,
     wanted: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<(String, u32)>, IndexError> {
-    let witness = |ids: Ids<'_>| within.map_or_else(|| ids.last(), |set| ids.last_among(set));
+    let Terms::ValuesOf(name) = terms else { return last_of_names(view, within, wanted) };
+    let Some(name) = view.name(name)? else { return Ok(Vec::new()) };
+    let n_values = view.values(name)? as u64;
+    let Some(few) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
+        return view.last_of_values(name, within, wanted);
+    };
     let mut found = Vec::new();
-    // Where series are few, their pairs tell: the last series by the number of a name, or of a value of one.
-    let last_by_pairs = |set, number: &dyn Fn(&(u32, u32)) -> Option<u32>| {
-        let mut last: HashMap<u32, u32> = HashMap::new();
-        view.visit_pairs(set, &mut |ordinal, pairs| {
-            last.extend(pairs.iter().filter_map(number).map(|number| (number, ordinal)));
-            Ok(true)
-        })?;
-        Ok::<_, IndexError>(last)
-    };
-    let Terms::ValuesOf(name) = terms else {
-        let few = within.filter(|set| set.len() <= 1024);
-        let last = few.map(|set| last_by_pairs(set, &|(name, _)| Some(*name))).transpose()?;
-        for (number, name) in names(view)?.into_iter().filter(|(_, name)| wanted(name)) {
-            let mut series = last.as_ref().and_then(|last| last.get(&number).copied());
-            if last.is_none() {
-                view.visit_values(number, "", &mut |_, ids| {
-                    series = witness(ids()?);
-                    Ok(series.is_none())
-                })?;
-            }
-            found.extend(series.map(|series| (name, series)));
-        }
-        return Ok(found);
-    };
-    let Some(name) = view.name(name)? else { return Ok(found) };
-    let n_values = view.values(name)?;
-    if let Some(few) = within.filter(|set| set.len() * V::PAIRS_COST < n_values as u64) {
-        for (value, series) in last_by_pairs(few, &|(of, value)| (*of == name).then_some(*value))? {
-            let value = view.value(name, value)?;
-            found.extend(wanted(&value).then(|| (value.into_owned(), series)));
-        }
-        return Ok(found);
-    }
-    found.reserve(n_values.min(1 << 12));
-    let each: &mut EachValue<'_, '_> = &mut |value, ids| {
-        if wanted(value) {
-            found.extend(witness(ids()?).map(|series| (value.to_owned(), series)));
-        }
-        Ok(true)
-    };
-    if within.is_some() {
-        view.visit_values(name, "", each)?
-    } else {
-        view.visit_last(name, each)?
+    for (value, series) in last_by_pairs(view, few, |(of, value)| (*of == name).then_some(*value))? {
+        let value = view.value(name, value)?;
+        found.extend(wanted(&value).then(|| (value.into_owned(), series)));
     }
     Ok(found)
+}
+
+/// The `wanted` names, each with a series that has it, of those `within`.
+fn last_of_names<V: View>(
+    view: &V,
+    within: Option<&RoaringBitmap>,
+    wanted: &dyn Fn(&str) -> bool,
+) -> Result<Vec<(String, u32)>, IndexError> {
+    let few = within.filter(|set| set.len() <= 1024);
+    let last = few.map(|set| last_by_pairs(view, set, |(name, _)| Some(*name))).transpose()?;
+    let mut found = Vec::new();
+    for (number, name) in names(view)?.into_iter().filter(|(_, name)| wanted(name)) {
+        let mut series = last.as_ref().and_then(|last| last.get(&number).copied());
+        if last.is_none() {
+            view.visit_values(number, "", &mut |_, ids| {
+                series = witness(&ids()?, within);
+                Ok(series.is_none())
+            })?;
+        }
+        found.extend(series.map(|series| (name, series)));
+    }
+    Ok(found)
+}
+
+fn witness(ids: &Ids<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
+    within.map_or_else(|| ids.last(), |set| ids.last_among(set))
+}
+
+/// Where series are `few`, their pairs tell: the last series for each `number` of a pair.
+fn last_by_pairs<V: View>(
+    view: &V,
+    few: &RoaringBitmap,
+    number: impl Fn(&(u32, u32)) -> Option<u32>,
+) -> Result<HashMap<u32, u32>, IndexError> {
+    let mut last = HashMap::new();
+    view.visit_pairs(few, &mut |ordinal, pairs| {
+        last.extend(pairs.iter().filter_map(&number).map(|number| (number, ordinal)));
+        Ok(true)
+    })?;
+    Ok(last)
 }
 
 /// See [`super::SeriesIndex::having`].
