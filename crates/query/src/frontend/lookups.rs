@@ -1,0 +1,200 @@
+//! The frontend's questions without an expression: series, labels, exemplars and metadata.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use model::seam::{SelectRequest, SeriesExemplars, SeriesSource};
+use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, TimeRange};
+
+use super::{Call, Frontend, Options, selectors_text, until_stopped};
+use crate::candidates::Need;
+use crate::error::QueryError;
+use crate::fan_out::{has_left, is_here};
+use crate::leaf::Pool;
+use crate::lookup::{LookupRequest, LookupResponse};
+
+impl Frontend {
+    /// The label sets of series that match any of `selectors` (sets of matchers) and may have samples in `range`,
+    /// each once; at most `limit` (0 = all).
+    pub async fn series(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        limit: usize,
+        options: &Options,
+    ) -> Result<Vec<Labels>, QueryError> {
+        let run = async {
+            match self.lookup("series", LookupRequest::Series, selectors, range, limit, options).await? {
+                LookupResponse::Series(series) => Ok(series),
+                _ => Err(unexpected()),
+            }
+        };
+        self.counted("series", run).await
+    }
+
+    /// Label names of series that match any of `selectors` (none = every series), sorted; at most `limit` (0 = all).
+    pub async fn label_names(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        limit: usize,
+        options: &Options,
+    ) -> Result<Vec<String>, QueryError> {
+        let run = self.strings("labels", LookupRequest::Names, selectors, range, limit, options);
+        self.counted("labels", run).await
+    }
+
+    /// Values of label `name` of series that match any of `selectors` (none = every series), sorted; at most
+    /// `limit` (0 = all).
+    pub async fn label_values(
+        &self,
+        name: &str,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        limit: usize,
+        options: &Options,
+    ) -> Result<Vec<String>, QueryError> {
+        let ask = LookupRequest::Values(name.to_owned());
+        let run = self.strings("label_values", ask, selectors, range, limit, options);
+        self.counted("label_values", run).await
+    }
+
+    /// The exemplars in `range` of the series that match any of `selectors`, sorted by labels.
+    pub async fn exemplars(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        options: &Options,
+    ) -> Result<Vec<SeriesExemplars>, QueryError> {
+        let run = async {
+            let call = self.admit("exemplars", selectors_text(&selectors), options);
+            let inner = &self.inner;
+            let pool = if options.for_frontend { &inner.leaves } else { &inner.lookups };
+            until_stopped(&call.active, self.run_exemplars(&call, pool, selectors, range)).await
+        };
+        self.counted("exemplars", run).await
+    }
+
+    /// Metadata of metric families (of one, when `family` is given), sorted by family.
+    pub async fn metadata(
+        &self,
+        family: Option<&str>,
+        options: &Options,
+    ) -> Result<Vec<MetricMetadata>, QueryError> {
+        let ask = LookupRequest::Metadata(family.map(str::to_owned));
+        let run = async {
+            match self.lookup("metadata", ask, Vec::new(), TimeRange::ALL, 0, options).await? {
+                LookupResponse::Metadata(all) => Ok(all),
+                _ => Err(unexpected()),
+            }
+        };
+        self.counted("metadata", run).await
+    }
+
+    async fn strings(
+        &self,
+        kind: &'static str,
+        ask: LookupRequest,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        limit: usize,
+        options: &Options,
+    ) -> Result<Vec<String>, QueryError> {
+        match self.lookup(kind, ask, selectors, range, limit, options).await? {
+            LookupResponse::Strings(strings) => Ok(strings),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Runs a label call, with one request for each selector (one without matchers when there is none).
+    async fn lookup(
+        &self,
+        kind: &'static str,
+        ask: LookupRequest,
+        mut selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        limit: usize,
+        options: &Options,
+    ) -> Result<LookupResponse, QueryError> {
+        if selectors.is_empty() {
+            selectors.push(Vec::new());
+        }
+        let call = self.admit_unmirrored(kind, selectors_text(&selectors), options);
+        until_stopped(&call.active, self.run_lookup(&call, ask, selectors, range, limit)).await
+    }
+
+    async fn run_lookup(
+        &self,
+        call: &Call,
+        ask: LookupRequest,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        limit: usize,
+    ) -> Result<LookupResponse, QueryError> {
+        let inner = &self.inner;
+        loop {
+            let place = inner.lookups.place(call.deadline).await?;
+            let epoch = self.reader.epoch();
+            let needs: Vec<Need<'_>> = selectors.iter().map(|matchers| Need { matchers, range }).collect();
+            let (groups, overlapping) = self.placed(self.reader(), &call.tenant, &needs);
+            if is_here(&groups) {
+                let here: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
+                let source = self.source(&here, overlapping, call).await?;
+                let request = |matchers| SelectRequest {
+                    tenant: call.tenant.clone(),
+                    matchers,
+                    range,
+                    budget: Arc::clone(&call.budget),
+                };
+                let requests: Vec<SelectRequest> = selectors.iter().cloned().map(request).collect();
+                let may_be_small = source.announces_waits() && matches!(ask, LookupRequest::Values(_));
+                let ask = ask.clone();
+                let work = move || Ok(ask.of(&source, &requests, limit)?);
+                let found = match may_be_small.then(|| inner.lookups.try_here(&call.budget, &work)) {
+                    Some(Some(found)) => found,
+                    _ => {
+                        call.active.mirror();
+                        inner.lookups.run(place, call.deadline, &call.budget, work).await
+                    }
+                };
+                if has_left(self.reader(), &here, &found) {
+                    continue;
+                }
+                return found;
+            }
+            call.active.mirror();
+            let fan = self.fan_out(call, epoch);
+            if let Some(told) = fan.lookup(ask.clone(), selectors.clone(), range, limit, groups).await? {
+                return Ok(told);
+            }
+        }
+    }
+
+    async fn run_exemplars(
+        &self,
+        call: &Call,
+        pool: &Pool,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> Result<Vec<SeriesExemplars>, QueryError> {
+        let place = pool.place(call.deadline).await?;
+        let needs: Vec<Need<'_>> = selectors.iter().map(|matchers| Need { matchers, range }).collect();
+        let source = self.anywhere(&needs, call).await?;
+        let (tenant, budget) = (call.tenant.clone(), Arc::clone(&call.budget));
+        let work = move || {
+            let mut all: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
+            for matchers in selectors {
+                let request =
+                    SelectRequest { tenant: tenant.clone(), matchers, range, budget: Arc::clone(&budget) };
+                all.extend(source.exemplars(&request)?.into_iter().map(|s| (s.labels, s.exemplars)));
+            }
+            let series = |(labels, exemplars)| SeriesExemplars { labels, exemplars };
+            Ok(all.into_iter().map(series).collect())
+        };
+        pool.run(place, call.deadline, &call.budget, work).await
+    }
+}
+
+fn unexpected() -> QueryError {
+    QueryError::Internal("a lookup was answered by another kind of answer".into())
+}
