@@ -79,6 +79,19 @@ impl Metrics {
             "Snapshots of shards that were asked for again",
             metrics.snapshot_retries.clone(),
         );
+        let starvations = crate::priority::starvations();
+        let idle_class: Gauge = Gauge::default();
+        idle_class.set(starvations.is_some().into());
+        registry.register(
+            "isobar_query_idle_class",
+            "Whether long queries compute in the idle scheduling class",
+            idle_class,
+        );
+        registry.register(
+            "isobar_query_starvations",
+            "Times that queries were taken out of the idle class, because the machine was busy",
+            starvations.unwrap_or_default(),
+        );
         registry.register(
             "prometheus_engine_query_log_failures",
             "Lines of the query log that could not be written",

@@ -14,15 +14,14 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// How much nicer than the rest of the process these threads are: beside one that writes, each gets a tenth of a core.
-const NICENESS: i32 = 10;
+use crate::priority;
 
 /// Only its pool of blocking threads is used. They are apart from those of the caller's runtime, since no thread gets its priority
 /// back; helpers inherit it.
 static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
     let be_nice = || {
-        if let Err(error) = rustix::process::nice(NICENESS) {
-            tracing::debug!(%error, "queries have the priority of writes");
+        if let Err(error) = priority::be_nice() {
+            tracing::debug!(%error, "queries may have the priority of writes");
         }
     };
     // Places bound the threads; work that waited for one while holding a place could wait for good.
@@ -39,21 +38,38 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     let pool = POOL.as_ref().map_or(&caller, Runtime::handle).clone();
     pool.spawn_blocking(move || {
         let _inside = caller.enter();
-        begin_slice(Duration::ZERO);
+        let _computing = Computing::begin();
         work()
     })
+}
+
+/// This thread computes in slices, from the second on in the [idle class](priority), until this is dropped.
+struct Computing;
+
+impl Computing {
+    fn begin() -> Self {
+        begin_slice(Duration::ZERO);
+        Self
+    }
+}
+
+impl Drop for Computing {
+    fn drop(&mut self) {
+        SLICE_END.set(None);
+        priority::leave_idle_class();
+    }
 }
 
 /// How long a thread computes before it offers its core to others. However nice it is, the kernel often lets it finish a slice of
 /// milliseconds first, and a write wakes half a dozen threads one after the other.
 const SLICE: Duration = Duration::from_micros(200);
-/// Checks of a budget for each look at the clock.
-const CHECKS_PER_LOOK: u32 = 16;
+/// Series for each look at the clock.
+const SERIES_PER_LOOK: usize = 16;
 
 thread_local! {
     /// When the slice of this thread ends; never of one that is not for computing.
     static SLICE_END: Cell<Option<Instant>> = const { Cell::new(None) };
-    static CHECKS: Cell<u32> = const { Cell::new(0) };
+    static SERIES_SINCE_LOOK: Cell<usize> = const { Cell::new(0) };
 }
 
 /// A budget of `limit_bytes` (0 = no limit) at whose checks these threads give way.
@@ -61,14 +77,18 @@ pub(crate) fn budget(limit_bytes: u64) -> Arc<QueryBudget> {
     QueryBudget::cooperative(limit_bytes, give_way)
 }
 
-fn give_way() {
-    if !CHECKS.replace(CHECKS.get().wrapping_add(1)).is_multiple_of(CHECKS_PER_LOOK) {
+fn give_way(series: usize) {
+    SERIES_SINCE_LOOK.set(SERIES_SINCE_LOOK.get() + series);
+    if SERIES_SINCE_LOOK.get() < SERIES_PER_LOOK {
         return;
     }
+    SERIES_SINCE_LOOK.set(0);
     let now = Instant::now();
     if SLICE_END.get().is_some_and(|end| end <= now) {
+        let is_watched = priority::enter_idle_class();
+        // In that class too: another query may have been stopped with a lock that a write waits for.
         std::thread::yield_now();
-        begin_slice(now.elapsed());
+        begin_slice(if is_watched { Duration::ZERO } else { now.elapsed() });
     }
 }
 
@@ -139,7 +159,7 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
             tracing::debug!(%error, "a helper stays on the processor of its query");
         }
         let _inside = runtime.as_ref().map(Handle::enter);
-        begin_slice(Duration::ZERO);
+        let _computing = Computing::begin();
         while free.load(Ordering::Relaxed) >= 0 && one(&|| ()) {}
     };
     let _own = Core::take(free);
@@ -151,6 +171,7 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
             }
             let left = items.len().saturating_sub(next.load(Ordering::Relaxed));
             for core in std::iter::from_fn(|| Core::take_free(free)).take(left) {
+                priority::leave_idle_class();
                 let helper = std::thread::Builder::new().name("query-helper".into());
                 let own = rustix::thread::sched_getcpu();
                 if let Err(error) = helper.spawn_scoped(scope, move || help(core, own)) {
@@ -196,14 +217,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_threads_for_computing_give_way_when_their_slice_is_over() {
         let left = || {
-            (0..CHECKS_PER_LOOK).for_each(|_| budget(0).check().unwrap());
+            budget(0).check_after(SERIES_PER_LOOK).unwrap();
             SLICE_END.get().map(|end| end - Instant::now())
         };
         assert_eq!(left(), None);
+        let computing = Computing::begin();
         begin_slice(Duration::from_millis(80));
         assert_eq!(left(), Some(Duration::from_millis(10)));
         tokio::time::advance(Duration::from_millis(10)).await;
         assert_eq!(left(), Some(SLICE));
+        drop(computing);
+        assert_eq!(left(), None);
     }
 
     #[test]

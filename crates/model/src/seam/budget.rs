@@ -20,17 +20,18 @@ pub struct QueryBudget {
     received_bytes: AtomicU64,
     /// The work that may still be done in place, or [`NOT_IN_PLACE`].
     allowance: AtomicU64,
-    give_way: fn(),
+    give_way: fn(usize),
 }
 
 impl QueryBudget {
     /// A budget of `limit_bytes` (0 = no limit).
     pub fn new(limit_bytes: u64) -> Arc<Self> {
-        Self::cooperative(limit_bytes, || ())
+        Self::cooperative(limit_bytes, |_| ())
     }
 
-    /// The same, whose every check calls `give_way`: there the query's thread may let others run.
-    pub fn cooperative(limit_bytes: u64, give_way: fn()) -> Arc<Self> {
+    /// The same, whose every check calls `give_way` with the number of series that it follows: there the query's thread may let others
+    /// run.
+    pub fn cooperative(limit_bytes: u64, give_way: fn(usize)) -> Arc<Self> {
         Arc::new(Self {
             give_way,
             stopped: AtomicBool::new(false),
@@ -61,9 +62,15 @@ impl QueryBudget {
     }
 
     /// Fails when the query should stop. To be called every few thousand samples, with no lock that writers need.
+    #[inline]
     pub fn check(&self) -> Result<(), Failure> {
+        self.check_after(1)
+    }
+
+    /// The same after work on so many `series` at once.
+    pub fn check_after(&self, series: usize) -> Result<(), Failure> {
         if !self.stopped.load(Ordering::Relaxed) {
-            (self.give_way)();
+            (self.give_way)(series);
             return Ok(());
         }
         if self.timed_out.load(Ordering::Relaxed) {

@@ -54,11 +54,17 @@ pub(crate) struct SealedPage {
     pub(crate) max_time: i64,
     /// Counts the source's pages.
     pub(crate) number: u64,
+    pub(crate) content: Arc<LazyPage>,
+}
+
+/// A page that is opened by the first query that reads it, outside the shard's lock.
+#[derive(Debug)]
+pub(crate) struct LazyPage {
     pub(crate) bytes: Arc<[u8]>,
     opened: OnceLock<Result<SharedPage, PageError>>,
 }
 
-impl SealedPage {
+impl LazyPage {
     /// Opens it, once for all queries.
     pub(crate) fn open(&self) -> Result<SharedPage, PageError> {
         self.opened.get_or_init(|| PageReader::open(Arc::clone(&self.bytes)).map(Arc::new)).clone()
@@ -222,8 +228,7 @@ impl Source {
                 min_time,
                 max_time,
                 number: self.pages,
-                bytes,
-                opened: OnceLock::new(),
+                content: Arc::new(LazyPage { bytes, opened: OnceLock::new() }),
             });
             self.pages += 1;
         }
@@ -288,7 +293,11 @@ impl Source {
             + self.last_set.capacity() * 8
             + self.tile.as_ref().map_or(0, |t| t.memory())
             + self.extras.as_ref().map_or(0, |k| k.memory())
-            + self.sealed.iter().map(|p| size_of::<SealedPage>() + p.bytes.len()).sum::<usize>()
+            + self
+                .sealed
+                .iter()
+                .map(|p| size_of::<(SealedPage, LazyPage)>() + p.content.bytes.len())
+                .sum::<usize>()
             + self.closed.iter().map(|c| c.tile.memory()).sum::<usize>()
             + self.late.as_ref().map_or(0, |l| l.memory())
     }

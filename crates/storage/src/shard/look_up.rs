@@ -93,7 +93,7 @@ impl<'a> LookUp<'a> {
         };
         let sealed = &self.head.sources.get(source as usize)?.sealed;
         for page in sealed.iter().filter(|page| (page.group, page.day) == (group, day)) {
-            add(Arc::clone(&page.bytes))?;
+            add(Arc::clone(&page.content.bytes))?;
         }
         let prefix = keys::group(day, self.shard.id, source, group);
         let mut cursor = self.shard.kv.cursor(Family::Pages);

@@ -172,9 +172,9 @@ impl FlushImage {
                     number: page.number,
                 };
                 self.days.insert(page.day);
-                self.page_bytes += page.bytes.len() as u64;
+                self.page_bytes += page.content.bytes.len() as u64;
                 self.page_keys.push(key);
-                batch.put(Family::Pages, key.encode(), page.bytes.to_vec());
+                batch.put(Family::Pages, key.encode(), page.content.bytes.to_vec());
             }
             if let Some(late) = &source.late {
                 late_pages(

@@ -215,7 +215,7 @@ impl Shard {
         let mut picks = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
         let mut may_repeat = false;
         for part in chunks(&ids) {
-            request.budget.check()?;
+            request.budget.check_after(part.len())?;
             let state = self.readable()?;
             let head = &state.head;
             head.indexes[tenant as usize].prefetch(part.iter().copied());

@@ -22,9 +22,9 @@ use crate::StorageError;
 use crate::head::Tombstone;
 use crate::head::extras::Extras;
 use crate::head::late::{Late, LateSample};
-use crate::head::source::{ClosedTile, Open, SealedPage, Source};
+use crate::head::source::{ClosedTile, LazyPage, Open, SealedPage, Source};
 use crate::head::tile::Tile;
-use crate::page::{PageError, PageScratch, Precedence, SharedPage, join};
+use crate::page::{PageScratch, Precedence, SharedPage, join};
 
 /// A view of a shard for queries.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ struct Memory {
     tile: Option<Arc<Tile>>,
     extras: Option<Arc<Extras>>,
     /// With their groups.
-    sealed: Vec<(u32, Result<SharedPage, PageError>)>,
+    sealed: Vec<(u32, Arc<LazyPage>)>,
     closed: Vec<ClosedTile>,
     late: Option<Arc<Late>>,
     /// Of `late`, made when the source is first read: by slot and time, the lowest sequence at each time.
@@ -54,7 +54,12 @@ impl Memory {
         Self {
             tile: source.tile.clone(),
             extras: source.extras.clone(),
-            sealed: source.sealed.iter().filter(is_wanted).map(|page| (page.group, page.open())).collect(),
+            sealed: source
+                .sealed
+                .iter()
+                .filter(is_wanted)
+                .map(|page| (page.group, Arc::clone(&page.content)))
+                .collect(),
             closed: source.closed.clone(),
             late: source.late.clone(),
             sorted_late: Vec::new(),
@@ -103,7 +108,9 @@ impl SeriesSource for Reader {
         // A cursor over the database costs more than most small selects: many shards have nothing, or all of it at hand.
         let mut samples = None;
         if picks.iter().any(|pick| pick.newest.is_none()) {
+            request.budget.check_after(picks.len())?;
             picks.sort_unstable_by_key(|pick| pick.place);
+            request.budget.check_after(picks.len())?;
             let places = picks.iter().filter(|pick| pick.newest.is_none()).flat_map(Pick::places);
             samples = Some(self.0.samples(places.copied(), request, Charge::new(&request.budget, 0)?)?);
         }
@@ -475,8 +482,7 @@ impl Samples<'_> {
             }
             memory.sort_late();
             for (_, page) in memory.sealed.iter().filter(|(of, _)| *of == group) {
-                self.group
-                    .add(page.clone().map_err(|e| self.shard.damaged("page in memory", e.to_string()))?);
+                self.group.add(page.open().map_err(|e| self.shard.damaged("page in memory", e.to_string()))?);
             }
         }
         self.group

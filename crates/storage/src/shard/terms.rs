@@ -142,7 +142,7 @@ impl Search<'_> {
 
     /// Sets `has_samples` for the terms of which one of the series `asked` (position of the term, ordinal) has any.
     fn decide(&self, index: &Index, asked: &[(usize, u32)], has_samples: &mut [bool]) -> Result<(), Failure> {
-        self.request.budget.check()?;
+        self.request.budget.check_after(asked.len())?;
         let mut doubtful: Vec<(Place, usize)> = Vec::new();
         let mut note = |at: usize, place: Place, known: Presence, times: TimeRange| match known {
             Presence::None => {}

@@ -147,6 +147,8 @@ impl Store {
     }
 
     fn ask(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+        // Looking up a name starts a thread.
+        query::leave_idle_class();
         self.runtime.block_on(self.link.ask(tenant, question))
     }
 
