@@ -1,4 +1,5 @@
-//! The idle scheduling class for threads that compute for long, and the watchdog that keeps them from starving in it.
+//! The priority of threads for computing: they are nice, and those that compute for long are in the idle scheduling class, where a
+//! watchdog keeps them from starving.
 //!
 //! Linux wakes a thread on an idle processor if there is one, and counts those as idle that run only this class. Beside threads that
 //! are merely nice, those of a write queue up on one processor while queries have the others.
@@ -19,7 +20,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// How much nicer than the rest of the process threads for computing are: beside one that writes, each gets a tenth of a core.
 const NICENESS: i32 = 10;
-/// How often the watchdog looks; a thread starves for at most twice as long. Longer than a flush keeps all cores busy.
+/// How often the watchdog looks; a thread starves for at most twice as long. Short bursts of other work are not to count.
 const LOOK: Duration = Duration::from_millis(50);
 /// What a nice thread gets between two looks beside a busy one.
 const ENOUGH: Duration = Duration::from_millis(5);

@@ -85,10 +85,10 @@ fn give_way(series: usize) {
     SERIES_SINCE_LOOK.set(0);
     let now = Instant::now();
     if SLICE_END.get().is_some_and(|end| end <= now) {
-        let is_watched = priority::enter_idle_class();
+        let is_idle = priority::enter_idle_class();
         // In that class too: another query may have been stopped with a lock that a write waits for.
         std::thread::yield_now();
-        begin_slice(if is_watched { Duration::ZERO } else { now.elapsed() });
+        begin_slice(if is_idle { Duration::ZERO } else { now.elapsed() });
     }
 }
 
