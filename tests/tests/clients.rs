@@ -306,13 +306,14 @@ fn queries_are_logged_listed_and_told_of_after_a_crash() -> Result<()> {
         let (address, path) = (node.address.clone(), path.clone());
         std::thread::spawn(move || Client::new(&address).request("GET", &path, &[], &[]))
     };
-    let listed = |n: &Node| -> Result<Option<u64>> {
+    // A query is listed when it comes, and noted for the next start only before it computes: memory tells that it does.
+    let computing = |n: &Node| -> Result<Option<u64>> {
         let all = n.api("/api/v1/status/active_queries")?;
         let found = all.as_array().context("a list")?.iter().find(|q| q["query"] == slow).cloned();
-        Ok(found.and_then(|q| q["id"].as_u64()))
+        Ok(found.filter(|q| q["peakBytes"].as_u64() > Some(0)).and_then(|q| q["id"].as_u64()))
     };
     let asked = ask_slowly(&node);
-    let id = node.eventually(PATIENCE, "the slow query is listed", listed)?;
+    let id = node.eventually(PATIENCE, "the slow query computes", computing)?;
     let (status, _) =
         node.client().request("DELETE", &format!("/api/v1/status/active_queries/{id}"), &[], &[])?;
     ensure!(status == 204);
@@ -322,7 +323,7 @@ fn queries_are_logged_listed_and_told_of_after_a_crash() -> Result<()> {
     ensure!(node.client().request("DELETE", "/api/v1/status/active_queries/999999", &[], &[])?.0 == 404);
 
     let asked = ask_slowly(&node);
-    node.eventually(PATIENCE, "the slow query is listed again", listed)?;
+    node.eventually(PATIENCE, "the slow query computes again", computing)?;
     node.kill()?;
     let _ = asked.join();
     let data = folder.path().join("data");

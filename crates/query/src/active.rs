@@ -21,6 +21,8 @@ use crate::config::Config;
 
 /// Bytes of a slot of the file.
 const SLOT: usize = 1_000;
+/// The most slots. Places for queries, label calls and fragments are counted apart, so their number is no setting.
+const SLOTS: usize = 4_096;
 
 /// A query under way.
 #[derive(Clone, Debug)]
@@ -69,12 +71,12 @@ struct SlotFile {
 }
 
 impl SlotFile {
-    /// Opens `path` with `slots` empty slots; what was in it before comes back as lines of JSON.
+    /// Empties `path`, which then grows to at most `slots` slots; what was in it before comes back as lines of JSON.
     fn open(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let length = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
         // A file that somebody else made may be of any size.
-        let mut before = vec![0; length.min(SLOT * 4_096)];
+        let mut before = vec![0; length.min(SLOT * SLOTS)];
         let read = file.read_at(&mut before, 0)?;
         let text = |slot: &[u8]| {
             let end = slot.iter().position(|byte| *byte == 0).unwrap_or(slot.len());
@@ -83,7 +85,6 @@ impl SlotFile {
         };
         let unfinished = before[..read].chunks(SLOT).filter_map(text).collect();
         file.set_len(0)?;
-        file.set_len((slots * SLOT) as u64)?;
         Ok((Self { file, free: Mutex::new((0..slots).rev().collect()) }, unfinished))
     }
 
@@ -117,7 +118,7 @@ impl ActiveTable {
     /// the file (a full disk, say) queries are served all the same.
     pub(crate) fn of(config: &Config) -> Self {
         let Some(path) = &config.active_file else { return Self::default() };
-        match Self::mirrored(path, config.max_concurrency) {
+        match Self::mirrored(path, SLOTS) {
             Ok((table, unfinished)) => {
                 if !unfinished.is_empty() {
                     let queries = format!("[{}]", unfinished.join(","));
@@ -196,7 +197,7 @@ pub(crate) struct ActiveGuard {
 }
 
 impl ActiveGuard {
-    /// Notes the query in the file, once: before work that could end the process.
+    /// Notes the query in the file, once: before work that could end the process. Until then it is only listed.
     pub(crate) fn mirror(&self) {
         let Some(file) = &self.table.file else { return };
         let mut entries = self.table.entries.lock();
@@ -238,6 +239,18 @@ mod tests {
         drop(guard);
         assert!(table.list().is_empty());
         assert!(!table.cancel(listed[0].id));
+    }
+
+    #[test]
+    fn more_queries_than_places_for_evaluations_are_noted() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("queries.active");
+        let config = Config { active_file: Some(path.clone()), max_concurrency: 1, ..Config::default() };
+        let table = Arc::new(ActiveTable::of(&config));
+        let enter = |kind| table.enter(TenantId::anonymous(), kind, "up".into(), 0, QueryBudget::unlimited());
+        let guards = ["instant", "series", "fragment"].map(enter);
+        guards.iter().for_each(ActiveGuard::mirror);
+        assert_eq!(SlotFile::open(&path, 0).unwrap().1.len(), 3);
     }
 
     #[test]
