@@ -197,6 +197,38 @@ fn budgets_stop_queries() {
 }
 
 #[test]
+fn work_on_one_series_or_group_can_be_stopped_half_way() {
+    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::cooperative(0, stop_at_large_work));
+    // Nothing else of these queries is as much work as two series.
+    fn stop_at_large_work(series: usize) {
+        if series > 1 {
+            BUDGET.with(|budget| budget.cancel());
+        }
+    }
+    for text in [
+        "quantile_over_time(0.5, a[10m:1s])",
+        "changes(a[10m:1s])",
+        "sum_over_time(a[10m:1s])",
+        "avg_over_time(a[10m:1s])",
+        "min_over_time(a[10m:1s])",
+        "max_over_time(a[10m:1s])",
+        "rate(a[10m:1s])",
+        "sum_over_time(h[10m])",
+        "count_over_time(topk(1, a)[1s:10ms])",
+    ] {
+        // With a budget of its own.
+        let asking = std::thread::spawn(move || {
+            let source = load(&["a 9.5-0.1x20", "h {{sum:1 count:1}}x20"]);
+            let grid = StepGrid::range(600_000, 1_200_000, 1000);
+            let ctx = EvalContext { budget: BUDGET.with(Arc::clone), ..context(grid, false) };
+            ask(&source, text, grid, &ctx).err()
+        });
+        let error = asking.join().unwrap();
+        assert!(matches!(&error, Some(EvalError::Source(f)) if f.code == model::Code::Cancelled), "{text}");
+    }
+}
+
+#[test]
 fn depth_is_bounded() {
     let deep = "abs(".repeat(190) + "a" + &")".repeat(190);
     check(TWO_NAMES, 5, &deep, "{\"x\": \"1\"} 5");

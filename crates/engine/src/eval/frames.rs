@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
-use model::StepGrid;
+use model::{Failure, StepGrid};
 use promql::ast::Extended;
 use promql::functions::RangeFn;
 
+use super::meter::Meter;
 use super::split::Split;
 use crate::kahan;
 use crate::plan::Shift;
@@ -43,7 +44,7 @@ impl Frames {
     }
 
     /// Writes the values of the steps that have one to `out`; false when `func` has no loop here. Function, grid and slide are the
-    /// same in each call.
+    /// same in each call. Fails when the query is to stop.
     pub(super) fn fill(
         &mut self,
         func: RangeFn,
@@ -51,7 +52,8 @@ impl Frames {
         series: &Split,
         never_drops: bool,
         out: &mut [f64],
-    ) -> bool {
+        mut meter: Meter<'_>,
+    ) -> Result<bool, Failure> {
         if self.stamps != series.stamps {
             self.lay_out(func, grid, slide, &series.stamps);
         }
@@ -63,6 +65,10 @@ impl Frames {
                     out.iter_mut().zip(&self.windows).zip(&self.extrapolations)
                 {
                     if let Some(extrapolation) = extrapolation {
+                        // Else its ends are enough.
+                        if counter && !never_drops {
+                            meter.add(window.len())?;
+                        }
                         *out = extrapolation.apply(&values[window.clone()], counter, never_drops);
                     }
                 }
@@ -72,16 +78,16 @@ impl Frames {
                     |w: &Range<usize>| if func == RangeFn::SumOverTime { 1.0 } else { w.len() as f64 };
                 self.each(out, |w| (self.sums[w.end] - self.sums[w.start]) / divisor(&w));
             }
-            RangeFn::SumOverTime => self.each(out, |w| kahan::sum(&values[w])),
-            RangeFn::AvgOverTime => self.each(out, |w| kahan::mean(&values[w])),
-            RangeFn::MinOverTime => self.each(out, |w| fold(&values[w], |v, best| v < best)),
-            RangeFn::MaxOverTime => self.each(out, |w| fold(&values[w], |v, best| v > best)),
+            RangeFn::SumOverTime => self.scan(values, out, meter, kahan::sum)?,
+            RangeFn::AvgOverTime => self.scan(values, out, meter, kahan::mean)?,
+            RangeFn::MinOverTime => self.scan(values, out, meter, |w| fold(w, |v, best| v < best))?,
+            RangeFn::MaxOverTime => self.scan(values, out, meter, |w| fold(w, |v, best| v > best))?,
             RangeFn::CountOverTime => self.each(out, |w| w.len() as f64),
             RangeFn::PresentOverTime => self.each(out, |_| 1.0),
             RangeFn::LastOverTime => self.each(out, |w| values[w.end - 1]),
-            _ => return false,
+            _ => return Ok(false),
         }
-        true
+        Ok(true)
     }
 
     fn lay_out(&mut self, func: RangeFn, grid: StepGrid, slide: Slide, stamps: &[i64]) {
@@ -128,6 +134,22 @@ impl Frames {
             *out = f(window.clone());
         }
     }
+
+    /// The same for an `f` that looks at all `values` of a window.
+    #[inline(always)]
+    fn scan(
+        &self,
+        values: &[f64],
+        out: &mut [f64],
+        mut meter: Meter<'_>,
+        f: impl Fn(&[f64]) -> f64,
+    ) -> Result<(), Failure> {
+        for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
+            meter.add(window.len())?;
+            *out = f(&values[window.clone()]);
+        }
+        Ok(())
+    }
 }
 
 /// The value that `better` prefers; NaN gives way to anything.
@@ -144,6 +166,7 @@ fn fold(values: &[f64], better: impl Fn(f64, f64) -> bool) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use model::seam::QueryBudget;
     use proptest::prelude::*;
 
     use super::*;
@@ -162,10 +185,12 @@ mod tests {
             let grid = StepGrid { start: 0, step: 1, count: series.values.len() };
             let time = Shift { at: None, offset: 0 };
             let slide = Slide { time, range: 5, extended: Extended::None, before: 0, after: 0 };
+            let budget = QueryBudget::unlimited();
             for func in [RangeFn::SumOverTime, RangeFn::AvgOverTime] {
                 let slowly = if func == RangeFn::SumOverTime { kahan::sum } else { kahan::mean };
                 let mut out = vec![0.0; grid.count];
-                prop_assert!(Frames::default().fill(func, (grid, slide), &series, false, &mut out));
+                let meter = Meter::new(&budget);
+                prop_assert!(Frames::default().fill(func, (grid, slide), &series, false, &mut out, meter).unwrap());
                 for (at, found) in out.iter().enumerate() {
                     prop_assert_eq!(found.to_bits(), slowly(&series.values[at.saturating_sub(4)..=at]).to_bits());
                 }

@@ -216,6 +216,7 @@ impl Join<'_, '_> {
         let mut results = HashMap::new();
         for left in &group.left {
             for right in &group.right {
+                self.eval.ctx.budget.check()?;
                 let (l, r) = (&self.many.list[*left], &self.one.list[*right]);
                 let labels = self.result_labels(&self.eval.labels_of(l), &self.eval.labels_of(r));
                 let (column, hits) = self.operate(l, r, labels, !alone);

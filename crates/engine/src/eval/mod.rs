@@ -16,6 +16,7 @@ mod labels;
 mod matching;
 mod matrix;
 mod merge;
+mod meter;
 mod pick;
 mod ranges;
 mod select;

@@ -9,6 +9,7 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::aggregate::Grouping;
 use super::merge::without_name;
+use super::meter::Meter;
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Column, Columns, is_absent};
@@ -114,7 +115,7 @@ impl Evaluator<'_> {
             match group.op {
                 AggregateOp::LimitRatio => ratio(members, &params, &columns.list, &mut kept),
                 AggregateOp::Limitk => limit(members, &params, &columns.list, &mut kept),
-                _ => self.extremes(group.op, members, &params, &columns.list, &mut kept, &mut order, span),
+                _ => self.extremes(group.op, members, &params, &columns.list, &mut kept, &mut order, span)?,
             }
         }
         if order.is_empty() {
@@ -157,13 +158,15 @@ impl Evaluator<'_> {
         kept: &mut [Option<Column>],
         order: &mut Vec<usize>,
         span: Span,
-    ) {
+    ) -> Result<(), EvalError> {
         if members.iter().any(|at| columns[*at].histograms.iter().any(Option::is_some)) {
             let name = if op == AggregateOp::Topk { "topk" } else { "bottomk" };
             self.note(|n| n.ignored_in_aggregation(name, span));
         }
         let mut here: Vec<usize> = Vec::with_capacity(members.len());
+        let mut meter = Meter::new(&self.ctx.budget);
         for (step, k) in params.iter().enumerate() {
+            meter.add(members.len())?;
             // Checked to be within the range of an i64.
             let k = (*k as i64).clamp(0, members.len() as i64) as usize;
             here.clear();
@@ -187,6 +190,7 @@ impl Evaluator<'_> {
                 keep(&mut kept[*at], &columns[*at], step);
             }
         }
+        Ok(())
     }
 }
 

@@ -5,6 +5,7 @@ use promql::ast::{Extended, Span};
 use promql::functions::RangeFn;
 
 use super::frames::{Frames, Slide};
+use super::meter::Meter;
 use super::select::weight;
 use super::split::Split;
 use super::{Evaluator, Sink};
@@ -13,6 +14,9 @@ use crate::column::{ABSENT, Charge, Column};
 use crate::plan::{Call, Kind, Node, Sub};
 use crate::steps::StepCounts;
 use crate::window::{Evaluate as _, Site, Window};
+
+/// A histogram in a window takes about as long as so many floats.
+const HISTOGRAM_WORK: usize = 64;
 
 /// A range function ready to run on series.
 struct Run<'r> {
@@ -183,7 +187,14 @@ impl Evaluator<'_> {
             split.histograms.is_empty() && split.starts.is_empty() && slide.extended == Extended::None;
         if plain
             && params.is_empty()
-            && frames.fill(*func, (self.grid, *slide), split, never_drops, &mut column.floats)
+            && frames.fill(
+                *func,
+                (self.grid, *slide),
+                split,
+                never_drops,
+                &mut column.floats,
+                Meter::new(&self.ctx.budget),
+            )?
         {
             if column.is_empty() {
                 return Ok(());
@@ -199,6 +210,7 @@ impl Evaluator<'_> {
         let (mut from, mut to, mut first_point, mut end_point) = (0, 0, 0, 0);
         let mut any_float = false;
         let mut any = false;
+        let mut meter = Meter::new(&self.ctx.budget);
         for step in 0..steps {
             let end = slide.time.apply(self.grid.at(step));
             let start = end.saturating_sub(slide.range);
@@ -220,6 +232,7 @@ impl Evaluator<'_> {
             if from == to && first_point == end_point {
                 continue;
             }
+            meter.add(to - from + HISTOGRAM_WORK * (end_point - first_point))?;
             let window = Window {
                 step: self.grid.at(step),
                 start,
