@@ -31,7 +31,7 @@ const LONGEST_PAUSE: u32 = 64;
 
 static WATCHDOG: LazyLock<Option<Arc<Watchdog>>> = LazyLock::new(|| {
     let explain = |error: &io::Error| {
-        tracing::info!(%error, "long queries are only nice to writes; for the idle class raise the limit of niceness (ulimit -e 20)");
+        tracing::info!(%error, "long queries are only nice to writes: the idle scheduling class is not used");
     };
     Watchdog::start().inspect_err(explain).ok()
 });
@@ -192,9 +192,10 @@ fn probe() -> io::Result<()> {
     let (_end, ended) = std::sync::mpsc::channel::<()>();
     std::thread::Builder::new()
         .spawn(move || tell.send(be_nice().map(|()| gettid())).map(|()| ended.recv()))?;
-    let id = told.recv().map_err(io::Error::other)??;
-    set_class(id, true)?;
-    set_class(id, false)
+    let failed = |what| move |error| io::Error::other(format!("{what}: {error}"));
+    let id = told.recv().map_err(io::Error::other)?.map_err(failed("setting a thread's priorities"))?;
+    set_class(id, true).map_err(failed("entering it"))?;
+    set_class(id, false).map_err(failed("leaving it takes a higher limit of niceness (ulimit -e 20)"))
 }
 
 /// Niceness stays as it is.
