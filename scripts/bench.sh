@@ -5,12 +5,13 @@
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; figures in benchmark-rules.json (RULES=N)
 #   scrape   1,000 targets by stores and agents of all three; figures in benchmark-scrape.json (TARGETS=N)
 #   regions  three regions behind a frontend: bytes and times; figures in benchmark-regions.json
-# Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the figures of `peers`.
+# Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the figures of `peers`,
+# and QUERIES what the names of the queries contain that it times.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | rules | scrape | regions | all) ;; *) sed -n '2,8p' "$0" >&2; exit 2 ;; esac
+case $what in peers | cluster | rules | scrape | regions | all) ;; *) sed -n '2,9p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
@@ -21,7 +22,7 @@ fi
 case $what in peers | scrape | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
-        "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}"
+        "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}"
 fi
 if [ "$what" = cluster ] || [ "$what" = all ]; then
     "$target/cluster" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"

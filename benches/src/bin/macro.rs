@@ -4,7 +4,8 @@
 //! queries, restart after `kill -9`, time each query as the first after a start, write beside queries.
 //! Prints Markdown tables; writes every figure of every run as JSON to `--out`.
 //!
-//! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs N] [--out FILE]`
+//! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs N] [--out FILE]
+//! [--queries TEXT]`; only the queries with `TEXT` in their names are timed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,10 +31,17 @@ const TURNS: usize = 12;
 /// What senders that keep a pace send.
 const PACED_SAMPLES_PER_S: f64 = 250_000.0;
 
-/// What is measured: servers by their kind, and the rest.
-fn options() -> Result<(Vec<(String, String)>, Options)> {
-    let mut programs = Vec::new();
+/// Servers by their kind.
+type Programs = Vec<(String, String)>;
+
+/// What is measured: the servers, what the names of the queries contain, and the rest.
+fn options() -> Result<(Programs, String, Options)> {
+    let (mut programs, mut named) = (Vec::new(), String::new());
     let options = Options::read(60, "benchmark.json", |flag, value| {
+        if flag == "--queries" {
+            value.clone_into(&mut named);
+            return true;
+        }
         let known = ["--isobar", "--prometheus", "--victoria"].contains(&flag);
         programs.extend(known.then(|| (flag[2..].to_owned(), value.to_owned())));
         known
@@ -43,7 +51,7 @@ fn options() -> Result<(Vec<(String, String)>, Options)> {
             "name at least one server, for example --isobar target/release/isobar, and more than {CREATION_STEPS} steps"
         );
     }
-    Ok((programs, options))
+    Ok((programs, named, options))
 }
 
 /// Address, ready path and arguments of a server of that kind with its data in `folder`.
@@ -118,7 +126,7 @@ fn writes_beside(server: &Server, shape: &Shape, heavy: &Query) -> Result<Value>
 }
 
 #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>]) -> Result<Value> {
+fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>], named: &str) -> Result<Value> {
     let folder = std::env::temp_dir().join(format!("isobar-bench-{}-{kind}", std::process::id()));
     std::fs::create_dir_all(&folder)?;
     let server = start(kind, program, &folder)?;
@@ -139,7 +147,8 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>]) -> 
     let anonymous = server.memory("RssAnon")?;
     let peak = server.memory("VmHWM")?;
     let disk = disk_bytes(&folder.join("data"))?;
-    let asked = queries::all(shape);
+    let all = queries::all(shape);
+    let asked: Vec<_> = all.iter().filter(|query| query.name.contains(named)).collect();
     let mut queries = asked.iter().map(|query| query.warm(&server)).collect::<Result<Vec<_>>>()?;
 
     server.kill()?;
@@ -170,7 +179,7 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>]) -> 
         figures["cold_ms"] = times[COLD_STARTS / 2].into();
         figures["cold_runs_ms"] = times.into();
     }
-    let heavy = asked.iter().find(|query| query.name == queries::HEAVY).context("a heavy query")?;
+    let heavy = all.iter().find(|query| query.name == queries::HEAVY).context("a heavy query")?;
     let turns = writes_beside(&server, shape, heavy)?;
     server.stop()?;
     std::fs::remove_dir_all(&folder)?;
@@ -263,7 +272,7 @@ fn report(results: &[Value]) {
 
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "a program of its own")]
 fn main() -> Result<()> {
-    let (programs, options) = options()?;
+    let (programs, named, options) = options()?;
     eprintln!("generating {} series × {} steps", options.shape.series, options.shape.steps);
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
@@ -277,7 +286,7 @@ fn main() -> Result<()> {
         let mut results = Vec::new();
         for (kind, program) in &programs {
             eprintln!("run {} of {}: {kind}", run + 1, options.runs);
-            results.push(measure(kind, program, &options.shape, &steps)?);
+            results.push(measure(kind, program, &options.shape, &steps, &named)?);
         }
         println!("\n## Run {}\n", run + 1);
         report(&results);
