@@ -12,6 +12,7 @@
 mod active;
 mod candidates;
 mod config;
+mod cpu_limit;
 mod digests;
 mod error;
 mod explain;
@@ -35,6 +36,7 @@ mod snapshot;
 mod stats;
 mod syntax_tree;
 mod threads;
+mod throttle;
 mod together;
 mod transport;
 mod union;

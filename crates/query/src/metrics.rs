@@ -93,6 +93,11 @@ impl Metrics {
             starvations.unwrap_or_default(),
         );
         registry.register(
+            "isobar_query_throttled_seconds",
+            "Time for which long queries were held back, to keep the process below its CPU limit",
+            crate::throttle::waited_seconds(),
+        );
+        registry.register(
             "prometheus_engine_query_log_failures",
             "Lines of the query log that could not be written",
             metrics.log_failures.clone(),

@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::priority;
+use crate::{priority, throttle};
 
 /// Only its pool of blocking threads is used. They are apart from those of the caller's runtime, since no thread gets its priority
 /// back; helpers inherit it.
@@ -88,13 +88,19 @@ fn give_way(series: usize) {
         let is_idle = priority::enter_idle_class();
         // In that class too: another query may have been stopped with a lock that a write waits for.
         std::thread::yield_now();
-        begin_slice(if is_idle { Duration::ZERO } else { now.elapsed() });
+        let waited = if is_idle { Duration::ZERO } else { now.elapsed() };
+        throttle::wait_for_slice(slice_after(waited));
+        begin_slice(waited);
     }
 }
 
 /// After a long wait comes a long slice, so that programs that never give way do not starve queries.
+fn slice_after(waited: Duration) -> Duration {
+    SLICE.max(waited / 8)
+}
+
 fn begin_slice(waited: Duration) {
-    SLICE_END.set(Some(Instant::now() + SLICE.max(waited / 8)));
+    SLICE_END.set(Some(Instant::now() + slice_after(waited)));
 }
 
 /// Cores of this process on which no query computes; negative while there are more queries.
