@@ -98,6 +98,7 @@ persistence:
   # Whether pods that are added may start on claims that are left from before: only if their nodes were never taken out.
   reuse: false
 
+# A limit of CPU should be at least one core above what writes need: docs/sizing.md.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
 
