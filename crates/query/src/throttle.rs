@@ -85,7 +85,7 @@ struct Bucket {
     tokens: f64,
     /// When they were counted, and the CPU time of the process then.
     counted: (Duration, Duration),
-    /// From running empty until it is half full: a sleep before each slice would make queries half as dear again.
+    /// From running empty until it is half full: else queries would sleep before each slice.
     is_refilling: bool,
     /// From when on queries have had less than their floor.
     floor_due: Duration,

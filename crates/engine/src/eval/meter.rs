@@ -11,7 +11,7 @@ pub(super) struct Meter<'b> {
 
 impl<'b> Meter<'b> {
     const SAMPLES_PER_CHECK: usize = 1 << 14;
-    /// So many samples take about as long as reading a series.
+    /// The budget counts work in series; an estimate.
     const SAMPLES_PER_SERIES: usize = 1 << 10;
 
     pub(super) fn new(budget: &'b QueryBudget) -> Self {

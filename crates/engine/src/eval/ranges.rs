@@ -15,7 +15,7 @@ use crate::plan::{Call, Kind, Node, Sub};
 use crate::steps::StepCounts;
 use crate::window::{Evaluate as _, Site, Window};
 
-/// A histogram in a window takes about as long as so many floats.
+/// The floats that a histogram in a window counts for; an estimate, which only spaces the checks of the budget.
 const HISTOGRAM_WORK: usize = 64;
 
 /// A range function ready to run on series.
