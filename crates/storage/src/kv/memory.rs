@@ -37,6 +37,7 @@ pub struct MemoryKv {
     durable: Mutex<Map>,
     faults: Mutex<Faults>,
     refused: AtomicU64,
+    visited: AtomicU64,
     versions: Versions,
 }
 
@@ -55,6 +56,11 @@ impl MemoryKv {
     /// How many batches met a full disk so far.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
+    }
+
+    /// At how many keys cursors have stood so far: a database reads the value of each.
+    pub fn visited(&self) -> u64 {
+        self.visited.load(Ordering::Relaxed)
     }
 
     /// Goes back to what the last flush made durable.
@@ -98,7 +104,13 @@ impl Kv for MemoryKv {
 
     fn cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
         let fails = self.faults.lock().read_fails;
-        Box::new(MemoryCursor { map: self.visible.read().clone(), family, at: None, fails })
+        Box::new(MemoryCursor {
+            map: self.visible.read().clone(),
+            family,
+            at: None,
+            fails,
+            visited: &self.visited,
+        })
     }
 
     fn versions(&self) -> &Versions {
@@ -194,21 +206,23 @@ fn remove_range(map: &mut BTreeMap<(Family, Vec<u8>), Vec<u8>>, family: Family, 
     }
 }
 
-struct MemoryCursor {
+struct MemoryCursor<'a> {
     map: Map,
     family: Family,
     at: Option<(Family, Vec<u8>)>,
     fails: bool,
+    visited: &'a AtomicU64,
 }
 
-impl MemoryCursor {
+impl MemoryCursor<'_> {
     fn go(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
         let next = self.map.range((bound, std::ops::Bound::Unbounded)).next();
         self.at = next.map(|(k, _)| k.clone()).filter(|(f, _)| *f == self.family && !self.fails);
+        self.visited.fetch_add(self.at.is_some().into(), Ordering::Relaxed);
     }
 }
 
-impl Cursor for MemoryCursor {
+impl Cursor for MemoryCursor<'_> {
     fn seek(&mut self, key: &[u8]) {
         self.go(std::ops::Bound::Included((self.family, key.to_vec())));
     }

@@ -68,6 +68,11 @@ impl PackedEntry {
         Self { slot, flags, column: column as u8, rows: rows as u16, start: 0, len: len as u32 }
     }
 
+    /// The same with its bytes at `start`, which is within a page's length.
+    pub(super) fn moved_to(self, start: usize) -> Self {
+        Self { start: start as u32, ..self }
+    }
+
     pub(super) fn unpack(&self) -> SeriesEntry {
         let Self { slot, flags, column, rows, start, len } = *self;
         SeriesEntry {

@@ -10,6 +10,7 @@
 //! | `presence.rs` | which rows of a column a series has ⇄ bytes |
 //! | `build.rs` | series → a page |
 //! | `read.rs` | a page → the samples of one series |
+//! | `excerpt.rs` | a page → the same with some of its series, for the cache |
 //! | `join.rs` | the samples of one series from several places → one sequence; the rule for duplicates |
 //! | `merge.rs` | consecutive pages → larger pages |
 //!
@@ -18,6 +19,7 @@
 mod build;
 #[cfg(test)]
 pub(crate) mod example;
+mod excerpt;
 mod format;
 mod join;
 mod merge;
@@ -27,6 +29,7 @@ mod read;
 mod tests;
 
 pub use build::{PageBuilder, PageSummary, SeriesInput};
+pub(crate) use excerpt::slot_bit;
 pub use join::{Precedence, join};
 pub use merge::{Mask, MergeInput, merge};
 pub(crate) use read::SharedPage;

@@ -24,8 +24,8 @@ pub struct PageSeries {
 /// A page whose checksum and tables were verified.
 #[derive(Clone, Debug)]
 pub struct PageReader<B> {
-    bytes: B,
-    table: Table<PackedEntry>,
+    pub(super) bytes: B,
+    pub(super) table: Table<PackedEntry>,
 }
 
 /// One that several queries read.
@@ -88,7 +88,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         self.table.series.len()
     }
 
-    /// Always false: a page has a series.
+    /// Only an excerpt can be.
     pub fn is_empty(&self) -> bool {
         self.table.series.is_empty()
     }
@@ -117,9 +117,10 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     /// overlap; they are most of the time of a query that wants one series of each page.
     #[inline]
     pub(crate) fn prefetch(&self, slot: u32) {
-        let Some(entry) = self.table.series.get(slot as usize % MAX_SERIES).map(PackedEntry::unpack) else {
-            return;
-        };
+        let series = &self.table.series;
+        // Excerpts are small: any of their series is near.
+        let Some(entry) = series.get(slot as usize % MAX_SERIES).or(series.first()) else { return };
+        let entry = entry.unpack();
         let stamps = self.table.columns.first().map_or(0, |column| column.start);
         let byte = |at: usize| self.bytes().get(at).copied().unwrap_or(0);
         std::hint::black_box(byte(stamps) ^ byte(entry.start) ^ byte(entry.start + entry.len));
@@ -224,7 +225,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         self.table.series.get(index).map(PackedEntry::unpack).ok_or(PageError::Format("series number"))
     }
 
-    fn blob(&self, entry: &SeriesEntry) -> &[u8] {
+    pub(super) fn blob(&self, entry: &SeriesEntry) -> &[u8] {
         &self.bytes.as_ref()[entry.start..entry.start + entry.len]
     }
 
@@ -259,7 +260,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
 impl<'a> Reader<'a> {
     /// The bytes of a series' values, which stand here.
-    fn values(&mut self, entry: &SeriesEntry) -> Result<&'a [u8], PageError> {
+    pub(super) fn values(&mut self, entry: &SeriesEntry) -> Result<&'a [u8], PageError> {
         if entry.flags & MORE == 0 { Ok(self.rest()) } else { self.part() }
     }
 }

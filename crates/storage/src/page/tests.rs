@@ -94,7 +94,10 @@ fn build(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary)> {
 }
 
 fn read(page: &[u8], range: TimeRange) -> Content {
-    let page = PageReader::open(page).unwrap();
+    read_open(&PageReader::open(page).unwrap(), range)
+}
+
+fn read_open(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange) -> Content {
     let mut scratch = PageScratch::new();
     let mut content = Content::new();
     let slots: Vec<PageSeries> = page.series().collect();
@@ -184,6 +187,28 @@ proptest! {
     }
 
     #[test]
+    fn an_excerpt_has_its_series_and_at_most_one_other_for_each(
+        mut content in content(),
+        copies in prop::collection::vec((0u32..64, 0u32..64), 0..40),
+        slots in (any::<u64>(), any::<u64>()).prop_map(|(a, b)| a & b),
+    ) {
+        // Equal values are stored once.
+        for (from, to) in copies {
+            let slot = |nth: u32| content.keys().nth(nth as usize % content.len().max(1)).copied();
+            if let Some((from, to)) = slot(from).zip(slot(to)) {
+                content.insert(to, content[&from].clone());
+            }
+        }
+        if let Some((page, _)) = build(PageMeta::in_order(LogIndex(7)), &content) {
+            let excerpt = PageReader::open(&page).unwrap().excerpt(slots).unwrap();
+            let (mut whole, found) = (read(&page, TimeRange::ALL), read_open(&excerpt, TimeRange::ALL));
+            prop_assert!(found.iter().all(|(slot, series)| whole[slot] == *series));
+            whole.retain(|slot, _| slots & slot_bit(*slot) != 0);
+            prop_assert!(whole.keys().all(|slot| found.contains_key(slot)) && found.len() <= 2 * whole.len());
+        }
+    }
+
+    #[test]
     fn every_flipped_bit_is_noticed(content in content(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
         if let Some((mut page, _)) = build(PageMeta::in_order(LogIndex(7)), &content) {
             let at = at.index(page.len());
@@ -205,10 +230,13 @@ proptest! {
             let checksum = crc32c::crc32c(&page[..end]);
             page[end..].copy_from_slice(&checksum.to_le_bytes());
             if let Ok(reader) = PageReader::open(&page) {
-                let mut scratch = PageScratch::new();
-                for index in 0..reader.len() {
-                    let mut data = SeriesData::default();
-                    let _ = reader.read(index, TimeRange::ALL, &mut scratch, &mut data);
+                let whole = PageReader::open(Arc::from(&page[..]));
+                for reader in [whole, reader.excerpt(0x5555_5555_5555_5555)].into_iter().flatten() {
+                    let mut scratch = PageScratch::new();
+                    for index in 0..reader.len() {
+                        let mut data = SeriesData::default();
+                        let _ = reader.read(index, TimeRange::ALL, &mut scratch, &mut data);
+                    }
                 }
             }
         }

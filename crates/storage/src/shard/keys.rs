@@ -78,6 +78,11 @@ pub(crate) fn group(day_: i64, shard: ShardId, source: u32, group: u32) -> Vec<u
     key
 }
 
+/// Below the keys of the pages of a `group` (its prefix), late ones or others, that begin at `min_time` or later.
+pub(crate) fn pages_from(group: &[u8], late: bool, min_time: i64) -> Vec<u8> {
+    [group, &[u8::from(late)], &biased64(min_time)].concat()
+}
+
 /// A page's place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PageKey {

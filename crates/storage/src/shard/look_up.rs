@@ -8,6 +8,7 @@ use model::{LogIndex, TimeRange};
 
 use super::Shard;
 use super::keys::{self, PageKey};
+use super::spans::Spans;
 use crate::head::source::Stored;
 use crate::head::{Head, day_of};
 use crate::kv::Family;
@@ -17,8 +18,11 @@ use crate::page::{MAX_SERIES, PageReader, PageScratch, Precedence};
 pub(super) struct LookUp<'a> {
     shard: &'a Shard,
     head: &'a Head,
+    spans: &'a Spans,
     /// Source, group and day of `pages`.
     of: Option<(u32, u32, i64)>,
+    /// They are all that have samples after it, ms.
+    after: i64,
     pages: Vec<OpenPage>,
 }
 
@@ -31,8 +35,8 @@ struct OpenPage {
 }
 
 impl<'a> LookUp<'a> {
-    pub(super) fn new(shard: &'a Shard, head: &'a Head) -> Self {
-        Self { shard, head, of: None, pages: Vec::new() }
+    pub(super) fn new(shard: &'a Shard, head: &'a Head, spans: &'a Spans) -> Self {
+        Self { shard, head, spans, of: None, after: i64::MAX, pages: Vec::new() }
     }
 
     /// The sample stored at (`source`, `slot`, `timestamp`). A damaged page is no answer: apply decides without it, and
@@ -55,7 +59,7 @@ impl<'a> LookUp<'a> {
                 consider(closed.meta().precedence(), stored);
             }
         }
-        self.open((source, slot / MAX_SERIES as u32, day_of(timestamp)))?;
+        self.open((source, slot / MAX_SERIES as u32), timestamp)?;
         for open in &mut self.pages {
             if !(open.page.min_time()..=open.page.max_time()).contains(&timestamp) {
                 continue;
@@ -73,12 +77,12 @@ impl<'a> LookUp<'a> {
         found.map(|(_, stored)| stored)
     }
 
-    /// Opens the pages of a group of a day, in memory and stored.
-    fn open(&mut self, of: (u32, u32, i64)) -> Option<()> {
-        if self.of == Some(of) {
+    /// Opens the pages of a group, in memory and stored, from those with `timestamp` to the end of its day.
+    fn open(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
+        let day = day_of(timestamp);
+        if self.of == Some((source, group, day)) && timestamp > self.after {
             return Some(());
         }
-        let (source, group, day) = of;
         self.of = None;
         self.pages.clear();
         let mut add = |bytes: Arc<[u8]>| {
@@ -96,16 +100,20 @@ impl<'a> LookUp<'a> {
             add(Arc::clone(&page.content.bytes))?;
         }
         let prefix = keys::group(day, self.shard.id, source, group);
+        // Made first: the spans then cover all that it sees.
         let mut cursor = self.shard.kv.cursor(Family::Pages);
-        cursor.seek(&prefix);
-        while let Some((key, value)) = cursor.entry() {
-            if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
-                break;
+        let start = self.spans.start(day, source, timestamp.saturating_sub(1));
+        if let Some(min_time) = start.min_time {
+            cursor.seek(&keys::pages_from(&prefix, false, min_time));
+            while let Some((key, value)) = cursor.entry() {
+                if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
+                    break;
+                }
+                add(value.into())?;
+                cursor.advance();
             }
-            add(value.into())?;
-            cursor.advance();
         }
-        self.of = Some(of);
+        (self.of, self.after) = (Some((source, group, day)), start.passed);
         Some(())
     }
 }

@@ -116,19 +116,21 @@ impl Shard {
             self.kv.drop_range(Family::Pages, &from, &until)?;
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
+            self.spans().forget(day);
             self.indexes.drop_if(|of| of == day);
             position.waiting.retain(|(d, ..), _| *d != day);
         }
         Ok(())
     }
 
-    /// Counts the small pages of live days: after a start nobody else knows them.
+    /// Counts the small pages of live days and notes the spans of all: after a start nobody else knows them.
     fn look_through(&self, position: &mut Position) -> Result<(), StorageError> {
-        let live = self.days.live();
+        let (live, spans) = (self.days.live(), self.spans());
         position.waiting.clear();
         for day in live {
             scan_prefix(&*self.kv, Family::Pages, &keys::day(day, self.id), |key, value| {
                 if let Some(key) = PageKey::decode(key) {
+                    spans.add(&key);
                     // Damage is left to the readers that need the page.
                     let rows = PageReader::open(value).map_or(usize::MAX, |page| longest(&page));
                     if key.late || rows < SMALL_ROWS {
@@ -137,6 +139,7 @@ impl Shard {
                 }
                 Ok(())
             })?;
+            spans.set_known(day);
         }
         Ok(())
     }
@@ -192,7 +195,7 @@ impl Shard {
         let number =
             pages.iter().filter(|(k, _)| k.late == is_late).map(|(k, _)| k.number).min().unwrap_or(0)
                 | MERGED;
-        let mut written = 0;
+        let (mut written, spans) = (0, self.spans());
         let merged = merge(&inputs, TARGET_ROWS, |bytes, summary| {
             let key = PageKey {
                 day,
@@ -204,6 +207,7 @@ impl Shard {
                 max_time: summary.max_time,
                 number,
             };
+            spans.add(&key);
             written += bytes.len() as u64;
             batch.put(Family::Pages, key.encode(), bytes);
         });
@@ -297,6 +301,7 @@ impl Shard {
                 return Ok(());
             }
             self.days.set_sealed(day);
+            state.spans.forget(day);
         }
         let mut batch = Batch::default();
         let mark = |part| keys::index(day, self.id, SEAL_TENANT, part);

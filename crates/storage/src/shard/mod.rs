@@ -13,6 +13,8 @@
 //! | `look_up.rs` | what is stored already, for plans |
 //! | `pick.rs` | which series a request is about |
 //! | `read.rs` | their samples |
+//! | `page_cache.rs` | stored pages that are kept open |
+//! | `spans.rs` | where among stored pages those of a time begin |
 //! | `present.rs` | which of them have samples in a range |
 //! | `terms.rs` | the names and values of their labels |
 //! | `days.rs` | partitions |
@@ -45,6 +47,7 @@ mod planner;
 mod present;
 mod read;
 mod seal;
+mod spans;
 mod terms;
 #[cfg(test)]
 mod tests;
@@ -68,6 +71,7 @@ use look_up::LookUp;
 use outcome::{ApplyError, ApplyWork};
 use persist::{FlushImage, Mark};
 use planner::Planner;
+use spans::Spans;
 
 pub use check::{CheckedUpTo, Digest, Digesting};
 pub(crate) use keys::{PageKey, RecordName, describe_state};
@@ -169,6 +173,8 @@ pub struct Shard {
 struct State {
     head: crate::head::Head,
     mark: Mark,
+    /// Replaced with the rest: a read keeps those of the pages that it began with.
+    spans: Arc<Spans>,
     /// Entries and their bytes since the last flush was taken.
     entries: u64,
     entry_bytes: u64,
@@ -227,7 +233,7 @@ impl Shard {
         let uncompacted: BTreeSet<i64> = days.known.read().keys().copied().filter(is_touched).collect();
         let durable = (mark.index, mark.bytes.clone());
         days.note_hidden((i64::MIN, i64::MAX), mark.index);
-        let state = State::new(head, mark);
+        let state = State::new(head, mark, &days);
         Ok(Self {
             id,
             kv,
@@ -275,7 +281,7 @@ impl Shard {
         }
         let state = self.state.read();
         let head = &state.head;
-        let mut look_up = LookUp::new(self, head);
+        let mut look_up = LookUp::new(self, head, &state.spans);
         let mut look_up = |place, timestamp| look_up.get(place, timestamp);
         planner.plan(head, batches, now_ms, self.config.max_late_samples, &mut look_up)
     }
@@ -447,7 +453,9 @@ impl Shard {
         for series in pending.image.series.chunks(CHUNK) {
             persist::put_series(&self.state.read().head, self.id, series, &mut batch);
         }
-        // Days are known before their pages can be read, so that no reader leaves one out.
+        // Spans and days are known before their pages can be read, so that no reader leaves one out.
+        let spans = self.spans();
+        pending.image.page_keys.iter().for_each(|key| spans.add(key));
         for day in self.days.add(&pending.image.days) {
             let key = keys::index(day, self.id, days::SEAL_TENANT, days::PART_REVIVED);
             batch.put(Family::Index, key, crate::codec::seal_record(1, b"revived"));
@@ -461,6 +469,11 @@ impl Shard {
                 Err(StorageError::Io { what: "flush".into(), message, full })
             }
         }
+    }
+
+    /// They stay this shard's while `flushing` or `merging` is held.
+    fn spans(&self) -> Arc<Spans> {
+        Arc::clone(&self.state.read().spans)
     }
 
     /// A view that sees everything applied before this call.
@@ -534,11 +547,12 @@ impl Shard {
 }
 
 impl State {
-    fn new(head: crate::head::Head, mark: Mark) -> Self {
+    fn new(head: crate::head::Head, mark: Mark, days: &Days) -> Self {
         let recent = if mark.any { VecDeque::from([(mark.index, head.hash)]) } else { VecDeque::new() };
         Self {
             head,
             mark,
+            spans: Arc::new(Spans::new(days.known.read().keys().copied())),
             entries: 0,
             entry_bytes: 0,
             work: ApplyWork::default(),

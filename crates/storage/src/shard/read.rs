@@ -24,11 +24,14 @@ use crate::head::extras::Extras;
 use crate::head::late::{Late, LateSample};
 use crate::head::source::{ClosedTile, LazyPage, Open, SealedPage, Source};
 use crate::head::tile::Tile;
-use crate::page::{PageScratch, Precedence, SharedPage, join};
+use crate::page::{PageScratch, Precedence, SharedPage, join, slot_bit};
 
 /// A view of a shard for queries.
 #[derive(Debug)]
 pub(super) struct Reader(pub(super) Arc<Shard>);
+
+/// Source and group, and the bits of the slots that are to be read there.
+type Wanted = ((u32, u32), u64);
 
 /// What is in memory of a source.
 #[derive(Debug, Default)]
@@ -44,12 +47,12 @@ struct Memory {
 }
 
 impl Memory {
-    /// With the pages in `range` of `groups` (source and group, ascending).
-    fn of(source: &Source, groups: &[(u32, u32)], range: TimeRange) -> Self {
+    /// With the pages in `range` of `groups` (ascending).
+    fn of(source: &Source, groups: &[Wanted], range: TimeRange) -> Self {
         let is_wanted = |page: &&SealedPage| {
             page.min_time <= range.until
                 && page.max_time > range.after
-                && groups.binary_search_by_key(&page.group, |(_, group)| *group).is_ok()
+                && groups.binary_search_by_key(&page.group, |((_, group), _)| *group).is_ok()
         };
         Self {
             tile: source.tile.clone(),
@@ -240,7 +243,7 @@ struct OpenPage {
 /// The pages of 64 neighbouring slots.
 #[derive(Default)]
 struct Group {
-    of: Option<(u32, u32)>,
+    of: Option<Wanted>,
     /// In order, then late; each by time.
     pages: Vec<OpenPage>,
     bytes: u64,
@@ -260,6 +263,8 @@ impl Group {
 pub(super) struct Samples<'a> {
     shard: &'a Shard,
     stored: StoredPages<'a>,
+    /// Ascending.
+    groups: Vec<Wanted>,
     days: Vec<i64>,
     range: TimeRange,
     memory: HashMap<u32, Memory>,
@@ -324,19 +329,25 @@ impl Shard {
         request: &SelectRequest,
         charge: Charge,
     ) -> Result<Samples<'_>, Failure> {
-        let (mut groups, mut refs): (Vec<_>, Vec<u64>) = places.map(|p| (p.group(), p.reference)).unzip();
-        groups.sort_unstable();
-        groups.dedup();
+        let (mut groups, mut refs): (Vec<Wanted>, Vec<u64>) =
+            places.map(|p| ((p.group(), slot_bit(p.slot)), p.reference)).unzip();
+        groups.sort_unstable_by_key(|(group, _)| *group);
+        groups.dedup_by(|next, kept| {
+            kept.1 |= if next.0 == kept.0 { next.1 } else { 0 };
+            next.0 == kept.0
+        });
+        groups.shrink_to_fit();
         let (memory, all_tombstones, range, stored) = {
             let state = self.readable()?;
             let head = &state.head;
-            let known = groups.chunk_by(|a, b| a.0 == b.0).filter_map(|groups| {
-                let source = groups.first()?.0;
+            let known = groups.chunk_by(|a, b| a.0.0 == b.0.0).filter_map(|groups| {
+                let source = groups.first()?.0.0;
                 Some((source, Memory::of(head.sources.get(source as usize)?, groups, request.range)))
             });
             let memory: HashMap<u32, Memory> = known.collect();
             // Made before the state may change: state that is taken over from another node replaces pages too.
-            (memory, head.tombstones.clone(), clip(head, request.range), StoredPages::new(self))
+            let stored = StoredPages::new(self, Arc::clone(&state.spans));
+            (memory, head.tombstones.clone(), clip(head, request.range), stored)
         };
         let mut tombstones: HashMap<u64, Vec<(u64, TimeRange)>> = HashMap::new();
         let about: Vec<&Tombstone> = all_tombstones.iter().filter(|t| overlaps(t.range, range)).collect();
@@ -353,6 +364,7 @@ impl Shard {
         Ok(Samples {
             shard: self,
             stored,
+            groups,
             days: self.days_in(range),
             range,
             memory,
@@ -367,7 +379,7 @@ impl Shard {
 impl Samples<'_> {
     /// Whether a place has a sample in the range that is no staleness marker.
     pub(super) fn has_any(&mut self, place: Place) -> Result<bool, Failure> {
-        self.open_group(place.group())?;
+        self.open_group(place)?;
         let range = self.range;
         if !self.tombstones.contains_key(&place.reference) {
             let is_whole =
@@ -392,7 +404,7 @@ impl Samples<'_> {
 
     /// Appends the samples of one place.
     fn read_place(&mut self, place: Place, out: &mut SeriesData) -> Result<(), Failure> {
-        self.open_group(place.group())?;
+        self.open_group(place)?;
         self.group.pages.iter().for_each(|open| open.page.prefetch(place.slot));
         let memory = self.memory.get(&place.source);
         let has_late = memory.is_some_and(|m| !m.late_of(place.slot).is_empty())
@@ -459,19 +471,21 @@ impl Samples<'_> {
         Ok(())
     }
 
-    /// Fetches the pages of a group, in memory and stored, that overlap the range.
-    fn open_group(&mut self, of: (u32, u32)) -> Result<(), Failure> {
-        if self.group.of == Some(of) {
+    /// Fetches the pages of a place's group, in memory and stored, that overlap the range.
+    fn open_group(&mut self, place: Place) -> Result<(), Failure> {
+        let (of @ (source, group), own) = (place.group(), slot_bit(place.slot));
+        if self.group.of.is_some_and(|(open, slots)| open == of && slots & own != 0) {
             return Ok(());
         }
-        let (source, group) = of;
+        let others = self.groups.binary_search_by_key(&of, |(group, _)| *group);
+        let slots = own | others.map_or(0, |at| self.groups[at].1);
         self.group.of = None;
         self.group.spare.extend(self.group.pages.drain(..).rev().map(|open| open.scratch));
         let base = self.charge.bytes - self.group.bytes;
         self.group.bytes = 0;
         self.charge.set(base, 0)?;
         for day in &self.days {
-            self.stored.visit(*day, of, self.range, &self.charge.budget, |page| {
+            self.stored.visit((*day, of), slots, self.range, &self.charge.budget, |page| {
                 self.group.bytes += page.bytes().len() as u64;
                 self.group.add(Arc::clone(page));
             })?;
@@ -489,7 +503,7 @@ impl Samples<'_> {
             .pages
             .sort_by_key(|open| (open.page.meta().late, open.page.min_time(), open.page.max_time()));
         self.charge.set(base, self.group.bytes)?;
-        self.group.of = Some(of);
+        self.group.of = Some((of, slots));
         Ok(())
     }
 }

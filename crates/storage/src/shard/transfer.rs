@@ -117,7 +117,7 @@ impl Shard {
         self.fresh_pages.lock().clear();
         *position = super::merge::Position::default();
         *planner = super::Planner::default();
-        *state = State { withheld, ..State::new(head, mark) };
+        *state = State { withheld, ..State::new(head, mark, &self.days) };
         Ok(())
     }
 }
