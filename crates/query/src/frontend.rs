@@ -129,6 +129,7 @@ impl Frontend {
         registry: &mut Registry,
     ) -> Self {
         let metrics = Metrics::register(registry, config.max_concurrency);
+        crate::threads::prepare();
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
             clock,

@@ -16,6 +16,9 @@ use tokio::time::Instant;
 
 use crate::{priority, throttle};
 
+/// How long a thread waits for more work: longer than dashboards and rules pause, since a small query takes less than its start.
+const KEEP_ALIVE: Duration = Duration::from_secs(150);
+
 /// Only its pool of blocking threads is used. They are apart from those of the caller's runtime, since no thread gets its priority
 /// back; helpers inherit it.
 static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
@@ -28,9 +31,17 @@ static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
     Builder::new_current_thread()
         .thread_name("query")
         .max_blocking_threads(1 << 16)
+        .thread_keep_alive(KEEP_ALIVE)
         .on_thread_start(be_nice)
         .build()
 });
+
+/// Counts the cores and starts a thread, so that the first query need not.
+pub(crate) fn prepare() {
+    if let Ok(pool) = &*POOL {
+        pool.spawn_blocking(|| LazyLock::force(&FREE_CORES));
+    }
+}
 
 /// Runs `work` on one of these threads, inside the caller's runtime.
 pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
