@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::format::{PRESENCE, Reader, SAME_AS, SeriesEntry, Table};
+use super::format::{PRESENCE, Reader, SAME_AS, Table};
 use super::{MAX_SERIES, PageError, PageReader, presence};
 
 /// The bit of a slot among those of its group.
@@ -10,22 +10,29 @@ pub(crate) fn slot_bit(slot: u32) -> u64 {
     1 << (slot as usize % MAX_SERIES)
 }
 
+/// Of the bits that are set, ascending.
+fn positions(bits: u64) -> impl Iterator<Item = usize> {
+    let rests = std::iter::successors(Some(bits), |rest| Some(rest & rest.wrapping_sub(1)));
+    rests.take_while(|rest| *rest != 0).map(|rest| rest.trailing_zeros() as usize)
+}
+
 impl<B: AsRef<[u8]>> PageReader<B> {
     /// A copy that has the series with one of these [`slot_bit`]s, and those whose values they share. Its times stay those of the
     /// whole page, and its bytes are no page of the stored format.
     pub(crate) fn excerpt(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
-        // By position; references lead backwards.
-        let mut kept = 0u64;
-        for (at, entry) in self.table.series.iter().enumerate().rev() {
-            if slots & slot_bit(entry.slot) != 0 || kept >> at & 1 != 0 {
-                kept |= 1 << at;
-                kept |= self.reference(&entry.unpack(), at)?.map_or(0, |(_, to)| 1 << to);
-            }
+        let all = &self.table.series;
+        let wanted =
+            all.iter().rev().fold(0, |bits, entry| bits << 1 | u64::from(slots & slot_bit(entry.slot) != 0));
+        let mut kept = wanted;
+        for at in positions(wanted) {
+            kept |= self.reference(at)?.map_or(0, |(_, to)| 1 << to);
         }
         let mut columns = self.table.columns.clone();
         columns.iter_mut().for_each(|column| (column.start, column.len) = (0, 0));
-        let (mut bytes, mut series) = (Vec::new(), Vec::with_capacity(kept.count_ones() as usize));
-        for (at, packed) in self.table.series.iter().enumerate().filter(|(at, _)| kept >> at & 1 != 0) {
+        let mut bytes = Vec::with_capacity(self.bytes().len());
+        let mut series = Vec::with_capacity(kept.count_ones() as usize);
+        for at in positions(kept) {
+            let packed = all[at];
             let entry = packed.unpack();
             if columns[entry.column].len == 0 {
                 let column = self.table.columns[entry.column];
@@ -34,7 +41,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
             }
             let start = bytes.len();
             bytes.extend_from_slice(self.blob(&entry));
-            if let Some((offset, to)) = self.reference(&entry, at)? {
+            if let Some((offset, to)) = self.reference(at)? {
                 bytes[start + offset] = (kept & ((1 << to) - 1)).count_ones() as u8;
             }
             series.push(packed.moved_to(start));
@@ -44,7 +51,8 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     }
 
     /// Where the series at position `at` has the values of another: the offset of that position in its bytes, and the position.
-    fn reference(&self, entry: &SeriesEntry, at: usize) -> Result<Option<(usize, usize)>, PageError> {
+    fn reference(&self, at: usize) -> Result<Option<(usize, usize)>, PageError> {
+        let entry = &self.table.series[at].unpack();
         let mut reader = Reader { bytes: self.blob(entry), at: 0 };
         if entry.flags & PRESENCE != 0 {
             presence::skip(&mut reader, self.table.columns[entry.column].rows)?;
