@@ -120,11 +120,15 @@ impl BatchTimer {
         }
     }
 
-    /// When a shard whose last proposal was at `last` may propose what it has at `now`, where somebody waits for it.
-    fn next(&self, last: Option<Instant>, now: Instant) -> Instant {
+    /// When a shard whose last proposal was at `last` may propose what it has at `now`, where somebody waits for it `since` then. A
+    /// tick that has just passed while the entry before was in flight still counts: else a small delay would cost a whole one.
+    fn next(&self, last: Option<Instant>, since: Instant, now: Instant) -> Instant {
         match last.filter(|last| now.duration_since(*last) < self.every * IDLE) {
             // A tick that the last proposal was late for is not the next one.
-            Some(last) => self.tick(now.max(last + self.every / 2)),
+            Some(last) => {
+                let half = self.every / 2;
+                self.tick(since.max(last + half).max(now.checked_sub(half).unwrap_or(now)))
+            }
             None => now,
         }
     }
@@ -145,6 +149,7 @@ impl BatchTimer {
 /// A batch that waits.
 struct Queued {
     batch: Arc<ShardBatch>,
+    since: Instant,
     held: Held,
     answer: oneshot::Sender<Answer>,
 }
@@ -190,7 +195,10 @@ impl ShardHandle {
         let held = self.waiting.take(cost(&batch)).map_err(ShardWriteError::Failed)?;
         let (answer, wait) = oneshot::channel();
         let stopped = || ShardWriteError::Failed(Failure::unavailable("the shard has stopped", RETRY));
-        self.queue.send(Queued { batch, held, answer }).await.map_err(|_| stopped())?;
+        self.queue
+            .send(Queued { batch, since: Instant::now(), held, answer })
+            .await
+            .map_err(|_| stopped())?;
         wait.await.unwrap_or_else(|_| Err(stopped()))
     }
 
@@ -273,7 +281,7 @@ impl Proposer {
                     due = Some(if are_scrapes {
                         self.timer.next_scrapes(now)
                     } else {
-                        self.timer.next(last, now)
+                        self.timer.next(last, pending[0].since, now)
                     });
                 }
                 if turn && (full || due.is_none_or(|at| at <= Instant::now())) {
@@ -457,13 +465,19 @@ mod tests {
         let timer = BatchTimer::new(ms(5), &clock);
         let start = Instant::now();
         let at = |n: u64| start + ms(n);
-        assert_eq!(timer.next(None, at(100)), at(100), "the first one");
+        assert_eq!(timer.next(None, at(100), at(100)), at(100), "the first one");
         // The clock stood 3 ms behind a tick at the start.
-        assert_eq!(timer.next(Some(at(97)), at(98)), at(102));
-        assert_eq!(timer.next(Some(at(99)), at(102)), at(102));
-        assert_eq!(timer.next(Some(at(97)), at(103)), at(107));
-        assert_eq!(timer.next(Some(at(101)), at(101)), at(107), "the beat at 102 was this proposal's own");
-        assert_eq!(timer.next(Some(at(80)), at(100)), at(100), "at rest");
+        assert_eq!(timer.next(Some(at(97)), at(98), at(98)), at(102));
+        assert_eq!(timer.next(Some(at(99)), at(102), at(102)), at(102));
+        assert_eq!(timer.next(Some(at(97)), at(103), at(103)), at(107));
+        assert_eq!(
+            timer.next(Some(at(101)), at(101), at(101)),
+            at(107),
+            "the beat at 102 was this proposal's own"
+        );
+        assert_eq!(timer.next(Some(at(80)), at(100), at(100)), at(100), "at rest");
+        let landed = |now| timer.next(Some(at(97)), at(98), at(now));
+        assert_eq!([101, 104, 105].map(landed), [102, 102, 107].map(at), "after the entry before");
         assert_eq!([98, 100, 101].map(|now| timer.next_scrapes(at(now))), [102, 107, 107].map(at));
     }
 }
