@@ -6,7 +6,7 @@
 #   scrape   1,000 targets by stores and agents of all three; figures in benchmark-scrape.json (TARGETS=N)
 #   regions  three regions behind a frontend: bytes and times; figures in benchmark-regions.json
 # Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the figures of `peers`,
-# and QUERIES what the names of the queries contain that it times.
+# QUERIES what the names of the queries contain that it times, and TURNS how often it writes alone and beside queries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -22,7 +22,7 @@ fi
 case $what in peers | scrape | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
-        "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}"
+        "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-12}"
 fi
 if [ "$what" = cluster ] || [ "$what" = all ]; then
     "$target/cluster" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"

@@ -5,7 +5,7 @@
 //! Prints Markdown tables; writes every figure of every run as JSON to `--out`.
 //!
 //! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs N] [--out FILE]
-//! [--queries TEXT]`; only the queries with `TEXT` in their names are timed.
+//! [--queries TEXT] [--turns N]`; only the queries with `TEXT` in their names are timed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,32 +26,40 @@ const CREATION_STEPS: usize = 10;
 /// Starts after which a query is the first.
 const COLD_STARTS: usize = 3;
 
-/// Turns of writes alone and beside queries: many short ones, since a machine's speed drifts.
-const TURNS: usize = 12;
 /// What senders that keep a pace send.
 const PACED_SAMPLES_PER_S: f64 = 250_000.0;
 
 /// Servers by their kind.
 type Programs = Vec<(String, String)>;
 
-/// What is measured: the servers, what the names of the queries contain, and the rest.
-fn options() -> Result<(Programs, String, Options)> {
-    let (mut programs, mut named) = (Vec::new(), String::new());
+/// How much is asked of each server.
+struct Extent {
+    /// What the names of the queries contain.
+    named: String,
+    /// Of writes alone and beside queries: many short ones, since a machine's speed drifts.
+    turns: usize,
+}
+
+/// What is measured.
+fn options() -> Result<(Programs, Extent, Options)> {
+    let (mut programs, mut named, mut turns) = (Vec::new(), String::new(), "12".to_owned());
     let options = Options::read(60, "benchmark.json", |flag, value| {
-        if flag == "--queries" {
-            value.clone_into(&mut named);
-            return true;
+        match flag {
+            "--queries" => value.clone_into(&mut named),
+            "--turns" => value.clone_into(&mut turns),
+            "--isobar" | "--prometheus" | "--victoria" => {
+                programs.push((flag[2..].to_owned(), value.to_owned()))
+            }
+            _ => return false,
         }
-        let known = ["--isobar", "--prometheus", "--victoria"].contains(&flag);
-        programs.extend(known.then(|| (flag[2..].to_owned(), value.to_owned())));
-        known
+        true
     })?;
     if programs.is_empty() || options.shape.steps <= CREATION_STEPS {
         bail!(
             "name at least one server, for example --isobar target/release/isobar, and more than {CREATION_STEPS} steps"
         );
     }
-    Ok((programs, named, options))
+    Ok((programs, Extent { named, turns: turns.parse().context("--turns")? }, options))
 }
 
 /// Address, ready path and arguments of a server of that kind with its data in `folder`.
@@ -101,32 +109,41 @@ fn start(kind: &str, program: &str, folder: &Path) -> Result<Server> {
 }
 
 /// Latencies of further writes to the first series, in turns alone and while `heavy` takes all cores: from senders that keep a pace,
-/// and from those that wait for answers only.
-fn writes_beside(server: &Server, shape: &Shape, heavy: &Query) -> Result<Value> {
+/// and from those that wait for answers only. Each turn has them alone twice, which shows what differences chance makes.
+fn writes_beside(server: &Server, shape: &Shape, heavy: &Query, count: usize) -> Result<Value> {
     let start_ms = shape.start_ms + shape.steps as i64 * shape.interval_ms;
     let more =
         Shape { series: 4 * shape.batch, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
     let mut generator = Generator::new(&more);
     let mut turns = |pace, turn_steps: usize| -> Result<Value> {
-        let (mut alone, mut beside, mut answers) = (Sent::default(), Sent::default(), 0);
-        for _ in 0..TURNS {
-            let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).take(2 * turn_steps).collect();
+        let ([mut alone, mut again, mut beside], mut answers) = (<[Sent; 3]>::default(), 0);
+        for _ in 0..count {
+            let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).take(3 * turn_steps).collect();
             let write = |steps| send_paced(&server.address, "/api/v1/write", steps, 4, pace);
             alone.add(write(&steps[..turn_steps])?);
-            let (sent, answered) = heavy.beside(server, || write(&steps[turn_steps..]))?;
+            let (sent, answered) = heavy.beside(server, || write(&steps[turn_steps..][..turn_steps]))?;
+            again.add(write(&steps[2 * turn_steps..])?);
             beside.add(sent);
             answers += answered;
         }
         let figures = |sent: &Sent| json!({"p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99), "max_ms": sent.latency(1.0)});
-        Ok(json!({"alone": figures(&alone), "beside_queries": figures(&beside),
-            "queries_per_s": answers as f64 / beside.seconds}))
+        Ok(
+            json!({"alone": figures(&alone), "alone_again": figures(&again), "beside_queries": figures(&beside),
+            "queries_per_s": answers as f64 / beside.seconds}),
+        )
     };
     let pace = Duration::from_secs_f64(shape.batch as f64 / PACED_SAMPLES_PER_S);
     Ok(json!({"paced": turns(pace, 50)?, "busy": turns(Duration::ZERO, 100)?}))
 }
 
 #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>], named: &str) -> Result<Value> {
+fn measure(
+    kind: &str,
+    program: &str,
+    shape: &Shape,
+    steps: &[Vec<Request>],
+    extent: &Extent,
+) -> Result<Value> {
     let folder = std::env::temp_dir().join(format!("isobar-bench-{}-{kind}", std::process::id()));
     std::fs::create_dir_all(&folder)?;
     let server = start(kind, program, &folder)?;
@@ -148,7 +165,7 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>], nam
     let peak = server.memory("VmHWM")?;
     let disk = disk_bytes(&folder.join("data"))?;
     let all = queries::all(shape);
-    let asked: Vec<_> = all.iter().filter(|query| query.name.contains(named)).collect();
+    let asked: Vec<_> = all.iter().filter(|query| query.name.contains(&extent.named)).collect();
     let mut queries = asked.iter().map(|query| query.warm(&server)).collect::<Result<Vec<_>>>()?;
 
     server.kill()?;
@@ -180,7 +197,7 @@ fn measure(kind: &str, program: &str, shape: &Shape, steps: &[Vec<Request>], nam
         figures["cold_runs_ms"] = times.into();
     }
     let heavy = all.iter().find(|query| query.name == queries::HEAVY).context("a heavy query")?;
-    let turns = writes_beside(&server, shape, heavy)?;
+    let turns = writes_beside(&server, shape, heavy, extent.turns)?;
     server.stop()?;
     std::fs::remove_dir_all(&folder)?;
 
@@ -230,9 +247,11 @@ fn report(results: &[Value]) {
         ("latency p99, ms", "/main/p99_ms"),
         ("latency max, ms", "/main/max_ms"),
         ("latency p99 at 250,000 samples/s, ms", "/turns/paced/alone/p99_ms"),
+        ("the same once more", "/turns/paced/alone_again/p99_ms"),
         ("the same while queries take all cores", "/turns/paced/beside_queries/p99_ms"),
         ("queries/s then", "/turns/paced/queries_per_s"),
         ("latency p99 of senders without a pause, ms", "/turns/busy/alone/p99_ms"),
+        ("the same once more", "/turns/busy/alone_again/p99_ms"),
         ("the same while queries take all cores", "/turns/busy/beside_queries/p99_ms"),
         ("queries/s then", "/turns/busy/queries_per_s"),
         ("RSS per active series, bytes", "/memory/rss_bytes_per_series"),
@@ -272,7 +291,7 @@ fn report(results: &[Value]) {
 
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "a program of its own")]
 fn main() -> Result<()> {
-    let (programs, named, options) = options()?;
+    let (programs, extent, options) = options()?;
     eprintln!("generating {} series × {} steps", options.shape.series, options.shape.steps);
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
@@ -286,7 +305,7 @@ fn main() -> Result<()> {
         let mut results = Vec::new();
         for (kind, program) in &programs {
             eprintln!("run {} of {}: {kind}", run + 1, options.runs);
-            results.push(measure(kind, program, &options.shape, &steps, &named)?);
+            results.push(measure(kind, program, &options.shape, &steps, &extent)?);
         }
         println!("\n## Run {}\n", run + 1);
         report(&results);
