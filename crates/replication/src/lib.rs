@@ -55,3 +55,4 @@ pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
 pub use error::ReplicationError;
 pub use folder::DataFolder;
 pub use node::{Operator, Progress, Replication, SalvageLine};
+pub use storage::scheduling::ask_for_short_slices;

@@ -18,6 +18,7 @@ pub mod metrics;
 pub mod page;
 mod pieces;
 pub mod salvage;
+pub mod scheduling;
 pub mod shard;
 mod status;
 pub mod store;

@@ -20,6 +20,7 @@ use model::{Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, NodeLog};
+use storage::scheduling::ask_for_short_slices;
 use storage::{Store, StoreConfig};
 use tokio::runtime::Runtime;
 use topology::ShardMap;
@@ -433,6 +434,7 @@ fn runtime(name: &'static str, threads: usize) -> Result<Runtime, ReplicationErr
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name(name)
+        .on_thread_start(ask_for_short_slices)
         .enable_all()
         .build()
         .map_err(ReplicationError::io(name, "start the runtime of"))

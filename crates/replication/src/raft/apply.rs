@@ -113,6 +113,7 @@ impl ApplyPool {
 }
 
 fn run(jobs: &Receiver<Job>) {
+    storage::scheduling::ask_for_short_slices();
     while let Ok(job) = jobs.recv() {
         carry_out(job);
     }

@@ -1,7 +1,7 @@
 //! What goes on besides reads and writes: the disk guard, flushes and purges, retention, eviction, merges.
 //!
 //! The guard looks at the file system once a second. One thread decides about flushes once a second and carries them
-//! out; another one, of low priority, does background work in small steps. Both end at the next step when told to.
+//! out; another one, of low priority, does background work in small steps, and one seals tiles. All end at the next step when told to.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -91,6 +91,7 @@ impl Upkeep {
             Ok(())
         };
         spawn("disk-guard", watch_disk)?;
+        spawn("seal", seal_when_woken)?;
         spawn("flush", flush_when_due)?;
         spawn("background", background)?;
         Ok(Self { stop, threads: Mutex::new(threads) })
@@ -101,10 +102,19 @@ impl Upkeep {
         *self.stop.stopped.lock() = true;
         self.stop.changed.notify_all();
         for thread in self.threads.lock().drain(..) {
+            thread.thread().unpark();
             if thread.join().is_err() {
                 tracing::error!("a thread of upkeep panicked");
             }
         }
+    }
+}
+
+/// Takes from writes the work of turning tiles into pages. Shards learn of this thread at its next look.
+fn seal_when_woken(local: &LocalShards, stop: &Stop, _data: &Handle) {
+    while !stop.wait(Duration::ZERO) {
+        local.ready_shards().into_iter().for_each(|(_, handle)| handle.shard.seal_for_apply());
+        std::thread::park_timeout(CHECK_INTERVAL);
     }
 }
 

@@ -68,7 +68,11 @@ fn seeded_bug() -> Option<replication::SeededBug> {
 /// Runs a node until it is told to stop (SIGTERM, SIGINT, `/-/quit`). An error is fatal at start.
 pub fn run(flags: ServeFlags) -> anyhow::Result<()> {
     let roles = roles::Roles::of(&flags).map_err(anyhow::Error::msg)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("isobar").build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("isobar")
+        .on_thread_start(replication::ask_for_short_slices)
+        .build()?;
     let result = if roles.agent {
         runtime.block_on(agent::run(flags)).map(|()| node::Ended::Stopped)
     } else {

@@ -230,7 +230,10 @@ impl NodeLog {
         let shared_for_thread = Arc::clone(&shared);
         let flusher = std::thread::Builder::new()
             .name("log-flusher".to_owned())
-            .spawn(move || writer.run(&shared_for_thread))
+            .spawn(move || {
+                crate::scheduling::ask_for_short_slices();
+                writer.run(&shared_for_thread);
+            })
             .map_err(LogError::io(shared.files.place(), "start the flusher of"))?;
         Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Thread(flusher)) }))
     }

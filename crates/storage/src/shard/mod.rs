@@ -54,7 +54,8 @@ mod tests;
 mod transfer;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::thread::Thread;
 
 use model::seam::{RejectReason, SeriesSource, ShardBatch, ShardReport, StorageStatus};
 use model::{Epoch, Failure, LogIndex, ReplicaId, ShardId, TenantId};
@@ -159,6 +160,8 @@ pub struct Shard {
     picking: RwLock<()>,
     /// Held while closed tiles become pages.
     sealing: Mutex<TileWork>,
+    /// Who is woken for that, so that the write that closes tiles need not wait for it.
+    sealer: OnceLock<Thread>,
     /// Held while background work is under way; where the next step begins.
     merging: Mutex<merge::Position>,
     /// Pages that flushes wrote since the last step of background work.
@@ -249,6 +252,7 @@ impl Shard {
             flushing: Mutex::new(()),
             picking: RwLock::new(()),
             sealing: Mutex::default(),
+            sealer: OnceLock::new(),
             merging: Mutex::default(),
             fresh_pages: Mutex::default(),
             durable: Mutex::new(durable),
@@ -330,6 +334,7 @@ impl Shard {
             state.work.rows.appends_twice = self.appends_twice();
         }
         let before = state.head.n_active();
+        let is_behind = !state.head.closed.is_empty();
         let hidden = (state.head.tombstones.len(), state.head.floor);
         let applied = match apply::apply(&mut state.head, index.0, entry, &mut state.work) {
             Ok(applied) => applied,
@@ -357,8 +362,10 @@ impl Shard {
         self.days.revive(&applied.days);
         self.note_change(&state.head, &applied.days, hidden, index.0);
         drop(guard);
-        if closed {
-            self.seal_closed(SEAL, false);
+        match self.sealer.get() {
+            Some(sealer) if closed && !is_behind => sealer.unpark(),
+            _ if closed => self.seal_closed(SEAL, false),
+            _ => {}
         }
 
         let metrics = &self.metrics;

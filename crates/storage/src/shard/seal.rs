@@ -1,5 +1,6 @@
 //! Closed tiles become pages. That takes time and changes nothing that a query or the log could see, so it is done outside
-//! the shard's lock: by whoever applied the entry that closed them, by background work, and before a flush.
+//! the shard's lock: by a thread for that, by whoever applies an entry where there is none or it is behind, by background work, and before
+//! a flush.
 
 use parking_lot::RwLockWriteGuard;
 
@@ -12,6 +13,12 @@ const STEP: usize = 1 << 15;
 const TRIES: usize = 16;
 
 impl Shard {
+    /// Turns closed tiles into pages. From the first call on, apply leaves that to this thread and unparks it for them.
+    pub fn seal_for_apply(&self) {
+        self.sealer.get_or_init(std::thread::current);
+        self.seal_closed(usize::MAX, true);
+    }
+
     /// Turns closed tiles into pages, at least `enough` samples and slots of them if there are so many. Returns at once
     /// while somebody else does, unless told to `wait`.
     pub(super) fn seal_closed(&self, enough: usize, wait: bool) {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `steps.rs` | random steps against an obvious model: batches, repeats, late samples, scrapes that lose series, deletions, eviction, flushes, merges, power cuts; equal logs give equal states |
 //! | `extras.rs` | histograms, start timestamps, exemplars, metadata |
-//! | `pages.rs` | how many stored pages a read takes, and what of them is kept |
+//! | `pages.rs` | who makes pages, how many of them a read takes, and what of them is kept |
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
 //! | `refs.rs` | refs, epochs, ranges |

@@ -42,6 +42,30 @@ fn keys_read(node: &Node, series: usize, rows: std::ops::RangeInclusive<i64>) ->
 }
 
 #[test]
+fn the_thread_that_seals_gets_the_tiles_of_one_entry_and_apply_those_it_leaves() {
+    let mut node = Node::new();
+    node.now = time(ROWS);
+    node.shard.seal_for_apply();
+    let closed = |node: &Node| node.shard.state.read().head.closed.len();
+    let mut rows = 0..=PAGES * ROWS;
+    let mut until_closed = |node: &mut Node| {
+        rows.find(|row| {
+            write_row(node, *row);
+            closed(node) == 1
+        })
+    };
+    let row = until_closed(&mut node).unwrap();
+    // Returns, since this thread was woken.
+    std::thread::park();
+    assert_eq!(keys_read(&node, 0, 0..=row), 0);
+    node.shard.seal_for_apply();
+    assert_eq!(closed(&node), 0);
+    let row = until_closed(&mut node).unwrap();
+    write_row(&mut node, row + 1);
+    assert_eq!((closed(&node), keys_read(&node, 0, 0..=row + 1)), (0, 0));
+}
+
+#[test]
 fn a_short_range_reads_its_own_pages_and_not_the_whole_day() {
     let (node, end) = (node(), PAGES * ROWS);
     assert_eq!(keys_read(&node, 0, end..=end), 0);
