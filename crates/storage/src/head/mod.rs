@@ -34,7 +34,7 @@ use hashbrown::HashMap;
 use model::{Exemplar, Labels, MetricMetadata, TenantId, TimeRange};
 
 use crate::codec::DecodeError;
-use crate::index::{MemIndex, SeriesIndex};
+use crate::index::SharedIndex;
 use exemplars::{Budget, Exemplars, Judgement};
 use fences::Fences;
 use series::SeriesTable;
@@ -93,7 +93,8 @@ impl Tombstone {
 #[derive(Debug, Default)]
 pub(crate) struct Head {
     pub(crate) tenants: Vec<TenantId>,
-    pub(crate) indexes: Vec<MemIndex>,
+    /// By tenant; queries read them without the shard's lock.
+    pub(crate) indexes: Vec<Arc<SharedIndex>>,
     pub(crate) sources: Vec<Source>,
     /// Newest source of a key.
     pub(crate) by_key: HashMap<(u32, u128), u32>,
@@ -164,8 +165,13 @@ impl Head {
         }
         let tenant = TenantId::new(name).map_err(|_| DecodeError::Invalid { what: "tenant", at: 0 })?;
         self.tenants.push(tenant);
-        self.indexes.push(MemIndex::default());
+        self.indexes.push(Arc::default());
         Ok(self.tenants.len() as u32 - 1)
+    }
+
+    /// The number and the index of `tenant`, if it ever had a series.
+    pub(crate) fn index_of(&self, tenant: &TenantId) -> Option<(u32, Arc<SharedIndex>)> {
+        self.find_tenant(tenant.as_str()).map(|at| (at, Arc::clone(&self.indexes[at as usize])))
     }
 
     /// The number of tenant `name`, if it ever had a series.
@@ -345,14 +351,13 @@ impl Head {
 
     /// The labels of the series at that position.
     pub(crate) fn labels(&self, sid: u32) -> Labels {
-        let index = &self.indexes[self.series.tenant(sid) as usize];
-        index.labels(sid).ok().flatten().unwrap_or_default()
+        self.indexes[self.series.tenant(sid) as usize].labels(sid)
     }
 
     /// Bytes of memory in use, roughly.
     pub(crate) fn memory(&self) -> usize {
         self.series.memory()
-            + self.indexes.iter().map(SeriesIndex::memory).sum::<usize>()
+            + self.indexes.iter().map(|index| index.memory()).sum::<usize>()
             + self.sources.iter().map(Source::memory).sum::<usize>()
             + self.by_key.capacity() * 28
             + self.exemplars.memory()

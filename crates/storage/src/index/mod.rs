@@ -8,6 +8,7 @@
 //! | `postings.rs` | the ordinals of one pair in memory: one, a few, or a bitmap |
 //! | `forward.rs` | ordinal → pairs in memory |
 //! | `mem.rs` | the index that grows and shrinks |
+//! | `shared.rs` | that of the head, between queries and apply |
 //! | `query.rs` | matchers, label names and values, the same over both kinds of index |
 //! | `seal.rs` | the bytes of an ended partition's index (drawn in `FORMAT.md`) |
 //! | `sealed.rs` | look-ups in those bytes |
@@ -22,12 +23,14 @@ mod postings;
 mod query;
 mod seal;
 mod sealed;
+mod shared;
 #[cfg(test)]
 mod tests;
 
 pub use cardinality::Cardinality;
 pub use mem::MemIndex;
 pub use sealed::SealedIndex;
+pub(crate) use shared::SharedIndex;
 
 use std::borrow::Cow;
 

@@ -522,12 +522,14 @@ impl Shard {
     pub(crate) fn status(&self, tenant: Option<&TenantId>, limit: usize) -> StorageStatus {
         let _picking = self.picking.read();
         let deleted = self.deleted_series();
-        let state = self.state.read();
-        let head = &state.head;
+        let (tenants, indexes) = {
+            let head = &self.state.read().head;
+            (head.tenants.clone(), head.indexes.clone())
+        };
         let mut status = StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() };
-        let wanted = |at: usize| tenant.is_none_or(|tenant| head.tenants.get(at) == Some(tenant));
-        for (at, index) in head.indexes.iter().enumerate().filter(|(at, _)| wanted(*at)) {
-            let part = index.cardinality(limit, &deleted[at]);
+        let wanted = |at: usize| tenant.is_none_or(|tenant| tenants.get(at) == Some(tenant));
+        for (_, (index, deleted)) in indexes.iter().zip(&deleted).enumerate().filter(|(at, _)| wanted(*at)) {
+            let part = index.read().cardinality(limit, deleted);
             status.series += part.series;
             status.label_pairs += part.label_pairs;
             status.series_by_metric.extend(part.series_by_metric);
@@ -535,7 +537,7 @@ impl Shard {
             status.memory_by_label.extend(part.memory_by_label);
             status.series_by_pair.extend(part.series_by_pair);
         }
-        for source in head.sources.iter().filter(|source| wanted(source.tenant as usize)) {
+        for source in self.state.read().head.sources.iter().filter(|source| wanted(source.tenant as usize)) {
             let tile = source.tile.as_ref().and_then(|t| t.time_range());
             let times = source.sealed.iter().map(|p| (p.min_time, p.max_time)).chain(tile);
             for (first, last) in times {

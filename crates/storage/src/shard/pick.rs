@@ -1,7 +1,7 @@
 //! Which series a request is about: by the label index of the head and those of the sealed days of its range.
 //!
-//! The shard's lock is held for a few thousand series at a time. Meanwhile none leaves memory (`Shard::picking`), so that
-//! positions go on to mean the same series.
+//! The shard's lock is held only to look at the places of a few thousand series at a time: writes wait for it, also while the
+//! query's thread is stopped. Meanwhile none leaves memory (`Shard::picking`), so that positions go on to mean the same series.
 
 use hashbrown::{HashMap, HashSet};
 use model::seam::{Projection, SelectRequest};
@@ -147,16 +147,12 @@ impl Shard {
         let _picking = self.picking.read();
         let damaged = |e: IndexError| self.damaged("label index", e.to_string());
         let mut refs = Vec::new();
-        let tenant = {
-            let state = self.state.read();
-            let head = &state.head;
-            let Some(tenant) = head.find_tenant(tenant.as_str()) else { return Ok(refs) };
-            for matchers in selectors {
-                let found = head.indexes[tenant as usize].select(matchers).map_err(damaged)?;
-                refs.extend(found.iter().map(|sid| head.series.reference(sid)));
-            }
-            tenant
-        };
+        let Some((tenant, index)) = self.state.read().head.index_of(tenant) else { return Ok(refs) };
+        for matchers in selectors {
+            let found = index.read().select(matchers).map_err(damaged)?;
+            let series = &self.state.read().head.series;
+            refs.extend(found.iter().map(|sid| series.reference(sid)));
+        }
         for day in self.indexed_days(range) {
             let Some(sealed) = self.day_index(day, tenant)? else { continue };
             for matchers in selectors {
@@ -194,48 +190,57 @@ impl Shard {
         refs: Option<&HashSet<u64>>,
         projection: &Projection,
     ) -> Result<Vec<Pick>, Failure> {
-        let (tenant, range, ids, tombstones) = {
-            let state = self.readable()?;
-            let head = &state.head;
-            let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Ok(Vec::new()) };
-            let ids = match refs {
-                None => head.indexes[tenant as usize].select(&request.matchers),
-                Some(refs) => {
-                    let known = refs.iter().filter_map(|reference| head.series.by_any_ref(*reference));
-                    let known: RoaringBitmap = known.collect();
-                    head.indexes[tenant as usize].select(&request.matchers).map(|found| found & known)
-                }
-            };
-            let ids = ids.map_err(|e| index_failure(&e))?;
-            (tenant, clip(head, request.range), ids, head.tombstones.clone())
+        let ((tenant, index), range, among, tombstones) = {
+            let head = &self.readable()?.head;
+            let Some(found) = head.index_of(&request.tenant) else { return Ok(Vec::new()) };
+            let among: Option<RoaringBitmap> = refs
+                .map(|refs| refs.iter().filter_map(|reference| head.series.by_any_ref(*reference)).collect());
+            (found, clip(head, request.range), among, head.tombstones.clone())
         };
+        let mut ids =
+            index.read_within(&request.budget)?.select(&request.matchers).map_err(|e| index_failure(&e))?;
+        if let Some(among) = among {
+            ids &= among;
+        }
         request.budget.spend(SERIES_WORK * ids.len())?;
         let days = self.indexed_days(range);
         let names = projection.labels.as_deref().filter(|_| days.is_empty());
         let mut picks = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
+        let mut found = Vec::with_capacity(picks.capacity().min(CHUNK));
         let mut may_repeat = false;
         for part in chunks(&ids) {
             request.budget.check_after(part.len())?;
-            let state = self.readable()?;
-            let head = &state.head;
-            head.indexes[tenant as usize].prefetch(part.iter().copied());
-            let mut labels_of = head.indexes[tenant as usize].label_reader(names);
-            for (&sid, (place, known)) in part.iter().zip(locate(head, part.iter().copied(), range)) {
-                let known = if refs.is_some() { Presence::Unknown } else { known };
-                if known == Presence::None {
-                    continue;
+            found.clear();
+            {
+                let head = &self.readable()?.head;
+                for (&sid, (place, known)) in part.iter().zip(locate(head, part.iter().copied(), range)) {
+                    let known = if refs.is_some() { Presence::Unknown } else { known };
+                    if known != Presence::None {
+                        may_repeat |= head.series.is_evicted(sid);
+                        let is_there = known == Presence::Some;
+                        let newest =
+                            if is_there && projection.newest { newest_float(head, place) } else { None };
+                        found.push((sid, place, is_there, newest));
+                    }
                 }
-                may_repeat |= head.series.is_evicted(sid);
-                let sure = known == Presence::Some && !is_deleted(&tombstones, place.reference, range);
-                let newest = if sure && projection.newest { newest_float(head, place) } else { None };
-                picks.push(Pick { labels: labels_of(sid), place, more: Vec::new(), sure, newest });
             }
             if may_repeat && names.is_some() {
                 // Only all their labels tell which places are of one series.
-                drop(labels_of);
-                drop(state);
                 return self.pick(request, refs, &Projection { labels: None, ..*projection });
             }
+            let index = index.read_within(&request.budget)?;
+            index.prefetch(found.iter().map(|(sid, ..)| *sid));
+            let mut labels_of = index.label_reader(names);
+            picks.extend(found.iter().map(|&(sid, place, is_there, newest)| {
+                let sure = is_there && !is_deleted(&tombstones, place.reference, range);
+                Pick {
+                    labels: labels_of(sid),
+                    place,
+                    more: Vec::new(),
+                    sure,
+                    newest: newest.filter(|_| sure),
+                }
+            }));
         }
         if !days.is_empty() {
             let mut known: HashMap<(u32, u32), usize> =

@@ -60,13 +60,10 @@ impl Shard {
     /// What the indexes of the head and of the range's days have, whatever the samples.
     pub(super) fn label_digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
         let _picking = self.picking.read();
-        let (tenant, mut digest) = {
-            let head = &self.readable()?.head;
-            let Some(tenant) = head.find_tenant(request.tenant.as_str()) else {
-                return Ok(Digest::default());
-            };
-            (tenant, head.indexes[tenant as usize].digest().map_err(|e| index_failure(&e))?)
+        let Some((tenant, index)) = self.readable()?.head.index_of(&request.tenant) else {
+            return Ok(Digest::default());
         };
+        let mut digest = index.read().digest().map_err(|e| index_failure(&e))?;
         for day in self.indexed_days(request.range) {
             request.budget.check()?;
             if let Some(sealed) = self.day_index(day, tenant)? {

@@ -13,7 +13,7 @@ use super::pick::{Place, Presence, clip, index_failure, is_deleted, is_whole, lo
 use super::read::Charge;
 use super::{CHUNK, Shard};
 use crate::head::{Tombstone, day_of};
-use crate::index::{IndexError, SeriesIndex};
+use crate::index::{IndexError, SeriesIndex, SharedIndex};
 
 /// What a value costs, in samples.
 const VALUE_WORK: u64 = 6;
@@ -24,6 +24,7 @@ struct Search<'a> {
     request: &'a SelectRequest,
     terms: Terms<'a>,
     tenant: u32,
+    head_index: Arc<SharedIndex>,
     range: TimeRange,
     tombstones: Arc<Vec<Tombstone>>,
     /// Every series of the head has samples in a range without end, unless some were deleted.
@@ -47,20 +48,20 @@ impl Shard {
         let _picking = self.begin_picking(request)?;
         let search = {
             let head = &self.readable()?.head;
-            let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Ok(()) };
-            match (terms, &request.matchers[..]) {
-                (Terms::ValuesOf(name), []) => {
-                    request.budget.spend(VALUE_WORK * head.indexes[tenant as usize].n_values(name) as u64)?;
-                }
-                _ => request.budget.may_wait()?,
-            }
+            let Some((tenant, head_index)) = head.index_of(&request.tenant) else { return Ok(()) };
             let (range, tombstones) = (clip(head, request.range), Arc::clone(&head.tombstones));
             let is_head_whole = range.after < head.floor.max(i64::MIN + 1)
                 && range.until == i64::MAX
                 && tombstones.is_empty()
                 && head.sources.iter().all(|source| source.gone.is_empty());
-            Search { shard: self, request, terms, tenant, range, tombstones, is_head_whole }
+            Search { shard: self, request, terms, tenant, head_index, range, tombstones, is_head_whole }
         };
+        if let (Terms::ValuesOf(name), []) = (terms, &request.matchers[..]) {
+            let values = search.head_index.read_within(&request.budget)?.n_values(name);
+            request.budget.spend(VALUE_WORK * values as u64)?;
+        } else {
+            request.budget.may_wait()?;
+        }
         if !self.is_indexed(search.range) {
             search.add(&Index::Head, found)?;
         }
@@ -134,7 +135,7 @@ impl Search<'_> {
         question: impl FnOnce(&dyn SeriesIndex) -> Result<T, IndexError>,
     ) -> Result<T, Failure> {
         let answer = match index {
-            Index::Head => question(&self.shard.readable()?.head.indexes[self.tenant as usize]),
+            Index::Head => question(&*self.head_index.read_within(&self.request.budget)?),
             Index::Day(_, sealed) => question(&sealed.index),
         };
         answer.map_err(|error| index_failure(&error))

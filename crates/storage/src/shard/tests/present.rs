@@ -269,3 +269,28 @@ fn deletions_stay_while_their_files_cannot_be_rewritten() {
     assert_eq!(deletions(&node), 0);
     assert_eq!(node.read(any_series(), TimeRange::ALL).len(), 1);
 }
+
+#[test]
+fn writes_and_flushes_go_on_while_a_query_reads_the_index() {
+    let mut node = Node::new();
+    node.write(batch(&[(0, vec![(START, 1)])], None));
+    let (_, index) = node.shard.state.read().head.index_of(&TenantId::anonymous()).unwrap();
+    let (tell, told) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        let _query = index.read();
+        scope.spawn(|| {
+            for at in [START + 1, START + 2] {
+                node.write(batch(&[(0, vec![(at, 2)]), (1, vec![(at, 2)])], None));
+            }
+            tell.send(node.shard.flush().is_ok()).unwrap();
+        });
+        assert_eq!(told.recv_timeout(std::time::Duration::from_secs(60)), Ok(true));
+    });
+    for _ in ["before", "after a crash"] {
+        let found = node.read(any_series(), TimeRange::ALL);
+        let lengths = found.into_iter().map(|(labels, samples)| (labels, samples.len()));
+        assert_eq!(Vec::from_iter(lengths), [(labels(0), 3), (labels(1), 2)]);
+        check(&node, TimeRange::ALL, &[]);
+        node.crash();
+    }
+}

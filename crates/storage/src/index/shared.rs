@@ -1,0 +1,166 @@
+//! The index of the head, between queries and apply: writes do not wait for those who read it.
+//!
+//! A query may read for long (an expression tried on each value), and at a low priority. So the index has a lock apart from the
+//! shard's, which only new series need; and while it is taken they go into a backlog, which the next reader inserts first.
+//! Whoever holds a guard of it must not ask for the shard's lock.
+
+use std::collections::BTreeMap;
+
+use model::seam::QueryBudget;
+use model::{Failure, Labels};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use roaring::RoaringBitmap;
+
+use super::{MemIndex, SeriesIndex};
+
+/// Series in the backlog from which on an insert waits for readers: it takes a few milliseconds to catch up with so many.
+const MAX_BACKLOG: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(crate) struct SharedIndex {
+    index: RwLock<MemIndex>,
+    /// By ordinal. Emptied only while `index` is held for writing, so that a series is always found in one of them.
+    backlog: Mutex<BTreeMap<u32, Labels>>,
+}
+
+impl SharedIndex {
+    /// Adds the series `ordinal`, which is not there.
+    pub(crate) fn insert(&self, ordinal: u32, labels: &Labels) {
+        if let Some(index) = self.index.try_write() {
+            return self.caught_up(index).insert(ordinal, labels);
+        }
+        let mut backlog = self.backlog.lock();
+        backlog.insert(ordinal, labels.clone());
+        if backlog.len() >= MAX_BACKLOG {
+            drop(backlog);
+            drop(self.write());
+        }
+    }
+
+    /// Removes these series. Waits for readers.
+    pub(crate) fn remove_all(&self, ordinals: &RoaringBitmap) {
+        self.write().remove_all(ordinals);
+    }
+
+    /// The index with all series that were added before. Waits for other readers where there is a backlog.
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, MemIndex> {
+        if self.has_backlog() { RwLockWriteGuard::downgrade(self.write()) } else { self.index.read() }
+    }
+
+    /// The same for a query, to whose `budget` a wait is announced.
+    pub(crate) fn read_within(&self, budget: &QueryBudget) -> Result<RwLockReadGuard<'_, MemIndex>, Failure> {
+        if !self.has_backlog()
+            && let Some(index) = self.index.try_read()
+        {
+            return Ok(index);
+        }
+        budget.may_wait()?;
+        Ok(self.read())
+    }
+
+    /// The labels of series `ordinal`; none when it is not there. Waits for no reader.
+    pub(crate) fn labels(&self, ordinal: u32) -> Labels {
+        let waiting = self.backlog.lock().get(&ordinal).cloned();
+        waiting.or_else(|| self.index.read_recursive().labels(ordinal).ok()?).unwrap_or_default()
+    }
+
+    /// Appends their canonical bytes.
+    pub(crate) fn put_labels(&self, ordinal: u32, out: &mut Vec<u8>) {
+        let waiting = self.backlog.lock().get(&ordinal).cloned();
+        match waiting {
+            Some(labels) => out.extend_from_slice(labels.as_bytes()),
+            None => self.index.read_recursive().put_labels(ordinal, out),
+        }
+    }
+
+    /// Bytes in use, roughly.
+    pub(crate) fn memory(&self) -> usize {
+        let waiting: usize = self.backlog.lock().values().map(|labels| labels.as_bytes().len()).sum();
+        waiting + self.index.read_recursive().memory()
+    }
+
+    fn has_backlog(&self) -> bool {
+        !self.backlog.lock().is_empty()
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, MemIndex> {
+        self.caught_up(self.index.write())
+    }
+
+    fn caught_up<'i>(&self, mut index: RwLockWriteGuard<'i, MemIndex>) -> RwLockWriteGuard<'i, MemIndex> {
+        let backlog = std::mem::take(&mut *self.backlog.lock());
+        backlog.iter().for_each(|(ordinal, labels)| index.insert(*ordinal, labels));
+        index
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    fn labels(ordinal: u32) -> Labels {
+        Labels::from_pairs([("__name__", "up"), ("pod", &ordinal.to_string())]).unwrap()
+    }
+
+    /// With series 0, and series 1 in the backlog.
+    fn behind() -> SharedIndex {
+        let shared = SharedIndex::default();
+        shared.insert(0, &labels(0));
+        let reader = shared.read();
+        shared.insert(1, &labels(1));
+        assert_eq!(reader.len(), 1);
+        drop(reader);
+        shared
+    }
+
+    #[test]
+    fn a_series_that_comes_during_a_read_is_there_for_all_who_ask_afterwards() {
+        let (shared, mut bytes) = (behind(), Vec::new());
+        shared.put_labels(1, &mut bytes);
+        assert_eq!((shared.labels(1), &bytes[..]), (labels(1), labels(1).as_bytes()));
+        assert_eq!(shared.read().labels(1), Ok(Some(labels(1))));
+        assert!(!shared.has_backlog());
+
+        let shared = behind();
+        shared.remove_all(&RoaringBitmap::from_iter([1]));
+        assert_eq!((shared.labels(1), shared.read().len()), (Labels::empty(), 1));
+    }
+
+    #[test]
+    fn a_query_in_place_leaves_the_backlog_to_another_thread() {
+        let (shared, budget) = (behind(), QueryBudget::unlimited());
+        let len = || shared.read_within(&budget).map(|index| index.len()).ok();
+        assert_eq!(budget.in_place(10, len), None);
+        assert_eq!(len(), Some(2));
+        assert_eq!(budget.in_place(10, len), Some(Some(2)));
+    }
+
+    #[test]
+    fn readers_miss_no_series_and_the_backlog_is_bounded() {
+        const ALL: u32 = 3 * MAX_BACKLOG as u32;
+        let (shared, added) = (SharedIndex::default(), AtomicU32::new(0));
+        let first_reader = shared.read();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for ordinal in 0..ALL {
+                    shared.insert(ordinal, &labels(ordinal));
+                    added.store(ordinal + 1, Ordering::Release);
+                    assert_eq!(shared.labels(ordinal / 2), labels(ordinal / 2));
+                }
+            });
+            while !shared.index.is_locked_exclusive() && !writer.is_finished() {
+                std::thread::yield_now();
+            }
+            assert_eq!(shared.backlog.lock().len(), MAX_BACKLOG);
+            assert_eq!(shared.index.try_read_recursive().map(|index| index.len()), Some(0));
+            drop(first_reader);
+            while !writer.is_finished() {
+                let before = added.load(Ordering::Acquire);
+                assert!(shared.read().len() >= before.into());
+            }
+        });
+        assert_eq!(shared.read().len(), u64::from(ALL));
+    }
+}
