@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -14,11 +15,16 @@ use http::{HeaderValue, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 
+use crate::aside::Computed;
 use crate::encode::{Pieces, push_notes};
 use crate::error::{ApiError, ErrorKind};
 
-/// Size that pieces of a streamed answer aim at: small enough to be written between two polls of other requests.
+/// Size that pieces of a streamed answer aim at.
 const PIECE_BYTES: usize = 64 << 10;
+/// That of the first, which is written where the request is handled: in less time than a remote write is decoded in.
+const FIRST_PIECE_BYTES: usize = 256 << 10;
+/// Bytes that are compressed at a time, in about 0.1 ms; an answer that has no more is compressed where it is sent.
+const GZIP_STEP_BYTES: usize = 16 << 10;
 
 /// Reads a whole body: at most `limit` bytes within `timeout`.
 pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration) -> Result<Bytes, ApiError> {
@@ -59,12 +65,11 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
 /// A JSON answer from `pieces`: with a length when it fits one piece, else streamed.
 pub(crate) fn stream_json(mut pieces: impl Pieces + Send + Unpin + 'static) -> Response {
     let mut first = String::with_capacity(1 << 10);
-    let body = if pieces.fill(&mut first, PIECE_BYTES) {
-        Body::from(first)
-    } else {
-        Body::new(PiecesBody { first: Some(first), pieces: Some(pieces) })
-    };
-    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+    if pieces.fill(&mut first, FIRST_PIECE_BYTES) {
+        return json_text(first);
+    }
+    let body = Body::new(PiecesBody { first: Some(first), pieces: Some(pieces) });
+    ([(header::CONTENT_TYPE, "application/json")], Extension(Computed), body).into_response()
 }
 
 /// A JSON answer from a whole text.
@@ -128,6 +133,9 @@ pub(crate) fn gzipped(response: Response) -> Response {
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     parts.headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    if size.exact().is_none_or(|bytes| bytes > GZIP_STEP_BYTES as u64) {
+        parts.extensions.insert(Computed);
+    }
     let encoder = GzEncoder::new(Vec::new(), Compression::new(3));
     Response::from_parts(parts, Body::new(GzipBody { body, encoder: Some(encoder) }))
 }
@@ -155,8 +163,11 @@ impl HttpBody for GzipBody {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Some(Ok(frame)) => {
                     let Ok(data) = frame.into_data() else { continue };
-                    if let Err(error) = encoder.write_all(&data) {
-                        return Poll::Ready(Some(Err(axum::Error::new(error))));
+                    for step in data.chunks(GZIP_STEP_BYTES) {
+                        if let Err(error) = encoder.write_all(step) {
+                            return Poll::Ready(Some(Err(axum::Error::new(error))));
+                        }
+                        query::give_way_after_piece();
                     }
                     std::mem::take(encoder.get_mut())
                 }
@@ -214,6 +225,13 @@ mod tests {
         assert!(unpacked == plain);
         let small = gzipped(stream_json(Numbers(1)));
         assert!(!small.headers().contains_key(header::CONTENT_ENCODING));
+    }
+
+    #[test]
+    fn what_takes_long_to_write_or_to_compress_is_computed_aside() {
+        let is_aside = |response: Response| response.extensions().get::<Computed>().is_some();
+        let both = |count| [stream_json(Numbers(count)), gzipped(stream_json(Numbers(count)))].map(is_aside);
+        assert_eq!([1_000, 10_000, 50_000].map(both), [[false, false], [false, true], [true, true]]);
     }
 
     #[tokio::test]

@@ -12,6 +12,7 @@ use model::seam::SeriesData;
 use model::{Histogram, Labels, TimeRange, is_stale};
 use query::{QueryError, Wanted};
 
+use crate::aside::compute;
 use crate::error::ApiError;
 use crate::options::options;
 use crate::params::Params;
@@ -47,22 +48,26 @@ async fn answer(state: &ApiState, headers: &HeaderMap, params: &Params) -> Resul
         })?;
         wanted.push(Wanted { matchers, range });
     }
+    let mut found = Found::new();
     if !wanted.is_empty() {
-        let options = options(params)?;
-        let found = state.frontend.select("federate", wanted, &options, Found::new(), keep).await?;
-        let external = external_labels(state);
-        for ((name, labels), (timestamp, newest)) in &found {
+        found = state.frontend.select("federate", wanted, &options(params)?, found, keep).await?;
+    }
+    let external = external_labels(state);
+    let text = compute(move || {
+        for ((name, labels), (timestamp, newest)) in found {
             let own = labels.iter().filter(|(label, _)| *label != model::METRIC_NAME);
             let further = external.iter().filter(|(label, _)| labels.get(label).is_none());
             let pairs = own.chain(further.map(|(name, value)| (name.as_str(), value.as_str())));
-            let value = match newest {
+            let value = match &newest {
                 Newest::Float(value) => Value::Float(*value),
                 Newest::Histogram(histogram) => Value::Histogram(histogram),
             };
-            exposition.add(name, pairs, value, *timestamp);
+            exposition.add(&name, pairs, value, timestamp);
+            query::give_way_after_piece();
         }
-    }
-    Ok(([(header::CONTENT_TYPE, content_type)], exposition.finish()).into_response())
+        exposition.finish()
+    });
+    Ok(([(header::CONTENT_TYPE, content_type)], text.await?).into_response())
 }
 
 /// The external labels in order; an empty `instance` among them, so that the scraper does not put in its own.

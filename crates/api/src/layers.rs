@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
+use crate::aside::computed_aside;
 use crate::body::gzipped;
 use crate::error::{ApiError, ErrorKind};
 use crate::metrics::{HandlerLabel, RequestLabels};
@@ -47,6 +48,7 @@ pub(crate) async fn headers(State(state): State<Arc<ApiState>>, request: Request
     if wants_gzip && response.status() == StatusCode::OK {
         response = gzipped(response);
     }
+    response = computed_aside(response);
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     if let Some(origin) = allowed {

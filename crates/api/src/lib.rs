@@ -14,6 +14,7 @@ mod absent;
 mod access;
 mod admin;
 mod alertmanager;
+mod aside;
 mod backfill;
 mod banner;
 mod body;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
+use model::seam::SeriesExemplars;
 use model::text::shortened;
 use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, Lacks, Options, Outcome, Value};
@@ -250,23 +251,23 @@ pub(crate) async fn query_exemplars(State(state): Shared, params: Params) -> Res
         let options = Options { for_frontend: asked.is_some(), ..options(&params)? };
         frontend.exemplars(sets, TimeRange { after, until }, &options).await?
     };
-    Ok(success(|out| {
-        push_list(out, all, |out, series| {
-            out.push_str(r#"{"seriesLabels":"#);
-            push_labels(out, &series.labels);
-            out.push_str(r#","exemplars":"#);
-            push_list(out, series.exemplars, |out, exemplar| {
-                out.push_str(r#"{"labels":"#);
-                push_labels(out, &exemplar.labels);
-                out.push_str(r#","value":"#);
-                push_value(out, exemplar.value);
-                out.push_str(r#","timestamp":"#);
-                push_time(out, exemplar.timestamp);
-                out.push('}');
-            });
-            out.push('}');
-        });
-    }))
+    Ok(stream_json(ListEncoder::new(all, push_exemplars, &[], &[])))
+}
+
+fn push_exemplars(out: &mut String, series: &SeriesExemplars) {
+    out.push_str(r#"{"seriesLabels":"#);
+    push_labels(out, &series.labels);
+    out.push_str(r#","exemplars":"#);
+    push_list(out, &series.exemplars, |out, exemplar| {
+        out.push_str(r#"{"labels":"#);
+        push_labels(out, &exemplar.labels);
+        out.push_str(r#","value":"#);
+        push_value(out, exemplar.value);
+        out.push_str(r#","timestamp":"#);
+        push_time(out, exemplar.timestamp);
+        out.push('}');
+    });
+    out.push('}');
 }
 
 pub(crate) async fn active_queries(State(state): Shared, params: Params) -> Result<Response, ApiError> {

@@ -16,6 +16,7 @@ use http::header;
 use model::{Labels, MatchOp, Matcher};
 use query::{Frontend, Options, QueryError, Wanted};
 
+use crate::aside::{Computed, compute};
 use crate::body::{Uncompressed, read_limited};
 use crate::error::{ApiError, ErrorKind};
 use crate::params::{Params, tenant};
@@ -148,13 +149,12 @@ async fn samples(
         Ok(kept as u64)
     };
     let found = frontend.select("remote_read", wanted, options, into, each).await?;
-    let packed = tokio::task::spawn_blocking(move || {
+    let packed = compute(move || {
         let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
         let results: Vec<Vec<Vec<u8>>> = sorted(found).into_iter().map(strip).collect();
         snappy::compress(&remote_read::response(&results))
     })
-    .await
-    .map_err(|_| ApiError::new(ErrorKind::Internal, "encoding the answer ended in a defect of ours"))?
+    .await?
     .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the answer is too large: {error}")))?;
     let headers =
         [(header::CONTENT_TYPE, remote_read::SAMPLES_CONTENT_TYPE), (header::CONTENT_ENCODING, "snappy")];
@@ -179,10 +179,10 @@ async fn chunks(
     };
     let found = frontend.select("remote_read", wanted, options, into, each).await?;
     let frame_bytes = state.settings.max_read_frame_bytes;
-    let mut series = sorted(found)
-        .into_iter()
-        .enumerate()
-        .flat_map(|(index, series)| series.into_iter().map(move |(labels, chunks)| (index, labels, chunks)));
+    let mut series =
+        compute(|| sorted(found)).await?.into_iter().enumerate().flat_map(|(index, series)| {
+            series.into_iter().map(move |(labels, chunks)| (index, labels, chunks))
+        });
     let pieces = std::iter::from_fn(move || {
         let mut piece = Vec::new();
         while piece.len() < PIECE_BYTES {
@@ -195,6 +195,7 @@ async fn chunks(
     let body = Body::from_stream(futures::stream::iter(pieces));
     let mut response = ([(header::CONTENT_TYPE, remote_read::CHUNKS_CONTENT_TYPE)], body).into_response();
     response.extensions_mut().insert(Uncompressed);
+    response.extensions_mut().insert(Computed);
     Ok(response)
 }
 

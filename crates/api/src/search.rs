@@ -16,6 +16,7 @@ use http::header;
 use model::text::shortened;
 use model::{MetricMetadata, TimeRange, number};
 
+use crate::aside::compute;
 use crate::encode::{push_list, push_string};
 use crate::error::ApiError;
 use crate::options::{options, selectors};
@@ -130,7 +131,10 @@ fn asked(state: &ApiState, params: &Params, endpoint: &str) -> Result<Asked, Api
 
 /// The results among `all` in order, and whether there are more than the limit.
 fn found(asked: &Asked, all: Vec<String>) -> (Vec<(String, f64)>, bool) {
-    let scored = |text: String| asked.search.score(&text).map(|score| (text, score));
+    let scored = |text: String| {
+        query::give_way_after_piece();
+        asked.search.score(&text).map(|score| (text, score))
+    };
     let mut found: Vec<(String, f64)> = all.into_iter().filter_map(scored).collect();
     if asked.by_score {
         found.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
@@ -145,15 +149,15 @@ fn found(asked: &Asked, all: Vec<String>) -> (Vec<(String, f64)>, bool) {
 }
 
 /// The answer: `key` names a result's text; `further` writes what else is known of it.
-fn lines(
-    asked: &Asked,
+async fn lines(
+    asked: Asked,
     all: Vec<String>,
     options: &query::Options,
     key: &'static str,
     further: impl Fn(&mut String, &str) + Send + 'static,
-) -> Response {
-    let (found, more) = found(asked, all);
+) -> Result<Response, ApiError> {
     let (batch, include_score) = (asked.batch, asked.include_score);
+    let (found, more) = compute(move || found(&asked, all)).await?;
     let line = move |results: &[(String, f64)]| {
         let mut out = String::from(r#"{"results":"#);
         push_list(&mut out, results, |out, (text, score)| {
@@ -192,7 +196,7 @@ fn lines(
     });
     let body = Body::from_stream(futures::stream::iter(pieces));
     let response = ([(header::CONTENT_TYPE, "application/x-ndjson; charset=utf-8")], body).into_response();
-    crate::region::with_missing(response, &lacks)
+    Ok(crate::region::with_missing(response, &lacks))
 }
 
 pub(crate) async fn metric_names(State(state): Shared, params: Params) -> Result<Response, ApiError> {
@@ -207,7 +211,7 @@ pub(crate) async fn metric_names(State(state): Shared, params: Params) -> Result
             metadata.entry(entry.family.clone()).or_insert(entry);
         }
     }
-    Ok(lines(&asked, all, &options, "name", move |out, name| {
+    lines(asked, all, &options, "name", move |out, name| {
         let Some(entry) = metadata.get(name) else { return };
         for (key, text) in [("type", entry.kind.as_str()), ("help", &entry.help), ("unit", &entry.unit)] {
             if !text.is_empty() {
@@ -217,7 +221,8 @@ pub(crate) async fn metric_names(State(state): Shared, params: Params) -> Result
                 push_string(out, text);
             }
         }
-    }))
+    })
+    .await
 }
 
 pub(crate) async fn label_names(State(state): Shared, params: Params) -> Result<Response, ApiError> {
@@ -225,7 +230,7 @@ pub(crate) async fn label_names(State(state): Shared, params: Params) -> Result<
     let sets = selectors(&state, &params)?;
     let options = options(&params)?;
     let all = state.frontend.label_names(sets, asked.range, 0, &options).await?;
-    Ok(lines(&asked, all, &options, "name", |_, _| {}))
+    lines(asked, all, &options, "name", |_, _| {}).await
 }
 
 pub(crate) async fn label_values(State(state): Shared, params: Params) -> Result<Response, ApiError> {
@@ -237,5 +242,5 @@ pub(crate) async fn label_values(State(state): Shared, params: Params) -> Result
     let sets = selectors(&state, &params)?;
     let options = options(&params)?;
     let all = state.frontend.label_values(label, sets, asked.range, 0, &options).await?;
-    Ok(lines(&asked, all, &options, "value", |_, _| {}))
+    lines(asked, all, &options, "value", |_, _| {}).await
 }

@@ -129,7 +129,7 @@ impl Frontend {
         registry: &mut Registry,
     ) -> Self {
         let metrics = Metrics::register(registry, config.max_concurrency);
-        crate::threads::prepare();
+        crate::warm_up::begin();
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
             clock,

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use model::seam::QueryBudget;
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -36,10 +37,13 @@ static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
         .build()
 });
 
-/// Counts the cores and starts a thread, so that the first query need not.
-pub(crate) fn prepare() {
+/// Counts the cores and starts a thread, which does `first`, so that the first query need not.
+pub(crate) fn prepare(first: fn()) {
     if let Ok(pool) = &*POOL {
-        pool.spawn_blocking(|| LazyLock::force(&FREE_CORES));
+        pool.spawn_blocking(move || {
+            LazyLock::force(&FREE_CORES);
+            first();
+        });
     }
 }
 
@@ -52,6 +56,22 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
         let _computing = Computing::begin();
         work()
     })
+}
+
+/// Begins `work` for an answer whose query has given its place back, on one of these threads: for each core at most two do such work.
+pub async fn begin_encoding<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(2 * *CORES));
+    // It is never closed.
+    let place = PLACES.acquire().await;
+    spawn(move || {
+        let _place = place;
+        work()
+    })
+}
+
+/// To be called by such work at least every 0.1 ms; does nothing on other threads.
+pub fn give_way_after_piece() {
+    give_way(SERIES_PER_LOOK);
 }
 
 /// This thread computes in slices, from the second on in the [idle class](priority), until this is dropped.
@@ -114,10 +134,11 @@ fn begin_slice(waited: Duration) {
     SLICE_END.set(Some(Instant::now() + slice_after(waited)));
 }
 
+static CORES: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get));
+
 /// Cores of this process on which no query computes; negative while there are more queries.
-static FREE_CORES: LazyLock<AtomicIsize> = LazyLock::new(|| {
-    AtomicIsize::new(std::thread::available_parallelism().map_or(1, NonZero::get).cast_signed())
-});
+static FREE_CORES: LazyLock<AtomicIsize> = LazyLock::new(|| AtomicIsize::new(CORES.cast_signed()));
 
 /// A core that is in use, until this is dropped.
 struct Core<'c>(&'c AtomicIsize);
