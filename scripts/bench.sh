@@ -22,7 +22,7 @@ fi
 case $what in peers | scrape | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
-        "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-12}"
+        "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
 fi
 if [ "$what" = cluster ] || [ "$what" = all ]; then
     "$target/cluster" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"

@@ -3,6 +3,7 @@
 //! `generate` makes remote-write bodies from a fixed seed, `send` replays them, `process` starts servers and reads their
 //! CPU time and memory, `http` is the small client of all of them, `options` what they are told. Nothing here is part of the product.
 
+pub mod beside;
 pub mod generate;
 pub mod http;
 pub mod options;

@@ -10,8 +10,10 @@ use crate::generate::Shape;
 use crate::http::{Client, encoded};
 use crate::process::Server;
 
-/// The name of one that keeps a core busy.
-pub const HEAVY: &str = "range, rate of 20 %";
+/// One that computes for long, and one whose answer is megabytes of JSON.
+const HEAVY: (&str, &str) = ("range, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))");
+const LARGE: (&str, &str) =
+    ("range, 1 % unaggregated", "rate(http_requests_total{namespace=\"payments\"}[5m])");
 
 /// Names and expressions; the first word says how one is asked.
 const QUERIES: &[(&str, &str)] = &[
@@ -20,7 +22,7 @@ const QUERIES: &[(&str, &str)] = &[
     ("instant, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))"),
     ("instant, one series", "http_requests_total{instance=\"10.0.0.7:8080\",method=\"GET\",status=\"200\"}"),
     ("range, rate of 1 %", "sum by (status) (rate(http_requests_total{namespace=\"payments\"}[5m]))"),
-    (HEAVY, "sum by (job) (rate(http_requests_total[5m]))"),
+    HEAVY,
     (
         "range, histogram_quantile of 30 %",
         "histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket[5m])))",
@@ -58,25 +60,32 @@ pub struct Query {
     /// What it is called in tables.
     pub name: &'static str,
     path: String,
+    headers: &'static [(&'static str, &'static str)],
 }
 
 /// All questions, about the last steps of `shape`.
 pub fn all(shape: &Shape) -> Vec<Query> {
+    QUERIES.iter().map(|query| about(shape, query)).collect()
+}
+
+/// Two that keep all cores busy: by computing, and by a large answer that is compressed, as Grafana asks for it.
+pub fn loads(shape: &Shape) -> [Query; 2] {
+    [about(shape, &HEAVY), Query { headers: &[("Accept-Encoding", "gzip")], ..about(shape, &LARGE) }]
+}
+
+fn about(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Query {
     // Behind the last sample of the last target.
     let end = (shape.start_ms + shape.steps as i64 * shape.interval_ms) / 1000 - 1;
     let start = end - (shape.steps as i64 - 20).max(4) * shape.interval_ms / 1000;
-    let query = |&(name, expression): &(&'static str, &str)| {
-        let (text, range) = (encoded(expression), format!("start={start}&end={end}"));
-        let path = match name.split([',', ' ']).next() {
-            Some("instant") => format!("query?query={text}&time={end}"),
-            Some("range") => format!("query_range?query={text}&{range}&step=15"),
-            Some("series") => format!("series?match%5B%5D={text}&{range}"),
-            _ if text.is_empty() => format!("label/pod/values?{range}"),
-            _ => format!("label/pod/values?match%5B%5D={text}&{range}"),
-        };
-        Query { name, path: format!("/api/v1/{path}") }
+    let (text, range) = (encoded(expression), format!("start={start}&end={end}"));
+    let path = match name.split([',', ' ']).next() {
+        Some("instant") => format!("query?query={text}&time={end}"),
+        Some("range") => format!("query_range?query={text}&{range}&step=15"),
+        Some("series") => format!("series?match%5B%5D={text}&{range}"),
+        _ if text.is_empty() => format!("label/pod/values?{range}"),
+        _ => format!("label/pod/values?match%5B%5D={text}&{range}"),
     };
-    QUERIES.iter().map(query).collect()
+    Query { name, path: format!("/api/v1/{path}"), headers: &[] }
 }
 
 impl Query {
@@ -84,7 +93,8 @@ impl Query {
     #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
     pub fn time(&self, client: &mut Client) -> Result<f64> {
         let begun = Instant::now();
-        client.get(&self.path).context(self.name)?;
+        let (status, body) = client.request("GET", &self.path, self.headers, &[]).context(self.name)?;
+        ensure!(status == 200, "{}: {status} {}", self.name, String::from_utf8_lossy(&body));
         Ok(begun.elapsed().as_secs_f64() * 1e3)
     }
 

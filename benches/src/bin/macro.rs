@@ -9,15 +9,15 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use benches::generate::{Generator, Request, Shape};
 use benches::http::{Client, encoded};
 use benches::options::Options;
 use benches::process::{Server, disk_bytes};
-use benches::queries::{self, Query};
-use benches::send::{Sent, send, send_paced};
+use benches::send::send;
+use benches::{beside, queries};
 use serde_json::{Value, json};
 
 /// First steps, which carry the cost of creating the series.
@@ -26,9 +26,6 @@ const CREATION_STEPS: usize = 10;
 /// Starts after which a query is the first.
 const COLD_STARTS: usize = 3;
 
-/// What senders that keep a pace send.
-const PACED_SAMPLES_PER_S: f64 = 250_000.0;
-
 /// Servers by their kind.
 type Programs = Vec<(String, String)>;
 
@@ -36,13 +33,13 @@ type Programs = Vec<(String, String)>;
 struct Extent {
     /// What the names of the queries contain.
     named: String,
-    /// Of writes alone and beside queries: many short ones, since a machine's speed drifts.
+    /// Of writes alone and beside queries.
     turns: usize,
 }
 
 /// What is measured.
 fn options() -> Result<(Programs, Extent, Options)> {
-    let (mut programs, mut named, mut turns) = (Vec::new(), String::new(), "12".to_owned());
+    let (mut programs, mut named, mut turns) = (Vec::new(), String::new(), "24".to_owned());
     let options = Options::read(60, "benchmark.json", |flag, value| {
         match flag {
             "--queries" => value.clone_into(&mut named),
@@ -108,34 +105,6 @@ fn start(kind: &str, program: &str, folder: &Path) -> Result<Server> {
     Server::start(program, &args, address, ready, &folder.join("server.log"))
 }
 
-/// Latencies of further writes to the first series, in turns alone and while `heavy` takes all cores: from senders that keep a pace,
-/// and from those that wait for answers only. Each turn has them alone twice, which shows what differences chance makes.
-fn writes_beside(server: &Server, shape: &Shape, heavy: &Query, count: usize) -> Result<Value> {
-    let start_ms = shape.start_ms + shape.steps as i64 * shape.interval_ms;
-    let more =
-        Shape { series: 4 * shape.batch, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
-    let mut generator = Generator::new(&more);
-    let mut turns = |pace, turn_steps: usize| -> Result<Value> {
-        let ([mut alone, mut again, mut beside], mut answers) = (<[Sent; 3]>::default(), 0);
-        for _ in 0..count {
-            let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).take(3 * turn_steps).collect();
-            let write = |steps| send_paced(&server.address, "/api/v1/write", steps, 4, pace);
-            alone.add(write(&steps[..turn_steps])?);
-            let (sent, answered) = heavy.beside(server, || write(&steps[turn_steps..][..turn_steps]))?;
-            again.add(write(&steps[2 * turn_steps..])?);
-            beside.add(sent);
-            answers += answered;
-        }
-        let figures = |sent: &Sent| json!({"p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99), "max_ms": sent.latency(1.0)});
-        Ok(
-            json!({"alone": figures(&alone), "alone_again": figures(&again), "beside_queries": figures(&beside),
-            "queries_per_s": answers as f64 / beside.seconds}),
-        )
-    };
-    let pace = Duration::from_secs_f64(shape.batch as f64 / PACED_SAMPLES_PER_S);
-    Ok(json!({"paced": turns(pace, 50)?, "busy": turns(Duration::ZERO, 100)?}))
-}
-
 #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
 fn measure(
     kind: &str,
@@ -196,8 +165,7 @@ fn measure(
         figures["cold_ms"] = times[COLD_STARTS / 2].into();
         figures["cold_runs_ms"] = times.into();
     }
-    let heavy = all.iter().find(|query| query.name == queries::HEAVY).context("a heavy query")?;
-    let turns = writes_beside(&server, shape, heavy, extent.turns)?;
+    let turns = beside::writes(&server, shape, extent.turns)?;
     server.stop()?;
     std::fs::remove_dir_all(&folder)?;
 
@@ -246,14 +214,6 @@ fn report(results: &[Value]) {
         ("latency p50, ms", "/main/p50_ms"),
         ("latency p99, ms", "/main/p99_ms"),
         ("latency max, ms", "/main/max_ms"),
-        ("latency p99 at 250,000 samples/s, ms", "/turns/paced/alone/p99_ms"),
-        ("the same once more", "/turns/paced/alone_again/p99_ms"),
-        ("the same while queries take all cores", "/turns/paced/beside_queries/p99_ms"),
-        ("queries/s then", "/turns/paced/queries_per_s"),
-        ("latency p99 of senders without a pause, ms", "/turns/busy/alone/p99_ms"),
-        ("the same once more", "/turns/busy/alone_again/p99_ms"),
-        ("the same while queries take all cores", "/turns/busy/beside_queries/p99_ms"),
-        ("queries/s then", "/turns/busy/queries_per_s"),
         ("RSS per active series, bytes", "/memory/rss_bytes_per_series"),
         ("of it anonymous, bytes", "/memory/anonymous_bytes_per_series"),
         ("bytes on disk per sample, not forced to merge", "/disk_bytes_per_sample"),
@@ -263,6 +223,17 @@ fn report(results: &[Value]) {
         let cells: Vec<String> =
             results.iter().map(|r| r.pointer(pointer).map_or("-".to_owned(), cell)).collect();
         println!("| {title} | {} |", cells.join(" | "));
+    }
+    println!("\n| writes: p50 / p99, ms / its rise, % / queries a second | {names} |");
+    println!("|---|{}", "---:|".repeat(results.len()));
+    for (senders, who) in beside::SENDERS {
+        for (load, what) in beside::LOADS {
+            let figures = |r: &Value| {
+                let keys = ["p50_ms", "p99_ms", "p99_rise_percent", "queries_per_s"];
+                keys.map(|key| cell(&r["turns"][senders][load][key])).join(" / ")
+            };
+            println!("| {who}, {what} | {} |", results.iter().map(figures).collect::<Vec<_>>().join(" | "));
+        }
     }
     println!(
         "\n| query, ms: warm / its CPU / cold | {names} | Isobar to the best peer: warm / cold | its peak, KiB |"
