@@ -16,12 +16,12 @@ const PIECES_A_TURN: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Computed;
 
-/// Does `work` there.
+/// Does `work` there. It may be long: the pieces of other answers do not wait for it.
 pub(crate) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let failed = |_| ApiError::new(ErrorKind::Internal, "encoding the answer ended in a defect of ours");
-    query::begin_encoding(work).await.await.map_err(failed)
+    query::spawn(work).await.map_err(failed)
 }
 
 /// The same answer; where its body is [`Computed`], that is done there, one turn ahead of what is sent.
@@ -107,6 +107,20 @@ mod tests {
         drop(body);
         dropped.recv().unwrap_err();
         assert_eq!(made.load(Ordering::Relaxed), 2 * PIECES_A_TURN);
+    }
+
+    #[tokio::test]
+    async fn long_work_does_not_hold_up_other_answers() {
+        let more_than_places = 2 * std::thread::available_parallelism().unwrap().get() + 1;
+        let (ends, mut long): (Vec<_>, Vec<_>) = (0..more_than_places)
+            .map(|_| std::sync::mpsc::channel::<()>())
+            .map(|(end, ended)| (end, compute(move || ended.recv()).boxed()))
+            .unzip();
+        assert!(long.iter_mut().all(|work| work.now_or_never().is_none()));
+        let answer = aside(stream::iter([Ok("a".to_owned())])).collect();
+        let answer = tokio::time::timeout(std::time::Duration::from_secs(60), answer).await;
+        assert_eq!(answer.unwrap().unwrap().to_bytes(), "a");
+        drop(ends);
     }
 
     #[tokio::test]

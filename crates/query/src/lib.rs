@@ -55,6 +55,6 @@ pub use priority::leave_idle_class;
 pub use raw::Wanted;
 pub use runner::Leaf;
 pub use stats::{Between, QueryStats, RegionCost, StepSamples, Timings};
-pub use threads::{begin_encoding, give_way_after_piece};
+pub use threads::{begin_encoding, give_way_after_piece, spawn};
 pub use together::Timed;
 pub use transport::{LinkStatus, REGION_LABEL, RegionLink, RegionTransport};

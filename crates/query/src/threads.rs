@@ -48,7 +48,7 @@ pub(crate) fn prepare(first: fn()) {
 }
 
 /// Runs `work` on one of these threads, inside the caller's runtime.
-pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let caller = Handle::current();
     let pool = POOL.as_ref().map_or(&caller, Runtime::handle).clone();
     pool.spawn_blocking(move || {
@@ -58,7 +58,8 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     })
 }
 
-/// Begins `work` for an answer whose query has given its place back, on one of these threads: for each core at most two do such work.
+/// Begins to make a few pieces of an answer on one of these threads: for each core at most two do. `work` must be short, since all
+/// large answers wait for it.
 pub async fn begin_encoding<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(2 * *CORES));
     // It is never closed.
@@ -69,7 +70,7 @@ pub async fn begin_encoding<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     })
 }
 
-/// To be called by such work at least every 0.1 ms; does nothing on other threads.
+/// To be called by work without a budget at least every 0.1 ms; does nothing on other threads.
 pub fn give_way_after_piece() {
     give_way(SERIES_PER_LOOK);
 }
