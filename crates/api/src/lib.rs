@@ -4,7 +4,7 @@
 //! `endpoints`), then one file for each family of paths: `query`, `read`, `region`, `federate`, `search`, `write`, `otlp`, `targets`, `rules`, `rule_files`, `alertmanager`,
 //! `status`, `cluster`, `features`, `notifications`, `admin`, `operate`, `absent` (paths of features that are not there yet),
 //! `ui`. Around them: `params` (what clients send, and for which tenant), `error` (what they get when it fails),
-//! `encode` (JSON of results), `body` (streaming, gzip, reading with limits), `layers` (what happens to every
+//! `encode` (JSON of results), `body` (streaming, gzip, reading with limits), `aside` (on which threads), `layers` (what happens to every
 //! request), [`web`] (who may ask), [`listen`] (connections).
 //!
 //! Not here: what a query means (`query`, `engine`), where samples go (`model::seam::SampleSink`), storage, Raft,

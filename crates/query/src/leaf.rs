@@ -1,4 +1,4 @@
-//! The border between async code and computing: [`Pool::run`] is the one place where a query's work leaves the
+//! The border between async code and computing: [`Pool::run`] is the one place where a query's evaluation leaves the
 //! runtime's threads.
 //!
 //! A place on the pool is taken before the work starts and given back when the work really ends, also when its
