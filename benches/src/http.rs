@@ -71,7 +71,7 @@ impl Client {
             self.stream = None;
             answer = self.try_request(method, path, headers, body);
         }
-        if answer.is_err() {
+        if !answer.as_ref().is_ok_and(|answer| answer.header("connection") != Some("close")) {
             self.stream = None;
         }
         answer

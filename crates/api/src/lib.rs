@@ -32,6 +32,7 @@ mod form;
 pub mod fuzz;
 mod guard;
 mod layers;
+mod linger;
 pub mod listen;
 mod metrics;
 mod notifications;

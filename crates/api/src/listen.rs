@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use crate::bucket::Bucket;
+use crate::linger;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::open::{Answer, Connection, Connections, MinPace};
 use crate::raw_urls::RawUrls;
@@ -276,7 +277,7 @@ async fn speak<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         }
         let (under_way, router) = (open.begin(), router.clone());
         async move {
-            let response = router.oneshot(request).await?;
+            let response = linger::around(request, |request| router.oneshot(request)).await?;
             Ok::<_, Infallible>(response.map(|body| Answer::new(body, under_way, pace)))
         }
     });

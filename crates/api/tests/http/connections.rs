@@ -74,6 +74,44 @@ async fn slow_heads_are_closed_and_slow_bodies_get_408() {
     assert!(closed.is_empty() || closed.starts_with("HTTP/1.1 408"), "{closed}");
 }
 
+/// Sends the head of a write of JSON with `headers`, and gives the refusal, which comes before any of the body.
+async fn refused_early(stream: &mut TcpStream, headers: &str) -> String {
+    let head = format!(
+        "POST /api/v1/write HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n{headers}\r\n\r\n"
+    );
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let refusal = read_until(stream, "\n").await;
+    assert!(refusal.starts_with("HTTP/1.1 415 "), "{refusal}");
+    refusal
+}
+
+#[tokio::test]
+async fn a_small_body_that_comes_after_its_refusal_leaves_the_connection_open() {
+    let server = listen(ListenLimits::default()).await;
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
+    assert!(!refused_early(&mut stream, "content-length: 3").await.contains("connection: close"));
+    stream.write_all(&[b"abc", HEALTHY].concat()).await.unwrap();
+    assert!(read_until(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+}
+
+#[tokio::test]
+async fn other_refused_bodies_end_their_connection_with_notice_and_without_a_reset() {
+    let server = listen(ListenLimits::default()).await;
+    let large = vec![b'x'; 8 << 20];
+    for (headers, body) in [
+        ("content-length: 8388608", large.clone()),
+        ("transfer-encoding: chunked", [&b"800000\r\n"[..], &large, b"\r\n0\r\n\r\n"].concat()),
+        ("content-length: 3\r\nexpect: 100-continue", Vec::new()),
+        // One that never comes.
+        ("content-length: 8388608", Vec::new()),
+    ] {
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
+        assert!(refused_early(&mut stream, headers).await.contains("connection: close"), "{headers}");
+        stream.write_all(&body).await.unwrap();
+        assert_eq!(read_until(&mut stream, "never").await, "", "{headers}");
+    }
+}
+
 #[tokio::test]
 async fn a_closed_connection_stops_its_query() {
     let server = listen(ListenLimits::default()).await;
