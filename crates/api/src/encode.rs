@@ -355,19 +355,19 @@ impl ResultEncoder {
 }
 
 /// Writes an answer that is a list piece by piece.
-pub(crate) struct ListEncoder<T> {
-    rest: std::vec::IntoIter<T>,
-    one: fn(&mut String, &T),
+pub(crate) struct ListEncoder<I, F> {
+    rest: I,
+    one: F,
     begun: bool,
     /// Everything after the last element.
     tail: String,
 }
 
-impl<T> ListEncoder<T> {
+impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ListEncoder<I, F> {
     /// The encoder of `all`, whose elements `one` writes, of an answer that is without these `regions`.
     pub(crate) fn new(
-        all: Vec<T>,
-        one: fn(&mut String, &T),
+        all: impl IntoIterator<IntoIter = I>,
+        one: F,
         warnings: &[String],
         regions: &[String],
     ) -> Self {
@@ -379,7 +379,7 @@ impl<T> ListEncoder<T> {
     }
 }
 
-impl<T> Pieces for ListEncoder<T> {
+impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> Pieces for ListEncoder<I, F> {
     fn fill(&mut self, out: &mut String, target: usize) -> bool {
         if !self.begun {
             out.reserve((self.rest.len() * ELEMENT_BYTES).min(target));

@@ -108,20 +108,20 @@ fn one_more(limit: usize) -> usize {
     if limit == 0 { 0 } else { limit.saturating_add(1) }
 }
 
-fn list_answer<T: Send + Unpin + 'static>(
-    mut all: Vec<T>,
+fn list_answer<T>(
+    all: impl ExactSizeIterator<Item = T> + Send + Unpin + 'static,
     limit: usize,
     options: &Options,
-    one: fn(&mut String, &T),
+    one: impl Fn(&mut String, &T) + Send + Unpin + 'static,
 ) -> Response {
     let mut warnings = Vec::new();
-    if limit > 0 && all.len() > limit {
-        all.truncate(limit);
+    let kept = if limit > 0 { limit } else { usize::MAX };
+    if all.len() > kept {
         warnings.push(TRUNCATED.into());
     }
     let lacks = lacks(options);
     warnings.extend(lacks.list());
-    with_missing(stream_json(ListEncoder::new(all, one, &warnings, &lacks.regions())), &lacks)
+    with_missing(stream_json(ListEncoder::new(all.take(kept), one, &warnings, &lacks.regions())), &lacks)
 }
 
 pub(crate) async fn series(State(state): Shared, params: Params) -> Result<Response, ApiError> {
@@ -133,7 +133,7 @@ pub(crate) async fn series(State(state): Shared, params: Params) -> Result<Respo
     let sets = selectors(&state, &params)?;
     let options = options(&params)?;
     let all = state.frontend.series(sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(all, limit, &options, push_labels))
+    Ok(list_answer(all.into_iter(), limit, &options, push_labels))
 }
 
 pub(crate) async fn labels(State(state): Shared, params: Params) -> Result<Response, ApiError> {
@@ -142,7 +142,7 @@ pub(crate) async fn labels(State(state): Shared, params: Params) -> Result<Respo
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_names(sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(all, limit, &options, |out, name| push_string(out, name)))
+    Ok(list_answer(0..all.len(), limit, &options, move |out, at| push_string(out, &all[*at])))
 }
 
 pub(crate) async fn label_values(
@@ -159,7 +159,7 @@ pub(crate) async fn label_values(
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_values(&name, sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(all, limit, &options, |out, value| push_string(out, value)))
+    Ok(list_answer(0..all.len(), limit, &options, move |out, at| push_string(out, &all[*at])))
 }
 
 /// A name as clients escape UTF-8 names in paths: `U__` before it, `__` for `_`, `_<hex>_` for other characters. A

@@ -130,12 +130,12 @@ fn asked(state: &ApiState, params: &Params, endpoint: &str) -> Result<Asked, Api
 }
 
 /// The results among `all` in order, and whether there are more than the limit.
-fn found(asked: &Asked, all: Vec<String>) -> (Vec<(String, f64)>, bool) {
-    let scored = |text: String| {
+fn found(asked: &Asked, all: &model::Texts) -> (Vec<(String, f64)>, bool) {
+    let scored = |text: &str| {
         query::give_way_after_piece();
-        asked.search.score(&text).map(|score| (text, score))
+        asked.search.score(text).map(|score| (text.to_owned(), score))
     };
-    let mut found: Vec<(String, f64)> = all.into_iter().filter_map(scored).collect();
+    let mut found: Vec<(String, f64)> = all.iter().filter_map(scored).collect();
     if asked.by_score {
         found.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
     } else if asked.descending {
@@ -151,13 +151,13 @@ fn found(asked: &Asked, all: Vec<String>) -> (Vec<(String, f64)>, bool) {
 /// The answer: `key` names a result's text; `further` writes what else is known of it.
 async fn lines(
     asked: Asked,
-    all: Vec<String>,
+    all: model::Texts,
     options: &query::Options,
     key: &'static str,
     further: impl Fn(&mut String, &str) + Send + 'static,
 ) -> Result<Response, ApiError> {
     let (batch, include_score) = (asked.batch, asked.include_score);
-    let (found, more) = compute(move || found(&asked, all)).await?;
+    let (found, more) = compute(move || found(&asked, &all)).await?;
     let line = move |results: &[(String, f64)]| {
         let mut out = String::from(r#"{"results":"#);
         push_list(&mut out, results, |out, (text, score)| {

@@ -17,6 +17,7 @@ pub mod sample;
 pub mod seam;
 pub mod size;
 pub mod text;
+pub mod texts;
 pub mod time;
 pub mod varint;
 
@@ -27,4 +28,5 @@ pub use labels::{LabelError, Labels, LabelsBuilder, METRIC_NAME, TYPE_LABEL, UNI
 pub use matcher::{MatchOp, Matcher};
 pub use metadata::{MetricKind, MetricMetadata};
 pub use sample::{Exemplar, STALE_NAN_BITS, Sample, is_stale, stale_nan};
+pub use texts::{TextSet, Texts};
 pub use time::{StepGrid, TimeRange};

@@ -31,8 +31,8 @@ pub use cluster::{
 };
 pub use fence::{Fence, FencingToken};
 pub use read::{
-    FoundTerms, FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesData, SeriesExemplars,
-    SeriesIter, SeriesSource, ShardReader, ShardWork, Terms,
+    FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
+    SeriesSource, ShardReader, ShardWork, Terms,
 };
 pub use shared::Shared;
 pub use views::{

@@ -2,9 +2,9 @@
 //! nodes (JSON after one byte that tells them from fragments).
 
 use model::digest::{Digest, Values};
-use model::seam::{QueryBudget, ReadLevel, SelectRequest, SeriesSource};
+use model::seam::{QueryBudget, ReadLevel, SelectRequest, SeriesSource, Terms};
 use model::{
-    Code, Epoch, Failure, Labels, Matcher, MetricKind, MetricMetadata, ShardId, TenantId, TimeRange,
+    Code, Epoch, Failure, Labels, Matcher, MetricKind, MetricMetadata, ShardId, TenantId, Texts, TimeRange,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub(crate) enum LookupRequest {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LookupResponse {
     Series(Vec<Labels>),
-    Strings(Vec<String>),
+    Strings(Texts),
     Metadata(Vec<MetricMetadata>),
     Digest(Digest),
 }
@@ -50,8 +50,10 @@ impl LookupRequest {
         for request in requests {
             let one = match self {
                 Self::Series => LookupResponse::Series(source.series(request, limit)?),
-                Self::Names => LookupResponse::Strings(source.label_names(request, limit)?),
-                Self::Values(name) => LookupResponse::Strings(source.label_values(request, name, limit)?),
+                Self::Names => LookupResponse::Strings(Terms::Names.sorted(source, request, limit)?),
+                Self::Values(name) => {
+                    LookupResponse::Strings(Terms::ValuesOf(name).sorted(source, request, limit)?)
+                }
                 Self::Digest(_) => LookupResponse::Digest(source.digest(request)?),
                 Self::Metadata(family) => {
                     LookupResponse::Metadata(source.metadata(&request.tenant, family.as_deref())?)
@@ -69,7 +71,7 @@ impl LookupRequest {
     pub(crate) fn nothing(&self) -> LookupResponse {
         match self {
             Self::Series => LookupResponse::Series(Vec::new()),
-            Self::Names | Self::Values(_) => LookupResponse::Strings(Vec::new()),
+            Self::Names | Self::Values(_) => LookupResponse::Strings(Texts::default()),
             Self::Digest(_) => LookupResponse::Digest(Digest::default()),
             Self::Metadata(_) => LookupResponse::Metadata(Vec::new()),
         }
@@ -90,7 +92,9 @@ impl LookupResponse {
         }
         match (self, other) {
             (Self::Series(all), Self::Series(more)) => Self::Series(joined(all, more, limit)),
-            (Self::Strings(all), Self::Strings(more)) => Self::Strings(joined(all, more, limit)),
+            (Self::Strings(all), Self::Strings(more)) => Self::Strings(
+                joined(all.iter().collect(), more.iter().collect(), limit).into_iter().collect(),
+            ),
             (Self::Metadata(mut all), Self::Metadata(more)) => {
                 all.extend(more);
                 all.sort_by_cached_key(|m| (m.family.clone(), m.kind, m.help.clone(), m.unit.clone()));
@@ -114,7 +118,7 @@ impl LookupResponse {
                     .map(|labels| labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect())
                     .collect(),
             ),
-            Self::Strings(strings) => ResponseJson::Strings(strings.clone()),
+            Self::Strings(strings) => ResponseJson::Strings(strings.into()),
             Self::Digest(digest) => ResponseJson::Digest(digest.0.clone()),
             Self::Metadata(all) => ResponseJson::Metadata(
                 all.iter()
@@ -135,7 +139,7 @@ impl LookupResponse {
                     .map(|pairs| Labels::from_pairs(pairs).map_err(|e| invalid(e.to_string())))
                     .collect::<Result<_, _>>()?,
             ),
-            ResponseJson::Strings(strings) => Self::Strings(strings),
+            ResponseJson::Strings(strings) => Self::Strings(strings.iter().collect()),
             ResponseJson::Digest(labels) => Self::Digest(Digest(labels)),
             ResponseJson::Metadata(all) => Self::Metadata(
                 all.into_iter()
@@ -288,7 +292,7 @@ mod tests {
                 Labels::from_pairs([("a", "é"), ("b", "\n")]).unwrap(),
                 Labels::empty(),
             ]),
-            LookupResponse::Strings(vec!["x".into()]),
+            LookupResponse::Strings(Texts::from_iter(["x"])),
             LookupResponse::Metadata(vec![MetricMetadata {
                 family: "f".into(),
                 kind: MetricKind::Summary,
@@ -304,7 +308,7 @@ mod tests {
 
     #[test]
     fn answers_join_sorted_and_cut() {
-        let strings = |all: &[&str]| LookupResponse::Strings(all.iter().map(|s| (*s).to_owned()).collect());
+        let strings = |all: &[&str]| LookupResponse::Strings(all.iter().collect());
         assert_eq!(strings(&["b", "c"]).join(strings(&["a", "b"]), 2), strings(&["a", "b"]));
     }
 }

@@ -8,10 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use model::seam::{
-    FoundTerms, Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
-    Terms,
+    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork, Terms,
 };
-use model::{Exemplar, Failure, Labels, MetricMetadata, TenantId};
+use model::{Exemplar, Failure, Labels, MetricMetadata, TenantId, TextSet};
 
 /// Label sets that take several times as long as it takes to start a thread.
 const WORTH_THREADS: usize = 512;
@@ -108,7 +107,7 @@ impl SeriesSource for Union {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.sorted(self, request, limit)
+        Terms::Names.sorted(self, request, limit).map(|all| Vec::from(&all))
     }
 
     fn label_values(
@@ -117,7 +116,11 @@ impl SeriesSource for Union {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        Terms::ValuesOf(name).sorted(self, request, limit)
+        Terms::ValuesOf(name).sorted(self, request, limit).map(|all| Vec::from(&all))
+    }
+
+    fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+        self.shards.iter().try_for_each(|shard| shard.announce_terms(request, terms))
     }
 
     fn add_terms(
@@ -125,7 +128,7 @@ impl SeriesSource for Union {
         request: &SelectRequest,
         terms: Terms<'_>,
         limit: usize,
-        found: &mut FoundTerms,
+        found: &mut TextSet,
     ) -> Result<(), Failure> {
         self.shards.iter().try_for_each(|shard| shard.add_terms(request, terms, limit, found))
     }

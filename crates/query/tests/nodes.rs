@@ -207,7 +207,7 @@ async fn labels_and_metadata_are_joined_over_the_nodes() {
     };
     assert_eq!(names(three).await, names(one).await);
     let values = three.label_values("instance", selector(), TimeRange::ALL, 5, &options()).await.unwrap();
-    assert_eq!(values, ["i0", "i1", "i10", "i11", "i2"]);
+    assert_eq!(Vec::from(&values), ["i0", "i1", "i10", "i11", "i2"]);
     let mut series = three.series(selector(), TimeRange::ALL, 0, &options()).await.unwrap();
     let mut expected = one.series(selector(), TimeRange::ALL, 0, &options()).await.unwrap();
     series.sort();

@@ -7,7 +7,7 @@ use super::{BoxFuture, QueryBudget};
 use crate::digest::Digest;
 use crate::{
     Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId,
-    TimeRange,
+    TextSet, Texts, TimeRange,
 };
 
 /// Which samples a selector wants.
@@ -41,9 +41,6 @@ pub enum Terms<'n> {
     ValuesOf(&'n str),
 }
 
-/// Names or values, each once. The order in which they came is kept, since that is nearly sorted.
-pub type FoundTerms = indexmap::IndexSet<String, hashbrown::DefaultHashBuilder>;
-
 impl Terms<'_> {
     /// The first `limit` (0 = all) that `source` [adds](SeriesSource::add_terms), sorted.
     pub fn sorted(
@@ -51,15 +48,13 @@ impl Terms<'_> {
         source: &dyn SeriesSource,
         request: &SelectRequest,
         limit: usize,
-    ) -> Result<Vec<String>, Failure> {
-        let mut found = FoundTerms::default();
-        source.add_terms(request, self, limit, &mut found)?;
-        let mut all = Vec::from_iter(found);
-        all.sort();
-        if limit > 0 {
-            all.truncate(limit);
+    ) -> Result<Texts, Failure> {
+        if request.budget.is_in_place() {
+            source.announce_terms(request, self)?;
         }
-        Ok(all)
+        let mut found = TextSet::default();
+        source.add_terms(request, self, limit, &mut found)?;
+        Ok(found.into_sorted(limit))
     }
 }
 
@@ -179,6 +174,12 @@ pub trait SeriesSource: Send + Sync {
     fn label_values(&self, request: &SelectRequest, name: &str, limit: usize)
     -> Result<Vec<String>, Failure>;
 
+    /// [Announces](QueryBudget::spend) the work of [`SeriesSource::add_terms`]: all shards do before one begins.
+    fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+        let _ = terms;
+        request.budget.may_wait()
+    }
+
     /// Adds what [`SeriesSource::label_names`] or [`SeriesSource::label_values`] gives to `found`, in any order and perhaps more
     /// than `limit`. What is there already need not be looked for.
     fn add_terms(
@@ -186,7 +187,7 @@ pub trait SeriesSource: Send + Sync {
         request: &SelectRequest,
         terms: Terms<'_>,
         limit: usize,
-        found: &mut FoundTerms,
+        found: &mut TextSet,
     ) -> Result<(), Failure> {
         found.extend(match terms {
             Terms::Names => self.label_names(request, limit)?,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::seam::{SelectRequest, SeriesExemplars, SeriesSource};
-use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, TimeRange};
+use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, Texts, TimeRange};
 
 use super::{Call, Frontend, Options, selectors_text, until_stopped};
 use crate::candidates::Need;
@@ -39,7 +39,7 @@ impl Frontend {
         range: TimeRange,
         limit: usize,
         options: &Options,
-    ) -> Result<Vec<String>, QueryError> {
+    ) -> Result<Texts, QueryError> {
         let run = self.strings("labels", LookupRequest::Names, selectors, range, limit, options);
         self.counted("labels", run).await
     }
@@ -53,7 +53,7 @@ impl Frontend {
         range: TimeRange,
         limit: usize,
         options: &Options,
-    ) -> Result<Vec<String>, QueryError> {
+    ) -> Result<Texts, QueryError> {
         let ask = LookupRequest::Values(name.to_owned());
         let run = self.strings("label_values", ask, selectors, range, limit, options);
         self.counted("label_values", run).await
@@ -99,7 +99,7 @@ impl Frontend {
         range: TimeRange,
         limit: usize,
         options: &Options,
-    ) -> Result<Vec<String>, QueryError> {
+    ) -> Result<Texts, QueryError> {
         match self.lookup(kind, ask, selectors, range, limit, options).await? {
             LookupResponse::Strings(strings) => Ok(strings),
             _ => Err(unexpected()),

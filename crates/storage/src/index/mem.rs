@@ -13,7 +13,7 @@ use roaring::RoaringBitmap;
 use super::forward::Forward;
 use super::postings::{Ids, Postings};
 use super::query::{self, View};
-use super::{IndexError, SeriesIndex, seal};
+use super::{IndexError, SeriesIndex, Witnesses, seal};
 use crate::blocks::Blocks;
 
 /// A name with fewer new values than this does not sort them in.
@@ -414,9 +414,9 @@ impl View for MemIndex {
         name: u32,
         within: Option<&RoaringBitmap>,
         wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Vec<(String, u32)>, IndexError> {
+    ) -> Result<Witnesses, IndexError> {
         let Name { sorted, fresh, .. } = &self.names[name as usize];
-        let (mut found, mut near) = (Vec::new(), Vec::new());
+        let (mut found, mut near) = (Witnesses::default(), Vec::new());
         for part in sorted.chunks(TOGETHER).chain(fresh.chunks(TOGETHER)) {
             near.extend(part.iter().map(|number| &self.pairs[*number]).map(|pair| (pair, pair.last)));
             if let Some(set) = within {
@@ -430,7 +430,7 @@ impl View for MemIndex {
                     Some(set) if last < pair.run => pair.postings.ids().last_among(set),
                     _ => Some(last),
                 };
-                found.extend(series.map(|series| (String::from(&*pair.value), series)));
+                found.add(&pair.value, series);
             }
         }
         Ok(found)
@@ -468,7 +468,7 @@ impl SeriesIndex for MemIndex {
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Vec<(String, u32)>, IndexError> {
+    ) -> Result<Witnesses, IndexError> {
         query::witnesses(self, terms, within, wanted)
     }
 

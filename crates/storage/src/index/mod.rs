@@ -74,7 +74,7 @@ pub trait SeriesIndex {
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Vec<(String, u32)>, IndexError>;
+    ) -> Result<Witnesses, IndexError>;
 
     /// The series with the name or value `term`.
     fn having(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError>;
@@ -102,4 +102,23 @@ pub trait SeriesIndex {
 
     /// Bytes of memory it takes, about.
     fn memory(&self) -> usize;
+}
+
+/// Names or values, and for each a series that has it.
+#[derive(Debug, Default)]
+pub struct Witnesses {
+    /// Each once.
+    pub terms: model::Texts,
+    /// Ordinals, one a term.
+    pub series: Vec<u32>,
+}
+
+impl Witnesses {
+    /// Adds `term` if a `series` has it.
+    fn add(&mut self, term: &str, series: Option<u32>) {
+        if let Some(series) = series {
+            self.terms.push(term);
+            self.series.push(series);
+        }
+    }
 }

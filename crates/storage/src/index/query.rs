@@ -11,8 +11,8 @@ use model::seam::Terms;
 use model::{MatchOp, Matcher};
 use roaring::RoaringBitmap;
 
-use super::IndexError;
 use super::postings::{Ids, Union, bitmap};
+use super::{IndexError, Witnesses};
 
 /// Is given a value and how to get its postings; says whether to go on.
 pub(super) type EachValue<'a, 'i> =
@@ -48,11 +48,11 @@ pub(super) trait View {
         name: u32,
         within: Option<&RoaringBitmap>,
         wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Vec<(String, u32)>, IndexError> {
-        let mut found = Vec::new();
+    ) -> Result<Witnesses, IndexError> {
+        let mut found = Witnesses::default();
         self.visit_values(name, "", &mut |value, ids| {
             if wanted(value) {
-                found.extend(witness(&ids()?, within).map(|series| (value.to_owned(), series)));
+                found.add(value, witness(&ids()?, within));
             }
             Ok(true)
         })?;
@@ -244,17 +244,17 @@ pub(super) fn witnesses<V: View>(
     terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
     wanted: &dyn Fn(&str) -> bool,
-) -> Result<Vec<(String, u32)>, IndexError> {
+) -> Result<Witnesses, IndexError> {
     let Terms::ValuesOf(name) = terms else { return last_of_names(view, within, wanted) };
-    let Some(name) = view.name(name)? else { return Ok(Vec::new()) };
+    let Some(name) = view.name(name)? else { return Ok(Witnesses::default()) };
     let n_values = view.values(name)? as u64;
     let Some(few) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
         return view.last_of_values(name, within, wanted);
     };
-    let mut found = Vec::new();
+    let mut found = Witnesses::default();
     for (value, series) in last_by_pairs(view, few, |(of, value)| (*of == name).then_some(*value))? {
         let value = view.value(name, value)?;
-        found.extend(wanted(&value).then(|| (value.into_owned(), series)));
+        found.add(&value, wanted(&value).then_some(series));
     }
     Ok(found)
 }
@@ -264,10 +264,10 @@ fn last_of_names<V: View>(
     view: &V,
     within: Option<&RoaringBitmap>,
     wanted: &dyn Fn(&str) -> bool,
-) -> Result<Vec<(String, u32)>, IndexError> {
+) -> Result<Witnesses, IndexError> {
     let few = within.filter(|set| set.len() <= 1024);
     let last = few.map(|set| last_by_pairs(view, set, |(name, _)| Some(*name))).transpose()?;
-    let mut found = Vec::new();
+    let mut found = Witnesses::default();
     for (number, name) in names(view)?.into_iter().filter(|(_, name)| wanted(name)) {
         let mut series = last.as_ref().and_then(|last| last.get(&number).copied());
         if last.is_none() {
@@ -276,7 +276,7 @@ fn last_of_names<V: View>(
                 Ok(series.is_none())
             })?;
         }
-        found.extend(series.map(|series| (name, series)));
+        found.add(&name, series);
     }
     Ok(found)
 }
@@ -330,7 +330,7 @@ pub(super) fn digest<V: View>(view: &V) -> Result<Digest, IndexError> {
     for (number, name) in names(view)? {
         let are_few = view.values(number)? <= Digest::most_values(&name);
         let values = are_few.then(|| witnesses(view, Terms::ValuesOf(&name), None, &|_| true)).transpose()?;
-        digest.add(name, values.map(|values| values.into_iter().map(|(value, _)| value).collect()));
+        digest.add(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
     }
     Ok(digest)
 }

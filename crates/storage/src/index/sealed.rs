@@ -11,7 +11,7 @@ use roaring::RoaringBitmap;
 use super::postings::Ids;
 use super::query::{self, View};
 use super::seal::{BITMAP, GROUP, GROUP_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_GROUP, SINGLE, VERSION};
-use super::{IndexError, SeriesIndex};
+use super::{IndexError, SeriesIndex, Witnesses};
 
 /// The index of an ended partition, over bytes that were verified once.
 #[derive(Clone, Debug)]
@@ -330,7 +330,7 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<Vec<(String, u32)>, IndexError> {
+    ) -> Result<Witnesses, IndexError> {
         query::witnesses(self, terms, within, wanted)
     }
 

@@ -17,9 +17,9 @@ fn scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
 }
 
 fn sorted(index: &dyn SeriesIndex, terms: Terms<'_>, within: Option<&RoaringBitmap>) -> Vec<String> {
-    let mut all = index.witnesses(terms, within, &|_| true).unwrap();
+    let mut all = Vec::from(&index.witnesses(terms, within, &|_| true).unwrap().terms);
     all.sort();
-    all.into_iter().map(|(term, _)| term).collect()
+    all
 }
 
 fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
@@ -36,15 +36,17 @@ fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
             assert_eq!(sorted(index, Terms::ValuesOf(name), within), Vec::from_iter(values), "{name}");
         }
         for terms in [Terms::Names, Terms::ValuesOf("a")] {
-            for (term, witness) in index.witnesses(terms, within, &|term| term != "v1").unwrap() {
+            let found = index.witnesses(terms, within, &|term| term != "v1").unwrap();
+            assert_eq!(found.terms.len(), found.series.len());
+            for (term, witness) in found.terms.iter().zip(found.series) {
                 let has = |labels: &Labels| match terms {
-                    Terms::Names => labels.get(&term).is_some(),
-                    Terms::ValuesOf(name) => labels.get(name) == Some(&term),
+                    Terms::Names => labels.get(term).is_some(),
+                    Terms::ValuesOf(name) => labels.get(name) == Some(term),
                 };
                 assert!(term != "v1" && has(&model[&witness]) && within.is_none_or(|w| w.contains(witness)));
                 if matchers.is_empty() {
                     let all = model.iter().filter(|(_, labels)| has(labels)).map(|(ordinal, _)| *ordinal);
-                    assert_eq!(index.having(terms, &term).unwrap(), all.collect(), "{term}");
+                    assert_eq!(index.having(terms, term).unwrap(), all.collect(), "{term}");
                 }
             }
         }

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::histogram::ResetHint;
 use model::seam::{
-    FoundTerms, Projection, QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
-    SeriesSource, Terms,
+    Projection, QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, Terms,
 };
-use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, TenantId, TimeRange, is_stale};
+use model::{
+    Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, TenantId, TextSet, TimeRange, is_stale,
+};
 
 use super::Shard;
 use super::page_cache::StoredPages;
@@ -129,7 +130,7 @@ impl SeriesSource for Reader {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.sorted(self, request, limit)
+        Terms::Names.sorted(self, request, limit).map(|all| Vec::from(&all))
     }
 
     fn label_values(
@@ -138,7 +139,11 @@ impl SeriesSource for Reader {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        Terms::ValuesOf(name).sorted(self, request, limit)
+        Terms::ValuesOf(name).sorted(self, request, limit).map(|all| Vec::from(&all))
+    }
+
+    fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+        self.0.announce_terms(request, terms)
     }
 
     fn add_terms(
@@ -146,7 +151,7 @@ impl SeriesSource for Reader {
         request: &SelectRequest,
         terms: Terms<'_>,
         _limit: usize,
-        found: &mut FoundTerms,
+        found: &mut TextSet,
     ) -> Result<(), Failure> {
         self.0.add_terms(request, terms, found)
     }

@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use model::seam::{FoundTerms, SelectRequest, Terms};
-use model::{Failure, TimeRange};
+use model::seam::{SelectRequest, Terms};
+use model::{Failure, TextSet, TimeRange};
 
 use super::day_index::DayIndex;
 use super::pick::{Place, Presence, clip, index_failure, is_deleted, is_whole, locate, times_of};
 use super::read::Charge;
 use super::{CHUNK, Shard};
 use crate::head::{Tombstone, day_of};
-use crate::index::{IndexError, SeriesIndex, SharedIndex};
+use crate::index::{IndexError, SeriesIndex, SharedIndex, Witnesses};
 
 /// What a value costs, in samples.
 const VALUE_WORK: u64 = 6;
@@ -38,12 +38,23 @@ enum Index {
 }
 
 impl Shard {
+    /// See [`model::seam::SeriesSource::announce_terms`].
+    pub(super) fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+        let (Terms::ValuesOf(name), []) = (terms, &request.matchers[..]) else {
+            return request.budget.may_wait();
+        };
+        let _picking = self.begin_picking(request)?;
+        let Some((_, index)) = self.readable()?.head.index_of(&request.tenant) else { return Ok(()) };
+        let values = index.read_within(&request.budget)?.n_values(name);
+        request.budget.spend(VALUE_WORK * values as u64)
+    }
+
     /// See [`model::seam::SeriesSource::add_terms`].
     pub(super) fn add_terms(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
-        found: &mut FoundTerms,
+        found: &mut TextSet,
     ) -> Result<(), Failure> {
         let _picking = self.begin_picking(request)?;
         let search = {
@@ -56,12 +67,6 @@ impl Shard {
                 && head.sources.iter().all(|source| source.gone.is_empty());
             Search { shard: self, request, terms, tenant, head_index, range, tombstones, is_head_whole }
         };
-        if let (Terms::ValuesOf(name), []) = (terms, &request.matchers[..]) {
-            let values = search.head_index.read_within(&request.budget)?.n_values(name);
-            request.budget.spend(VALUE_WORK * values as u64)?;
-        } else {
-            request.budget.may_wait()?;
-        }
         if !self.is_indexed(search.range) {
             search.add(&Index::Head, found)?;
         }
@@ -89,18 +94,18 @@ impl Shard {
 
 impl Search<'_> {
     /// Adds what `index` has beyond `found`.
-    fn add(&self, index: &Index, found: &mut FoundTerms) -> Result<(), Failure> {
+    fn add(&self, index: &Index, found: &mut TextSet) -> Result<(), Failure> {
         let matchers = &self.request.matchers;
-        let (matching, witnesses) = self.ask(index, |index| {
+        let (matching, Witnesses { terms, series }) = self.ask(index, |index| {
             let matching = (!matchers.is_empty()).then(|| index.select(matchers)).transpose()?;
             let witnesses = index.witnesses(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
             Ok((matching, witnesses))
         })?;
-        let mut has_samples = vec![false; witnesses.len()];
-        let mut asked: Vec<(usize, u32)> = witnesses.iter().map(|(_, series)| *series).enumerate().collect();
+        let mut has_samples = vec![false; terms.len()];
+        let mut asked: Vec<(usize, u32)> = series.iter().copied().enumerate().collect();
         asked.chunks(CHUNK).try_for_each(|part| self.decide(index, part, &mut has_samples))?;
         asked.clear();
-        for (at, (term, witness)) in witnesses.iter().enumerate() {
+        for (at, (term, witness)) in terms.iter().zip(&series).enumerate() {
             if has_samples[at] {
                 continue;
             }
@@ -122,10 +127,7 @@ impl Search<'_> {
             }
         }
         self.decide(index, &asked, &mut has_samples)?;
-        found.reserve(witnesses.len());
-        found.extend(
-            witnesses.into_iter().zip(has_samples).filter(|(_, has)| *has).map(|((term, _), _)| term),
-        );
+        found.extend(terms.iter().zip(has_samples).filter_map(|(term, has)| has.then_some(term)));
         Ok(())
     }
 

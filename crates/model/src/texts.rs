@@ -1,0 +1,140 @@
+//! Many short texts in one buffer. Label calls answer with tens of thousands, which as `String`s cost more to allocate, and to free
+//! on another thread, than to find.
+
+use std::fmt;
+use std::hash::BuildHasher as _;
+use std::ops::{Index, Range};
+
+use hashbrown::hash_table::Entry;
+use hashbrown::{DefaultHashBuilder, HashTable};
+
+/// A list of texts.
+#[derive(Clone, Default)]
+pub struct Texts {
+    buffer: String,
+    spans: Vec<Range<usize>>,
+}
+
+impl Texts {
+    /// How many there are.
+    pub fn len(&self) -> usize {
+        self.spans.len()
+    }
+
+    /// Whether there is none.
+    pub fn is_empty(&self) -> bool {
+        self.spans.is_empty()
+    }
+
+    /// All, in their order.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.spans.iter().map(|span| &self.buffer[span.clone()])
+    }
+
+    /// Appends `text`.
+    #[inline]
+    pub fn push(&mut self, text: &str) {
+        self.spans.push(self.buffer.len()..self.buffer.len() + text.len());
+        self.buffer.push_str(text);
+    }
+}
+
+impl Index<usize> for Texts {
+    type Output = str;
+
+    #[inline]
+    fn index(&self, at: usize) -> &str {
+        &self.buffer[self.spans[at].clone()]
+    }
+}
+
+impl PartialEq for Texts {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl fmt::Debug for Texts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+impl<S: AsRef<str>> FromIterator<S> for Texts {
+    fn from_iter<I: IntoIterator<Item = S>>(texts: I) -> Self {
+        let mut all = Self::default();
+        texts.into_iter().for_each(|text| all.push(text.as_ref()));
+        all
+    }
+}
+
+impl From<&Texts> for Vec<String> {
+    fn from(texts: &Texts) -> Self {
+        texts.iter().map(str::to_owned).collect()
+    }
+}
+
+/// Texts, each once.
+#[derive(Debug, Default)]
+pub struct TextSet {
+    /// In the order in which they came, which mostly is a few sorted runs.
+    texts: Texts,
+    /// Hashes and positions: a table that grows needs no look at the texts.
+    table: HashTable<(u64, usize)>,
+    hasher: DefaultHashBuilder,
+}
+
+impl TextSet {
+    /// Whether `text` is among them.
+    pub fn contains(&self, text: &str) -> bool {
+        let hash = self.hasher.hash_one(text);
+        self.table.find(hash, |(its, at)| *its == hash && self.texts[*at] == *text).is_some()
+    }
+
+    /// The first `limit` (0 = all), ascending.
+    pub fn into_sorted(self, limit: usize) -> Texts {
+        let Texts { buffer, mut spans } = self.texts;
+        spans.sort_by_key(|span| &buffer.as_bytes()[span.clone()]);
+        if limit > 0 {
+            spans.truncate(limit);
+        }
+        Texts { buffer, spans }
+    }
+}
+
+impl<S: AsRef<str>> Extend<S> for TextSet {
+    fn extend<I: IntoIterator<Item = S>>(&mut self, more: I) {
+        let (Self { texts, table, hasher }, more) = (self, more.into_iter());
+        table.reserve(more.size_hint().1.unwrap_or(0), |(hash, _)| *hash);
+        for text in more {
+            let (text, hash) = (text.as_ref(), hasher.hash_one(text.as_ref()));
+            let is_it = |(its, at): &(u64, usize)| *its == hash && texts[*at] == *text;
+            if let Entry::Vacant(place) = table.entry(hash, is_it, |(hash, _)| *hash) {
+                place.insert((hash, texts.len()));
+                texts.push(text);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_set_is_like_one_of_strings(texts in prop::collection::vec("[abé]{0,3}", 0..60), limit in 0..20usize) {
+            let (mut set, mut model) = (TextSet::default(), BTreeSet::new());
+            for text in &texts {
+                prop_assert_eq!(set.contains(text), !model.insert(text.clone()));
+                set.extend([text]);
+            }
+            let first: Vec<_> = model.into_iter().take(if limit == 0 { usize::MAX } else { limit }).collect();
+            prop_assert_eq!(Vec::from(&set.into_sorted(limit)), first);
+        }
+    }
+}
