@@ -19,6 +19,7 @@ mod explain;
 mod fan_out;
 mod federation;
 mod frontend;
+mod headroom;
 mod labelled;
 mod lacks;
 mod language;

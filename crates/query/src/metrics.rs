@@ -98,6 +98,11 @@ impl Metrics {
             crate::throttle::waited_seconds(),
         );
         registry.register(
+            "isobar_query_paused_seconds",
+            "Time for which threads of queries paused to leave cores to writes, summed over the threads",
+            crate::headroom::paused_seconds(),
+        );
+        registry.register(
             "prometheus_engine_query_log_failures",
             "Lines of the query log that could not be written",
             metrics.log_failures.clone(),

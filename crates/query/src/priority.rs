@@ -16,7 +16,6 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 use rustix::thread::{Pid, gettid};
-use rustix::time::{ClockId, clock_gettime};
 
 /// How much nicer than the rest of the process threads for computing are: beside one that writes, each gets a tenth of a core.
 const NICENESS: i32 = 10;
@@ -52,9 +51,10 @@ pub(crate) fn be_nice() -> io::Result<()> {
     keep_disk_priority(rustix::process::nice(NICENESS)?)
 }
 
-/// To be called after each slice of computing: puts this thread into the class unless the machine is busy. Says whether it is in it.
-pub(crate) fn enter_idle_class() -> bool {
-    WATCHDOG.as_ref().is_some_and(|watchdog| OWN.with_borrow_mut(|own| watchdog.enter(own)))
+/// To be called after each slice of computing, with this thread's `cpu` time: puts it into the class unless the machine is busy. Says
+/// whether it is in it.
+pub(crate) fn enter_idle_class(cpu: Duration) -> bool {
+    WATCHDOG.as_ref().is_some_and(|watchdog| OWN.with_borrow_mut(|own| watchdog.enter(own, cpu)))
 }
 
 /// Takes this thread out of the idle scheduling class, in which long queries compute, until it has computed for another slice.
@@ -130,7 +130,7 @@ impl Watchdog {
         }
     }
 
-    fn enter(&self, own: &mut Option<Arc<Watched>>) -> bool {
+    fn enter(&self, own: &mut Option<Arc<Watched>>, cpu: Duration) -> bool {
         let own = own.get_or_insert_with(|| {
             let own = Arc::new(Watched {
                 id: gettid(),
@@ -142,7 +142,6 @@ impl Watchdog {
             self.first_thread.notify_one();
             own
         });
-        let cpu = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
         own.cpu_us.store(u64::try_from(cpu.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
         let may = !self.is_paused.load(Ordering::Relaxed);
         if may != own.is_idle.load(Ordering::Relaxed) {
@@ -232,6 +231,10 @@ fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
 mod tests {
     use super::*;
 
+    fn cpu() -> Duration {
+        rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap()
+    }
+
     fn is_in_class(thread: Pid) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/self/task/{}/stat", thread.as_raw_pid())).unwrap();
         let policy = stat.rsplit_once(") ").unwrap().1.split(' ').nth(38).unwrap();
@@ -267,7 +270,8 @@ mod tests {
         let (done, mut own) = (AtomicBool::new(false), None);
         let is_taken_out = std::thread::scope(|scope| {
             scope.spawn(|| (0..1u64 << 36).any(|_| done.load(Ordering::Relaxed)));
-            let is_taken_out = (0..1 << 22).any(|_| !watchdog.enter(&mut own) && !is_in_class(gettid()));
+            let is_taken_out =
+                (0..1 << 22).any(|_| !watchdog.enter(&mut own, cpu()) && !is_in_class(gettid()));
             done.store(true, Ordering::Relaxed);
             is_taken_out
         });
@@ -279,13 +283,13 @@ mod tests {
     fn a_thread_without_progress_is_taken_out_of_the_class_until_the_pause_is_over() {
         let Some(watchdog) = watchdog() else { return };
         let mut own = None;
-        assert!(watchdog.enter(&mut own) && is_in_class(gettid()));
+        assert!(watchdog.enter(&mut own, cpu()) && is_in_class(gettid()));
         assert_eq!([watchdog.progress(), watchdog.progress()], [vec![], vec![Duration::ZERO]]);
         watchdog.pause();
         assert!(!is_in_class(gettid()));
-        assert!(!watchdog.enter(&mut own) && !is_in_class(gettid()));
+        assert!(!watchdog.enter(&mut own, cpu()) && !is_in_class(gettid()));
         watchdog.is_paused.store(false, Ordering::Relaxed);
-        assert!(watchdog.enter(&mut own) && is_in_class(gettid()));
+        assert!(watchdog.enter(&mut own, cpu()) && is_in_class(gettid()));
         watchdog.leave(&own.unwrap());
         assert!(!is_in_class(gettid()) && watchdog.threads.lock().is_empty());
     }
@@ -298,7 +302,7 @@ mod tests {
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 let mut own = None;
-                watchdog.enter(&mut own);
+                watchdog.enter(&mut own, cpu());
                 tell.send(own.unwrap()).unwrap();
                 ended.recv().unwrap_err();
             });

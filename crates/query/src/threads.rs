@@ -10,12 +10,13 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use model::seam::QueryBudget;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::{priority, throttle};
+use crate::{headroom, priority, throttle};
 
 /// How long a thread waits for more work: longer than dashboards and rules pause, since a small query takes less than its start.
 const KEEP_ALIVE: Duration = Duration::from_secs(150);
@@ -80,6 +81,7 @@ struct Computing;
 
 impl Computing {
     fn begin() -> Self {
+        COMPUTING.fetch_add(1, Ordering::Relaxed);
         begin_slice(Duration::ZERO);
         Self
     }
@@ -88,8 +90,20 @@ impl Computing {
 impl Drop for Computing {
     fn drop(&mut self) {
         SLICE_END.set(None);
+        COMPUTING.fetch_sub(1, Ordering::Relaxed);
+        count_cpu();
         priority::leave_idle_class();
     }
+}
+
+/// Threads that are [`Computing`].
+static COMPUTING: AtomicUsize = AtomicUsize::new(0);
+
+/// Tells [`headroom`] what this thread has used since the last call, and gives its CPU time.
+fn count_cpu() -> Duration {
+    let cpu = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    headroom::count(cpu.saturating_sub(COUNTED_CPU.replace(cpu)));
+    cpu
 }
 
 /// How long a thread computes before it offers its core to others. However nice it is, the kernel often lets it finish a slice of
@@ -102,6 +116,7 @@ thread_local! {
     /// When the slice of this thread ends; never of one that is not for computing.
     static SLICE_END: Cell<Option<Instant>> = const { Cell::new(None) };
     static SERIES_SINCE_LOOK: Cell<usize> = const { Cell::new(0) };
+    static COUNTED_CPU: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// A budget of `limit_bytes` (0 = no limit) at whose checks these threads give way.
@@ -117,11 +132,12 @@ fn give_way(series: usize) {
     SERIES_SINCE_LOOK.set(0);
     let now = Instant::now();
     if SLICE_END.get().is_some_and(|end| end <= now) {
-        let is_idle = priority::enter_idle_class();
+        let is_idle = priority::enter_idle_class(count_cpu());
         // In that class too: another query may have been stopped with a lock that a write waits for.
         std::thread::yield_now();
         let waited = if is_idle { Duration::ZERO } else { now.elapsed() };
         throttle::wait_for_slice(slice_after(waited));
+        headroom::leave(COMPUTING.load(Ordering::Relaxed), *CORES);
         begin_slice(waited);
     }
 }
@@ -267,6 +283,25 @@ mod tests {
         assert_eq!(left(), Some(SLICE));
         drop(computing);
         assert_eq!(left(), None);
+    }
+
+    #[test]
+    fn threads_that_take_all_cores_pause_beside_other_work() {
+        let done = std::sync::atomic::AtomicBool::new(false);
+        let has_paused = std::thread::scope(|scope| {
+            for _ in 0..=*CORES / 4 {
+                scope.spawn(|| (0..1u64 << 36).any(|_| done.load(Ordering::Relaxed)));
+            }
+            let _all: Vec<_> = (0..*CORES).map(|_| Computing::begin()).collect();
+            let paused = headroom::paused_seconds();
+            let has_paused = (0..1 << 29).any(|_| {
+                give_way_after_piece();
+                paused.get() > 0.0
+            });
+            done.store(true, Ordering::Relaxed);
+            has_paused
+        });
+        assert!(has_paused);
     }
 
     #[test]

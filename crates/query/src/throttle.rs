@@ -75,7 +75,8 @@ pub(crate) fn wait_for_slice(slice: Duration) {
     }
 }
 
-fn process_cpu() -> Duration {
+/// CPU time of all threads since the start.
+pub(crate) fn process_cpu() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
