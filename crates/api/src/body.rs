@@ -16,13 +16,16 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 
 use crate::aside::Computed;
-use crate::encode::{Pieces, push_notes};
+use crate::encode::pieces::Pieces;
+use crate::encode::push_notes;
 use crate::error::{ApiError, ErrorKind};
 
 /// Size that pieces of a streamed answer aim at.
 const PIECE_BYTES: usize = 64 << 10;
-/// That of the first, which is written where the request is handled: in less time than a remote write is decoded in.
-const FIRST_PIECE_BYTES: usize = 256 << 10;
+/// The largest answer that is written where the request is handled: in less time than a remote write is decoded in.
+const IN_PLACE_BYTES: usize = 256 << 10;
+/// The beginning of an answer from which its size is estimated.
+const SAMPLE_BYTES: usize = 8 << 10;
 /// Bytes that are compressed at a time, in about 0.1 ms; an answer that has no more is compressed where it is sent.
 const GZIP_STEP_BYTES: usize = 16 << 10;
 
@@ -64,9 +67,16 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
 
 /// A JSON answer from `pieces`: with a length when it fits one piece, else streamed.
 pub(crate) fn stream_json(mut pieces: impl Pieces + Send + Unpin + 'static) -> Response {
-    let mut first = String::with_capacity(1 << 10);
-    if pieces.fill(&mut first, FIRST_PIECE_BYTES) {
+    let (mut first, all) = (String::with_capacity(1 << 10), pieces.left());
+    if pieces.fill(&mut first, SAMPLE_BYTES) {
         return json_text(first);
+    }
+    let expected = first.len().saturating_mul(all) / (all - pieces.left()).max(1);
+    if expected <= IN_PLACE_BYTES {
+        first.reserve(expected);
+        if pieces.fill(&mut first, IN_PLACE_BYTES) {
+            return json_text(first);
+        }
     }
     let body = Body::new(PiecesBody { first: Some(first), pieces: Some(pieces) });
     ([(header::CONTENT_TYPE, "application/json")], Extension(Computed), body).into_response()
@@ -196,6 +206,10 @@ mod tests {
     struct Numbers(u32);
 
     impl Pieces for Numbers {
+        fn left(&self) -> usize {
+            self.0 as usize
+        }
+
         fn fill(&mut self, out: &mut String, target: usize) -> bool {
             while self.0 > 0 {
                 if out.len() >= target {
@@ -232,6 +246,12 @@ mod tests {
         let is_aside = |response: Response| response.extensions().get::<Computed>().is_some();
         let both = |count| [stream_json(Numbers(count)), gzipped(stream_json(Numbers(count)))].map(is_aside);
         assert_eq!([1_000, 10_000, 50_000].map(both), [[false, false], [false, true], [true, true]]);
+    }
+
+    #[tokio::test]
+    async fn of_a_large_answer_only_a_sample_is_written_in_place() {
+        let first = stream_json(Numbers(50_000)).into_body().frame().await.unwrap().unwrap();
+        assert_eq!(first.into_data().unwrap().len(), SAMPLE_BYTES.next_multiple_of(10));
     }
 
     #[tokio::test]

@@ -12,9 +12,8 @@ use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, Lacks, Options, Outcome, Value};
 
 use crate::body::{stream_json, success};
-use crate::encode::{
-    ListEncoder, ResultEncoder, push_labels, push_list, push_string, push_time, push_unsigned, push_value,
-};
+use crate::encode::pieces::{ListEncoder, ResultEncoder};
+use crate::encode::{push_labels, push_list, push_string, push_time, push_unsigned, push_value};
 use crate::error::{ApiError, ErrorKind};
 use crate::options::{lacks, options, parsed_selectors, selectors};
 use crate::params::{Params, parse_duration_ns};
