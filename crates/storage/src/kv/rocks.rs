@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBCompressionType, DBRawIterator, ErrorKind, FlushOptions, LiveFile, LogLevel, Options, Range,
+    DBCompressionType, DBRawIterator, Env, ErrorKind, FlushOptions, LiveFile, LogLevel, Options, Range,
     ReadOptions, WriteBatch, WriteOptions,
 };
 use rustix::fs::{Advice, fadvise};
@@ -66,6 +66,7 @@ impl RocksKv {
         if !damaged {
             expect_current(dir)?;
         }
+        start_compaction_thread();
         let mut options = Options::default();
         options.create_if_missing(!damaged);
         options.create_missing_column_families(!damaged);
@@ -217,6 +218,28 @@ impl RocksKv {
             StorageError::corrupt("database", format!("column family {} is missing", family.name()))
         })
     }
+}
+
+/// How much nicer than the process compactions are: they get a fifth of what a thread of writes does, and twice what one of queries
+/// does. RocksDB's own lowering (to 19) would let queries starve them until writes stall.
+const COMPACTION_NICENESS: i32 = 7;
+
+/// Starts the one thread that compacts for all databases of the process, from a nice thread: it inherits that.
+fn start_compaction_thread() {
+    static STARTED: Once = Once::new();
+    let start = || -> std::io::Result<()> {
+        rustix::process::nice(COMPACTION_NICENESS)?;
+        Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(1);
+        Ok(())
+    };
+    STARTED.call_once(|| {
+        let panicked = |_| std::io::Error::other("its start ended in a panic");
+        let started =
+            std::thread::Builder::new().spawn(start).and_then(|thread| thread.join().map_err(panicked)?);
+        if let Err(error) = started {
+            tracing::debug!(%error, "compactions have the priority of writes");
+        }
+    });
 }
 
 /// RocksDB takes a folder without CURRENT for a new one, and deletes the files that are there.
@@ -452,5 +475,31 @@ impl Cursor for NoFamily {
 
     fn check(&self) -> Result<(), StorageError> {
         Err(StorageError::corrupt("database", format!("column family {} is missing", self.0.name())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::{Pid, getpriority_process};
+
+    use super::*;
+
+    #[test]
+    fn compactions_are_nice_and_flushes_are_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let _open = RocksKv::open(folder.path(), &RocksConfig::default()).unwrap();
+        let niceness = |name: &str| -> Vec<i32> {
+            let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+            let named = threads.filter(|it| {
+                std::fs::read_to_string(it.path().join("comm")).is_ok_and(|its| its.trim() == name)
+            });
+            let id = |it: std::fs::DirEntry| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap());
+            named.map(|it| getpriority_process(id(it)).unwrap()).collect()
+        };
+        let own = getpriority_process(None).unwrap();
+        assert_eq!(
+            ["rocksdb:low", "rocksdb:high"].map(niceness),
+            [[(own + COMPACTION_NICENESS).min(19)], [own]]
+        );
     }
 }
