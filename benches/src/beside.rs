@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use serde_json::{Value, json};
 
 use crate::generate::{Generator, Shape};
@@ -36,12 +36,13 @@ pub fn writes(server: &Server, shape: &Shape, turns: usize) -> Result<Value> {
     let mut generator = Generator::new(&more);
     let [heavy, large] = queries::loads(shape);
     let mut of_senders = |pace, load_steps: usize| -> Result<Value> {
-        let mut all = <[(Sent, u64); LOADS.len()]>::default();
+        let mut all = <[(Sent, u64, f64); LOADS.len()]>::default();
         for turn in 0..turns {
             let steps: Vec<_> =
                 std::iter::from_fn(|| generator.next_step()).take(LOADS.len() * load_steps).collect();
             for (at, steps) in (turn..).map(|at| at % LOADS.len()).zip(steps.chunks(load_steps)) {
                 let write = || send_paced(&server.address, "/api/v1/write", steps, 4, pace);
+                let stolen = stolen_seconds()?;
                 let (sent, answers) = match LOADS[at].0 {
                     "beside_queries" => heavy.beside(server, write)?,
                     "beside_answers" => large.beside(server, write)?,
@@ -50,19 +51,27 @@ pub fn writes(server: &Server, shape: &Shape, turns: usize) -> Result<Value> {
                 };
                 all[at].0.add(sent);
                 all[at].1 += answers;
+                all[at].2 += stolen_seconds()? - stolen;
             }
         }
         let mut alone = all[0].0.clone();
         alone.add(all[2].0.clone());
-        let figures = |(sent, answers): &(Sent, u64)| {
+        let figures = |(sent, answers, stolen): &(Sent, u64, f64)| {
             json!({"requests": sent.latencies_ms.len(), "p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99),
                 "max_ms": sent.latency(1.0), "p99_rise_percent": (sent.latency(0.99) / alone.latency(0.99) - 1.0) * 100.0,
-                "queries_per_s": *answers as f64 / sent.seconds})
+                "queries_per_s": *answers as f64 / sent.seconds, "steal_percent": stolen / sent.seconds * 100.0})
         };
         Ok(LOADS.iter().map(|(key, _)| *key).zip(all.iter().map(figures)).collect())
     };
     let pace = Duration::from_secs_f64(shape.batch as f64 / PACED_SAMPLES_PER_S);
     Ok(json!({SENDERS[0].0: of_senders(pace, 25)?, SENDERS[1].0: of_senders(Duration::ZERO, 50)?}))
+}
+
+/// For how long a virtual machine's host has kept its cores waiting so far, summed over them.
+fn stolen_seconds() -> Result<f64> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    let hundredths: f64 = stat.split_whitespace().nth(8).context("/proc/stat has no steal time")?.parse()?;
+    Ok(hundredths / 100.0)
 }
 
 /// Does `work` while each core has two threads that are as nice as Isobar's queries, give way as often, and touch no memory.

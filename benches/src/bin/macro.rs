@@ -224,12 +224,12 @@ fn report(results: &[Value]) {
             results.iter().map(|r| r.pointer(pointer).map_or("-".to_owned(), cell)).collect();
         println!("| {title} | {} |", cells.join(" | "));
     }
-    println!("\n| writes: p50 / p99, ms / its rise, % / queries a second | {names} |");
+    println!("\n| writes: p50 / p99, ms / its rise, % / queries a second / steal, % of a core | {names} |");
     println!("|---|{}", "---:|".repeat(results.len()));
     for (senders, who) in beside::SENDERS {
         for (load, what) in beside::LOADS {
             let figures = |r: &Value| {
-                let keys = ["p50_ms", "p99_ms", "p99_rise_percent", "queries_per_s"];
+                let keys = ["p50_ms", "p99_ms", "p99_rise_percent", "queries_per_s", "steal_percent"];
                 keys.map(|key| cell(&r["turns"][senders][load][key])).join(" / ")
             };
             println!("| {who}, {what} | {} |", results.iter().map(figures).collect::<Vec<_>>().join(" | "));
