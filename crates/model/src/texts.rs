@@ -8,6 +8,11 @@ use std::ops::{Index, Range};
 use hashbrown::hash_table::Entry;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
+/// About the length of a pod's name.
+const USUAL_BYTES: usize = 32;
+/// The most texts for which a set makes room before they come.
+const MOST_AHEAD: usize = 1 << 14;
+
 /// A list of texts.
 #[derive(Clone, Default)]
 pub struct Texts {
@@ -16,6 +21,11 @@ pub struct Texts {
 }
 
 impl Texts {
+    /// None yet, with room for `count` of a usual length.
+    pub fn with_capacity(count: usize) -> Self {
+        Self { buffer: String::with_capacity(count * USUAL_BYTES), spans: Vec::with_capacity(count) }
+    }
+
     /// How many there are.
     pub fn len(&self) -> usize {
         self.spans.len()
@@ -93,19 +103,32 @@ impl TextSet {
 
     /// The first `limit` (0 = all), ascending.
     pub fn into_sorted(self, limit: usize) -> Texts {
-        let Texts { buffer, mut spans } = self.texts;
-        spans.sort_by_key(|span| &buffer.as_bytes()[span.clone()]);
-        if limit > 0 {
-            spans.truncate(limit);
-        }
-        Texts { buffer, spans }
+        let Texts { buffer, spans } = self.texts;
+        let bytes = |at: usize| &buffer.as_bytes()[spans[at].clone()];
+        let mut order: Vec<_> = (0..spans.len()).map(|at| (beginning(bytes(at)), at)).collect();
+        order.sort_by(|(a, a_at), (b, b_at)| a.cmp(b).then_with(|| bytes(*a_at).cmp(bytes(*b_at))));
+        let kept = order.iter().take(if limit == 0 { usize::MAX } else { limit });
+        Texts { spans: kept.map(|(_, at)| spans[*at].clone()).collect(), buffer }
     }
+}
+
+/// The first 16 bytes as numbers, which decide most comparisons without a call.
+fn beginning(text: &[u8]) -> (u64, u64) {
+    let padded = || std::array::from_fn(|at| text.get(at).copied().unwrap_or(0));
+    let number = u128::from_be_bytes(text.first_chunk().copied().unwrap_or_else(padded));
+    ((number >> 64) as u64, number as u64)
 }
 
 impl<S: AsRef<str>> Extend<S> for TextSet {
     fn extend<I: IntoIterator<Item = S>>(&mut self, more: I) {
         let (Self { texts, table, hasher }, more) = (self, more.into_iter());
-        table.reserve(more.size_hint().1.unwrap_or(0), |(hash, _)| *hash);
+        // Far ahead: more shards follow, and growing moves all that is there.
+        if table.capacity() - table.len() < more.size_hint().1.unwrap_or(0) {
+            let room = more.size_hint().1.unwrap_or(0).saturating_mul(8).min(MOST_AHEAD);
+            table.reserve(room, |(hash, _)| *hash);
+            texts.spans.reserve(room);
+            texts.buffer.reserve(room * USUAL_BYTES);
+        }
         for text in more {
             let (text, hash) = (text.as_ref(), hasher.hash_one(text.as_ref()));
             let is_it = |(its, at): &(u64, usize)| *its == hash && texts[*at] == *text;
@@ -127,7 +150,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_is_like_one_of_strings(texts in prop::collection::vec("[abé]{0,3}", 0..60), limit in 0..20usize) {
+        fn a_set_is_like_one_of_strings(texts in prop::collection::vec("(aaaaaaa|aaaaaaaaaaaaaaa)?[abé\\x00]{0,3}", 0..60), limit in 0..20usize) {
             let (mut set, mut model) = (TextSet::default(), BTreeSet::new());
             for text in &texts {
                 prop_assert_eq!(set.contains(text), !model.insert(text.clone()));

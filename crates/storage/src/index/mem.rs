@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::labels::push_pair;
 use model::seam::Terms;
-use model::{Labels, Matcher};
+use model::{Labels, Matcher, Texts};
 use roaring::RoaringBitmap;
 
 use super::forward::Forward;
@@ -416,7 +416,9 @@ impl View for MemIndex {
         wanted: &dyn Fn(&str) -> bool,
     ) -> Result<Witnesses, IndexError> {
         let Name { sorted, fresh, .. } = &self.names[name as usize];
-        let (mut found, mut near) = (Witnesses::default(), Vec::new());
+        let room = (sorted.len() + fresh.len()).min(8 * TOGETHER);
+        let mut found = Witnesses { terms: Texts::with_capacity(room), series: Vec::with_capacity(room) };
+        let mut near = Vec::new();
         for part in sorted.chunks(TOGETHER).chain(fresh.chunks(TOGETHER)) {
             near.extend(part.iter().map(|number| &self.pairs[*number]).map(|pair| (pair, pair.last)));
             if let Some(set) = within {
