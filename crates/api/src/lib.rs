@@ -5,7 +5,7 @@
 //! `status`, `cluster`, `features`, `notifications`, `admin`, `operate`, `absent` (paths of features that are not there yet),
 //! `ui`. Around them: `params` (what clients send, and for which tenant), `error` (what they get when it fails),
 //! `encode` (JSON of results), `body` (streaming, gzip, reading with limits), `aside` (on which threads), `layers` (what happens to every
-//! request), [`web`] (who may ask), [`listen`] (connections).
+//! request), [`web`] (who may ask), [`listen`] (connections), `linger` (bodies that were refused).
 //!
 //! Not here: what a query means (`query`, `engine`), where samples go (`model::seam::SampleSink`), storage, Raft,
 //! scraping. This is the only crate that names axum.

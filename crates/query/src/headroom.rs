@@ -1,7 +1,7 @@
 //! Leaves the cores idle for a part of each tick while queries would take all that other work leaves.
 //!
 //! Priorities do not reach across what busy cores share: caches, the sibling of a hyperthread, the quota of a virtual machine. With
-//! all cores busy the slowest writes take a quarter longer, whatever runs on them. So queries leave as much unused as other work
+//! all cores busy the slowest writes take longer, whatever runs on them. So queries leave as much unused as other work
 //! uses, and all at the same time, since a write passes several cores.
 
 use std::sync::LazyLock;
@@ -15,7 +15,7 @@ use crate::throttle::process_cpu;
 
 /// About as long as a write takes.
 const TICK: Duration = Duration::from_millis(5);
-/// The largest share of a tick that is left; more made writes no faster.
+/// The largest share of a tick that is left; half made writes no faster that could be measured.
 const MOST: f64 = 0.25;
 /// A smaller share is not left: queries themselves cause as much other work.
 const LEAST: f64 = 0.05;
