@@ -123,6 +123,10 @@ fn list_answer<T>(
     with_missing(stream_json(ListEncoder::new(all.take(kept), one, &warnings, &lacks.regions())), &lacks)
 }
 
+fn texts_answer(all: model::Texts, limit: usize, options: &Options) -> Response {
+    list_answer(0..all.len(), limit, options, move |out, at| push_string(out, &all[*at]))
+}
+
 pub(crate) async fn series(State(state): Shared, params: Params) -> Result<Response, ApiError> {
     if params.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
@@ -141,7 +145,7 @@ pub(crate) async fn labels(State(state): Shared, params: Params) -> Result<Respo
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_names(sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(0..all.len(), limit, &options, move |out, at| push_string(out, &all[*at])))
+    Ok(texts_answer(all, limit, &options))
 }
 
 pub(crate) async fn label_values(
@@ -158,7 +162,7 @@ pub(crate) async fn label_values(
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_values(&name, sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(0..all.len(), limit, &options, move |out, at| push_string(out, &all[*at])))
+    Ok(texts_answer(all, limit, &options))
 }
 
 /// A name as clients escape UTF-8 names in paths: `U__` before it, `__` for `_`, `_<hex>_` for other characters. A
