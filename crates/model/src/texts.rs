@@ -1,5 +1,5 @@
-//! Many short texts in one buffer. Label calls answer with tens of thousands, which as `String`s cost more to allocate, and to free
-//! on another thread, than to find.
+//! Many short texts in one buffer. Label calls answer with tens of thousands, which as `String`s are allocated one by one, and freed
+//! on another thread.
 
 use std::fmt;
 use std::hash::BuildHasher as _;
@@ -123,8 +123,9 @@ impl<S: AsRef<str>> Extend<S> for TextSet {
     fn extend<I: IntoIterator<Item = S>>(&mut self, more: I) {
         let (Self { texts, table, hasher }, more) = (self, more.into_iter());
         // Far ahead: more shards follow, and growing moves all that is there.
-        if table.capacity() - table.len() < more.size_hint().1.unwrap_or(0) {
-            let room = more.size_hint().1.unwrap_or(0).saturating_mul(8).min(MOST_AHEAD);
+        let coming = more.size_hint().1.unwrap_or(0);
+        if table.capacity() - table.len() < coming {
+            let room = coming.saturating_mul(8).min(MOST_AHEAD);
             table.reserve(room, |(hash, _)| *hash);
             texts.spans.reserve(room);
             texts.buffer.reserve(room * USUAL_BYTES);

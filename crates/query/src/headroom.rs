@@ -28,11 +28,11 @@ static QUERIES_CPU_NS: AtomicU64 = AtomicU64::new(0);
 /// [`Load::other_cores`] as bits, for those who do not get the lock.
 static OTHER_CORES: AtomicU64 = AtomicU64::new(0);
 static LOAD: Mutex<Load> = Mutex::new(Load::NONE);
-static LEFT: LazyLock<Counter<f64, AtomicU64>> = LazyLock::new(Counter::default);
+static PAUSED: LazyLock<Counter<f64, AtomicU64>> = LazyLock::new(Counter::default);
 
 /// Seconds for which threads of queries paused, summed over them.
 pub(crate) fn paused_seconds() -> Counter<f64, AtomicU64> {
-    LEFT.clone()
+    PAUSED.clone()
 }
 
 /// Counts `cpu` time as used by queries.
@@ -53,7 +53,7 @@ pub(crate) fn leave(threads: usize, cores: usize) {
     }
     if let Some(pause) = pause(now, share(threads, f64::from_bits(OTHER_CORES.load(Relaxed)), cores)) {
         std::thread::sleep(pause);
-        LEFT.inc_by(pause.as_secs_f64());
+        PAUSED.inc_by(pause.as_secs_f64());
     }
 }
 
