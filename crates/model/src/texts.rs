@@ -1,6 +1,7 @@
 //! Many short texts in one buffer. Label calls answer with tens of thousands, which as `String`s are allocated one by one, and freed
 //! on another thread.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::hash::BuildHasher as _;
 use std::ops::{Index, Range};
@@ -11,7 +12,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 /// About the length of a pod's name.
 const USUAL_BYTES: usize = 32;
 /// The most texts for which a set makes room before they come.
-const MOST_AHEAD: usize = 1 << 14;
+const MOST_AHEAD: usize = 7 << 10;
 
 /// A list of texts.
 #[derive(Clone, Default)]
@@ -89,34 +90,45 @@ impl From<&Texts> for Vec<String> {
 pub struct TextSet {
     /// In the order in which they came, which mostly is a few sorted runs.
     texts: Texts,
-    /// Hashes and positions: a table that grows needs no look at the texts.
-    table: HashTable<(u64, usize)>,
+    /// Hashes and positions: a table that grows needs no look at the texts. Small, so that it stays in the processor's cache.
+    table: HashTable<(u32, u32)>,
     hasher: DefaultHashBuilder,
 }
 
 impl TextSet {
     /// Whether `text` is among them.
     pub fn contains(&self, text: &str) -> bool {
-        let hash = self.hasher.hash_one(text);
-        self.table.find(hash, |(its, at)| *its == hash && self.texts[*at] == *text).is_some()
+        let hash = self.hasher.hash_one(text) as u32;
+        self.table.find(spread(hash), |(its, at)| *its == hash && self.texts[*at as usize] == *text).is_some()
     }
 
     /// The first `limit` (0 = all), ascending.
     pub fn into_sorted(self, limit: usize) -> Texts {
-        let Texts { buffer, spans } = self.texts;
-        let bytes = |at: usize| &buffer.as_bytes()[spans[at].clone()];
-        let mut order: Vec<_> = (0..spans.len()).map(|at| (beginning(bytes(at)), at)).collect();
-        order.sort_by(|(a, a_at), (b, b_at)| a.cmp(b).then_with(|| bytes(*a_at).cmp(bytes(*b_at))));
-        let kept = order.iter().take(if limit == 0 { usize::MAX } else { limit });
-        Texts { spans: kept.map(|(_, at)| spans[*at].clone()).collect(), buffer }
+        let Texts { buffer, mut spans } = self.texts;
+        // The stable sort merges the runs.
+        spans.sort_by(|a, b| compare(&buffer.as_bytes()[a.clone()], &buffer.as_bytes()[b.clone()]));
+        if limit > 0 {
+            spans.truncate(limit);
+        }
+        Texts { buffer, spans }
     }
 }
 
-/// The first 16 bytes as numbers, which decide most comparisons without a call.
-fn beginning(text: &[u8]) -> (u64, u64) {
-    let padded = || std::array::from_fn(|at| text.get(at).copied().unwrap_or(0));
-    let number = u128::from_be_bytes(text.first_chunk().copied().unwrap_or_else(padded));
-    ((number >> 64) as u64, number as u64)
+/// The order of bytes, by words: for short texts quicker than a call of `memcmp`.
+#[inline]
+fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
+    while let Some(((a_word, a_rest), (b_word, b_rest))) = a.split_first_chunk().zip(b.split_first_chunk()) {
+        if a_word != b_word {
+            return u64::from_be_bytes(*a_word).cmp(&u64::from_be_bytes(*b_word));
+        }
+        (a, b) = (a_rest, b_rest);
+    }
+    a.cmp(b)
+}
+
+/// Has all bits of the table's hash depend on all bits of `hash`.
+fn spread(hash: u32) -> u64 {
+    u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 impl<S: AsRef<str>> Extend<S> for TextSet {
@@ -126,15 +138,15 @@ impl<S: AsRef<str>> Extend<S> for TextSet {
         let coming = more.size_hint().1.unwrap_or(0);
         if table.capacity() - table.len() < coming {
             let room = coming.saturating_mul(8).min(MOST_AHEAD);
-            table.reserve(room, |(hash, _)| *hash);
+            table.reserve(room, |(hash, _)| spread(*hash));
             texts.spans.reserve(room);
             texts.buffer.reserve(room * USUAL_BYTES);
         }
         for text in more {
-            let (text, hash) = (text.as_ref(), hasher.hash_one(text.as_ref()));
-            let is_it = |(its, at): &(u64, usize)| *its == hash && texts[*at] == *text;
-            if let Entry::Vacant(place) = table.entry(hash, is_it, |(hash, _)| *hash) {
-                place.insert((hash, texts.len()));
+            let (text, hash) = (text.as_ref(), hasher.hash_one(text.as_ref()) as u32);
+            let is_it = |(its, at): &(u32, u32)| *its == hash && texts[*at as usize] == *text;
+            if let Entry::Vacant(place) = table.entry(spread(hash), is_it, |(hash, _)| spread(*hash)) {
+                place.insert((hash, texts.len() as u32));
                 texts.push(text);
             }
         }

@@ -32,10 +32,15 @@ impl<T> Default for Blocks<T> {
 impl<T> Blocks<T> {
     /// Adds a value; gives its position.
     pub(crate) fn insert(&mut self, value: T) -> u32 {
+        self.insert_with(|_| value)
+    }
+
+    /// The same for one that is made of its position.
+    pub(crate) fn insert_with(&mut self, value: impl FnOnce(u32) -> T) -> u32 {
         let at = self.free.pop().unwrap_or_else(|| self.add_block());
         self.len += 1;
         if let Some(block) = &mut self.blocks[at as usize / BLOCK] {
-            block.values[at as usize % BLOCK] = Some(value);
+            block.values[at as usize % BLOCK] = Some(value(at));
             block.used += 1;
         }
         at

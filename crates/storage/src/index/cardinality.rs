@@ -40,11 +40,12 @@ impl MemIndex {
             else {
                 continue;
             };
+            let (_, value) = self.texts(pair);
             *values += 1;
-            *bytes += pair.value.len() as u64;
-            pairs.push(((*name, &pair.value), series));
+            *bytes += value.len() as u64;
+            pairs.push(((*name, value), series));
             if *name == METRIC_NAME {
-                metrics.push((&pair.value, series));
+                metrics.push((value, series));
             }
         }
         figures.label_pairs = pairs.len() as u64;

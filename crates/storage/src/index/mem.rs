@@ -1,5 +1,4 @@
-//! The index that grows and shrinks: label pairs interned once, the values of a name kept sorted but for a short
-//! tail of new ones, so that inserting stays cheap and reading needs no lock and no sorting of everything.
+//! The index that grows and shrinks: label pairs interned once, each with its postings.
 
 use std::borrow::Cow;
 use std::hash::BuildHasher;
@@ -13,13 +12,10 @@ use roaring::RoaringBitmap;
 use super::forward::Forward;
 use super::postings::{Ids, Postings};
 use super::query::{self, View};
+use super::values::{Value, Values};
 use super::{IndexError, SeriesIndex, Witnesses, seal};
 use crate::blocks::Blocks;
 
-/// A name with fewer new values than this does not sort them in.
-const MIN_FRESH: usize = 32;
-/// New values that are sorted in at the latest: an insert must not take long for the many before it.
-const MAX_FRESH: usize = 1 << 14;
 /// Values whose cache misses overlap.
 const TOGETHER: usize = 128;
 
@@ -36,7 +32,6 @@ pub struct MemIndex {
     hasher: DefaultHashBuilder,
     all: RoaringBitmap,
     forward: Forward,
-    text_bytes: usize,
     /// Series inserted since bitmaps were last made small.
     unoptimized: u64,
 }
@@ -44,22 +39,13 @@ pub struct MemIndex {
 #[derive(Clone, Debug)]
 pub(super) struct Name {
     pub(super) text: Box<str>,
-    /// Pairs, ascending by value.
-    sorted: Vec<u32>,
-    /// Pairs that came later, in any order.
-    fresh: Vec<u32>,
-}
-
-impl Name {
-    pub(super) fn values(&self) -> usize {
-        self.sorted.len() + self.fresh.len()
-    }
+    pub(super) values: Values,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Pair {
     pub(super) name: u32,
-    pub(super) value: Box<str>,
+    value: Value,
     pub(super) postings: Postings,
     /// The first and the last of them, which there take up to three cache misses to get at.
     first: u32,
@@ -167,25 +153,20 @@ impl MemIndex {
             if let Some(span) = pair.postings.ids().span() {
                 (pair.first, pair.run, pair.last) = (*span.start(), *span.end(), *span.end());
             } else {
-                let hash = hash(&self.hasher, pair.name, &pair.value);
+                let hash = hash(&self.hasher, pair.name, &self.names[pair.name as usize].values[pair.value]);
                 if let Ok(entry) = self.pair_numbers.find_entry(spread(hash), |(_, n)| *n == number) {
                     entry.remove();
                 }
                 names.push(pair.name);
-                self.text_bytes -= pair.value.len();
                 self.pairs.remove(number);
             }
         }
         names.sort_unstable();
         names.dedup();
         for name in names {
-            let pairs = &self.pairs;
-            let name = &mut self.names[name as usize];
-            for list in [&mut name.sorted, &mut name.fresh] {
-                list.retain(|number| pairs.get(*number).is_some());
-                if list.capacity() > 1024 && list.capacity() / 2 > list.len() {
-                    list.shrink_to_fit();
-                }
+            let values = &mut self.names[name as usize].values;
+            if values.retain(|number| self.pairs.get(number).is_some()) {
+                values.iter().for_each(|value| self.pairs[value.pair].value = value);
             }
         }
         self.pairs.tidy();
@@ -197,8 +178,8 @@ impl MemIndex {
     /// Appends the canonical bytes of the labels of `ordinal` (`Labels::as_bytes`); nothing when it is not there.
     pub fn put_labels(&self, ordinal: u32, out: &mut Vec<u8>) {
         for number in self.forward.pairs(ordinal) {
-            let pair = &self.pairs[number];
-            push_pair(out, &self.names[pair.name as usize].text, &pair.value);
+            let (name, value) = self.texts(&self.pairs[number]);
+            push_pair(out, name, value);
         }
     }
 
@@ -207,11 +188,14 @@ impl MemIndex {
     }
 
     fn labels_from(&self, pairs: impl Iterator<Item = u32>) -> Labels {
-        let pair = |number| {
-            let pair = &self.pairs[number];
-            (&*self.names[pair.name as usize].text, &*pair.value)
-        };
-        Labels::from_sorted(pairs.map(pair))
+        Labels::from_sorted(pairs.map(|number| self.texts(&self.pairs[number])))
+    }
+
+    /// Name and value.
+    #[inline]
+    pub(super) fn texts(&self, pair: &Pair) -> (&str, &str) {
+        let name = &self.names[pair.name as usize];
+        (&name.text, &name.values[pair.value])
     }
 
     /// What gives the labels of series that are there: all, or those of these `names`.
@@ -245,7 +229,7 @@ impl MemIndex {
 
     /// How many values label `name` has.
     pub(crate) fn n_values(&self, name: &str) -> usize {
-        self.name_numbers.get(name).map_or(0, |number| self.names[*number as usize].values())
+        self.name_numbers.get(name).map_or(0, |number| self.names[*number as usize].values.len())
     }
 
     /// Appends the sealed form, see [`super::SealedIndex`].
@@ -258,7 +242,7 @@ impl MemIndex {
     }
 
     pub(super) fn names_in_use(&self) -> impl Iterator<Item = (u32, &Name)> {
-        (0..).zip(&self.names).filter(|(_, name)| name.values() > 0)
+        (0..).zip(&self.names).filter(|(_, name)| name.values.len() > 0)
     }
 
     pub(super) fn series_bitmap(&self) -> &RoaringBitmap {
@@ -281,67 +265,34 @@ impl MemIndex {
             Some(number) => *number,
             None => {
                 let number = self.names.len() as u32;
-                self.names.push(Name { text: name.into(), sorted: Vec::new(), fresh: Vec::new() });
+                self.names.push(Name { text: name.into(), values: Values::default() });
                 self.name_numbers.insert(name.into(), number);
-                self.text_bytes += name.len();
                 number
             }
         };
         let hash_of_pair = hash(&self.hasher, name_number, value);
-        let pairs = &self.pairs;
-        let same = |(hash, number): &(u32, u32)| {
-            let pair = || &pairs[*number];
-            *hash == hash_of_pair && pair().name == name_number && *pair().value == *value
-        };
-        if let Some((_, number)) = self.pair_numbers.find(spread(hash_of_pair), same) {
-            return *number;
+        if let Some(number) = self.find_pair(hash_of_pair, name_number, value) {
+            return number;
         }
-        let pair = Pair {
+        let values = &mut self.names[name_number as usize].values;
+        let number = self.pairs.insert_with(|number| Pair {
             name: name_number,
-            value: value.into(),
+            value: values.insert(number, value),
             postings: Postings::None,
             first: u32::MAX,
             last: 0,
             run: 0,
-        };
-        let number = self.pairs.insert(pair);
-        self.text_bytes += value.len();
+        });
         let entry = (hash_of_pair, number);
         self.pair_numbers.insert_unique(spread(hash_of_pair), entry, |(hash, _)| spread(*hash));
-        let pairs = &self.pairs;
-        let name = &mut self.names[name_number as usize];
-        let last = name.sorted.last().map(|last| &*pairs[*last].value);
-        if name.fresh.is_empty() && last.is_none_or(|last| last < value) {
-            name.sorted.push(number);
-            return number;
-        }
-        name.fresh.push(number);
-        let many = name.fresh.len() * 8 > name.sorted.len() || name.fresh.len() >= MAX_FRESH;
-        if name.fresh.len() > MIN_FRESH && many {
-            let name = &self.names[name_number as usize];
-            let sorted = self.sorted_values(name);
-            let name = &mut self.names[name_number as usize];
-            name.sorted = sorted;
-            name.fresh.clear();
-        }
         number
     }
 
-    /// All pairs of a name, ascending by value.
-    pub(super) fn sorted_values(&self, name: &Name) -> Vec<u32> {
-        let value = |number: u32| &*self.pairs[number].value;
-        let (sorted, mut fresh) = (&name.sorted[..], name.fresh.clone());
-        fresh.sort_unstable_by(|a, b| value(*a).cmp(value(*b)));
-        let mut merged = Vec::with_capacity(sorted.len() + fresh.len());
-        let mut rest = sorted;
-        for number in fresh {
-            let before = rest.partition_point(|n| value(*n) < value(number));
-            merged.extend_from_slice(&rest[..before]);
-            merged.push(number);
-            rest = &rest[before..];
-        }
-        merged.extend_from_slice(rest);
-        merged
+    /// The number of the pair with that [`hash`], name and value.
+    fn find_pair(&self, hash: u32, name: u32, value: &str) -> Option<u32> {
+        let is_it = |pair: &Pair| pair.name == name && self.texts(pair).1 == value;
+        let same = |(known, number): &(u32, u32)| *known == hash && is_it(&self.pairs[*number]);
+        self.pair_numbers.find(spread(hash), same).map(|(_, number)| *number)
     }
 }
 
@@ -362,7 +313,7 @@ impl View for MemIndex {
     }
 
     fn name(&self, name: &str) -> Result<Option<u32>, IndexError> {
-        Ok(self.name_numbers.get(name).copied().filter(|n| self.names[*n as usize].values() > 0))
+        Ok(self.name_numbers.get(name).copied().filter(|n| self.names[*n as usize].values.len() > 0))
     }
 
     fn visit_names(&self, each: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
@@ -375,17 +326,12 @@ impl View for MemIndex {
     }
 
     fn values(&self, name: u32) -> Result<usize, IndexError> {
-        Ok(self.names[name as usize].values())
+        Ok(self.names[name as usize].values.len())
     }
 
     fn find(&self, name: u32, value: &str) -> Result<Option<Ids<'_>>, IndexError> {
-        let hash = hash(&self.hasher, name, value);
-        let same = |(known, number): &(u32, u32)| {
-            let pair = || &self.pairs[*number];
-            *known == hash && pair().name == name && *pair().value == *value
-        };
-        let found = self.pair_numbers.find(spread(hash), same);
-        Ok(found.map(|(_, number)| self.pairs[*number].postings.ids()))
+        let found = self.find_pair(hash(&self.hasher, name, value), name, value);
+        Ok(found.map(|number| self.pairs[number].postings.ids()))
     }
 
     fn visit_values<'s>(
@@ -394,13 +340,9 @@ impl View for MemIndex {
         prefix: &str,
         each: &mut query::EachValue<'_, 's>,
     ) -> Result<(), IndexError> {
-        let Name { sorted, fresh, .. } = &self.names[name as usize];
-        let value = |number: &u32| &*self.pairs[*number].value;
-        let sorted = &sorted[sorted.partition_point(|n| value(n) < prefix)..];
-        let sorted = &sorted[..sorted.partition_point(|n| value(n).starts_with(prefix))];
-        for number in sorted.iter().chain(fresh.iter().filter(|n| value(n).starts_with(prefix))) {
-            let pair = &self.pairs[*number];
-            if !each(&pair.value, &|| Ok(pair.postings.ids()))? {
+        let values = &self.names[name as usize].values;
+        for value in values.starting_with(prefix) {
+            if !each(&values[value], &|| Ok(self.pairs[value.pair].postings.ids()))? {
                 break;
             }
         }
@@ -415,31 +357,36 @@ impl View for MemIndex {
         within: Option<&RoaringBitmap>,
         wanted: &dyn Fn(&str) -> bool,
     ) -> Result<Witnesses, IndexError> {
-        let Name { sorted, fresh, .. } = &self.names[name as usize];
-        let room = (sorted.len() + fresh.len()).min(8 * TOGETHER);
+        let values = &self.names[name as usize].values;
+        let room = values.len().min(8 * TOGETHER);
         let mut found = Witnesses { terms: Texts::with_capacity(room), series: Vec::with_capacity(room) };
-        let mut near = Vec::new();
-        for part in sorted.chunks(TOGETHER).chain(fresh.chunks(TOGETHER)) {
-            near.extend(part.iter().map(|number| &self.pairs[*number]).map(|pair| (pair, pair.last)));
+        let (mut asked, mut near) = (Vec::with_capacity(TOGETHER), Vec::with_capacity(TOGETHER));
+        let pair_of = |value: &Value| &self.pairs[value.pair];
+        for part in values.parts(TOGETHER) {
+            // The test that fewer pass comes first.
             if let Some(set) = within {
+                near.extend(part.iter().map(pair_of).map(|pair| (pair, pair.last)));
                 near.retain_mut(|(pair, last)| {
                     set.range(pair.first..=*last).next_back().map(|series| *last = series).is_some()
                 });
+                near.retain(|(pair, _)| wanted(&values[pair.value]));
+            } else {
+                asked.extend(part.iter().filter(|value| wanted(&values[**value])));
+                near.extend(asked.drain(..).map(pair_of).map(|pair| (pair, pair.last)));
             }
-            std::hint::black_box(near.iter().filter_map(|(pair, _)| pair.value.bytes().next()).max());
-            for (pair, last) in near.drain(..).filter(|(pair, _)| wanted(&pair.value)) {
+            for (pair, last) in near.drain(..) {
                 let series = match within {
                     Some(set) if last < pair.run => pair.postings.ids().last_among(set),
                     _ => Some(last),
                 };
-                found.add(&pair.value, series);
+                found.add(&values[pair.value], series);
             }
         }
         Ok(found)
     }
 
     fn value(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
-        Ok(Cow::Borrowed(&self.pairs[value].value))
+        Ok(Cow::Borrowed(self.texts(&self.pairs[value]).1))
     }
 
     fn visit_pairs(&self, within: &RoaringBitmap, each: &mut query::EachPairs<'_>) -> Result<(), IndexError> {
@@ -502,14 +449,12 @@ impl SeriesIndex for MemIndex {
     fn memory(&self) -> usize {
         let postings =
             self.pairs.iter().map(|pair| pair.postings.memory()).sum::<usize>() + self.pairs.memory();
-        let lists: usize = self
+        let names: usize = self
             .names
             .iter()
-            .map(|n| (n.sorted.capacity() + n.fresh.capacity()) * 4 + size_of::<Name>() + 48)
+            .map(|name| size_of::<Name>() + 64 + name.text.len() + name.values.memory())
             .sum();
-        // A boxed text costs about 16 bytes more than its length.
-        let texts = self.text_bytes + 16 * (self.pairs.len() + self.names.len());
         let table = self.pair_numbers.capacity() * 10;
-        self.forward.memory() + self.all.serialized_size() + postings + lists + texts + table
+        self.forward.memory() + self.all.serialized_size() + postings + names + table
     }
 }

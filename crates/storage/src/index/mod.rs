@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `postings.rs` | the ordinals of one pair in memory: one, a few, or a bitmap |
 //! | `forward.rs` | ordinal → pairs in memory |
+//! | `values.rs` | the values of one name in memory |
 //! | `mem.rs` | the index that grows and shrinks |
 //! | `shared.rs` | that of the head, between queries and apply |
 //! | `query.rs` | matchers, label names and values, the same over both kinds of index |
@@ -26,6 +27,7 @@ mod sealed;
 mod shared;
 #[cfg(test)]
 mod tests;
+mod values;
 
 pub use cardinality::Cardinality;
 pub use mem::MemIndex;

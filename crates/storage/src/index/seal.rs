@@ -54,19 +54,18 @@ pub(super) fn seal(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError
         name_numbers.insert(*number, small(at)?);
         let text_at = block.len();
         block.extend_from_slice(name.text.as_bytes());
-        let values = index.sorted_values(name);
+        let values = name.values.ascending();
         let groups = block.len();
         block.resize(groups + GROUP_LEN * values.len().div_ceil(GROUP), 0);
-        for (group, numbers) in values.chunks(GROUP).enumerate() {
+        for (group, of_group) in values.chunks(GROUP).enumerate() {
             let entry = groups + GROUP_LEN * group;
             let values_at = small(block.len())?;
             put(&mut block, entry, values_at);
             put(&mut block, entry + 4, small(postings.len())?);
             let mut before: &[u8] = &[];
-            for (within, pair_number) in numbers.iter().enumerate() {
-                value_numbers.insert(*pair_number, small(group * GROUP + within)?);
-                let pair = index.pair_at(*pair_number);
-                let value = pair.value.as_bytes();
+            for (within, value) in of_group.iter().enumerate() {
+                value_numbers.insert(value.pair, small(group * GROUP + within)?);
+                let (pair, value) = (index.pair_at(value.pair), name.values[*value].as_bytes());
                 let shared = before.iter().zip(value).take_while(|(a, b)| a == b).count();
                 push_varint(&mut block, shared as u64);
                 push_varint(&mut block, (value.len() - shared) as u64);

@@ -185,6 +185,11 @@ fn large_indexes_answer_as_a_scan_does() {
     check(&index, &model, &queries);
     let bytes = index.memory();
     assert!(bytes < 9000 * 300, "{bytes} bytes for 9000 series with a value of their own each");
+    // So many that the texts of the others move, and some come back.
+    index.remove_all(&(0..9000).filter(|i| i % 5 > 0).collect());
+    (1..9000).step_by(5).for_each(|i| index.insert(i, &model[&i]));
+    model.retain(|i, _| i % 5 <= 1);
+    check(&index, &model, &queries);
     index.remove_all(&(0..9000).collect());
     check(&index, &Model::new(), &queries);
 }
