@@ -171,22 +171,13 @@ impl Table<PackedEntry> {
             let len = reader.varlen(bytes.len())?;
             columns.push(ColumnEntry { rows, start: 0, len });
         }
-        let mut series = Vec::with_capacity(n_series);
-        let mut next = 0u64;
-        let first_rows = columns[0].rows;
-        for _ in 0..n_series {
-            // Nearly all: the next slot, every row of the first column, a length of one or two bytes. Which of the two cannot be
-            // predicted, so there is no branch for it.
-            if let (Some(&[0, low, high]), Ok(slot)) =
-                (bytes.get(reader.at..reader.at + 3), u32::try_from(next))
-                && low & high < 0x80
-            {
-                let more = usize::from(low >> 7);
-                let len = usize::from(low & 0x7f) | (usize::from(high) * more) << 7;
-                series.push(PackedEntry::new(slot, 0, 0, first_rows, len));
-                (reader.at, next) = (reader.at + 2 + more, next + 1);
-                continue;
-            }
+        let mut series = vec![PackedEntry::new(0, 0, 0, columns[0].rows, 0); n_series];
+        let (mut rest, mut next) = (&mut series[..], 0u64);
+        loop {
+            let usual = read_usual(&mut reader, next, rest);
+            next += usual as u64;
+            let Some((entry, after)) = rest[usual..].split_first_mut() else { break };
+            rest = after;
             let flags = reader.u8()?;
             if flags & !ALL_FLAGS != 0 {
                 return Err(PageError::Format("flag of a series"));
@@ -200,7 +191,7 @@ impl Table<PackedEntry> {
             let rows = if flags & PRESENCE != 0 { reader.varlen(of_column)? } else { of_column };
             let len = reader.varlen(bytes.len())?;
             let flags = flags & !(GAP | COLUMN);
-            series.push(PackedEntry::new(slot, flags, column, rows, len));
+            *entry = PackedEntry::new(slot, flags, column, rows, len);
         }
         let mut at = reader.at;
         // At most 128 lengths, of which none is greater than the page or 2^14.
@@ -217,6 +208,26 @@ impl Table<PackedEntry> {
         }
         Ok(Self { meta, min_time, max_time, columns, series })
     }
+}
+
+/// Sets slot and length of the first `entries` for as long as they are like nearly all: the next slot, every row of the first column,
+/// a length of one or two bytes. Gives how many are. Not inlined, since its variables would then not stay in registers.
+#[inline(never)]
+fn read_usual(reader: &mut Reader<'_>, first_slot: u64, entries: &mut [PackedEntry]) -> usize {
+    let Ok(end) = u32::try_from(first_slot + entries.len() as u64) else { return 0 };
+    let (bytes, mut at, mut count) = (reader.bytes, reader.at, 0);
+    for (slot, entry) in (first_slot as u32..end).zip(entries) {
+        let Some(&[0, low, high]) = bytes.get(at..at + 3) else { break };
+        if low & high >= 0x80 {
+            break;
+        }
+        // Which of the two lengths it is cannot be predicted, so there is no branch for it.
+        let more = u32::from(low >> 7);
+        (entry.slot, entry.len) = (slot, u32::from(low & 0x7f) | (u32::from(high) * more) << 7);
+        (at, count) = (at + 2 + more as usize, count + 1);
+    }
+    reader.at = at;
+    count
 }
 
 /// A place in a page's bytes. Every read checks the bounds.

@@ -168,6 +168,24 @@ fn range() -> impl Strategy<Value = TimeRange> {
     ]
 }
 
+#[test]
+fn slots_without_gaps_come_back_whole_and_in_excerpts() {
+    // Values that differ, with lengths of one byte and of two.
+    let series = |slot: u32| -> Series {
+        let bits = |row: u64| (u64::from(slot) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_mul(row + 1);
+        (0..30).map(|row| (row as i64, (Value::Float(bits(row * u64::from(slot % 2)) >> 2), 0))).collect()
+    };
+    for slots in [0..=63, 64..=66, 1..=63, 5..=5, u32::MAX - 63..=u32::MAX] {
+        let mut content: Content = slots.map(|slot| (slot, series(slot))).collect();
+        let (page, _) = build(PageMeta::in_order(LogIndex(7)), &content).unwrap();
+        assert_eq!(read(&page, TimeRange::ALL), cut(&content, TimeRange::ALL));
+        let wanted = 0x8000_0000_0010_0025;
+        let excerpt = PageReader::open(&page).unwrap().excerpt(wanted).unwrap();
+        content.retain(|slot, _| wanted & slot_bit(*slot) != 0);
+        assert_eq!(read_open(&excerpt, TimeRange::ALL), cut(&content, TimeRange::ALL));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
