@@ -19,11 +19,12 @@ pub const SENDERS: [(&str, &str); 2] = [("paced", "250,000 samples/s"), ("busy",
 
 /// Keys and titles of what writes have beside them. Twice nothing, which shows what differences chance makes; and loops that
 /// show what the machine does to writes whenever its cores are busy.
-pub const LOADS: [(&str, &str); 5] = [
+pub const LOADS: [(&str, &str); 6] = [
     ("alone", "alone"),
     ("beside_queries", "beside queries that compute"),
-    ("alone_again", "alone once more"),
     ("beside_answers", "beside large answers"),
+    ("alone_again", "alone once more"),
+    ("beside_series", "beside lists of series"),
     ("beside_loops", "beside empty loops of another program"),
 ];
 
@@ -34,7 +35,7 @@ pub fn writes(server: &Server, shape: &Shape, turns: usize) -> Result<Value> {
     let more =
         Shape { series: 4 * shape.batch, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
     let mut generator = Generator::new(&more);
-    let [heavy, large] = queries::loads(shape);
+    let [heavy, large, series] = queries::loads(shape);
     let mut of_senders = |pace, load_steps: usize| -> Result<Value> {
         let mut all = <[(Sent, u64, f64); LOADS.len()]>::default();
         for turn in 0..turns {
@@ -46,6 +47,7 @@ pub fn writes(server: &Server, shape: &Shape, turns: usize) -> Result<Value> {
                 let (sent, answers) = match LOADS[at].0 {
                     "beside_queries" => heavy.beside(server, write)?,
                     "beside_answers" => large.beside(server, write)?,
+                    "beside_series" => series.beside(server, write)?,
                     "beside_loops" => (beside_loops(write)?, 0),
                     _ => (write()?, 0),
                 };
@@ -55,7 +57,7 @@ pub fn writes(server: &Server, shape: &Shape, turns: usize) -> Result<Value> {
             }
         }
         let mut alone = all[0].0.clone();
-        alone.add(all[2].0.clone());
+        alone.add(all[3].0.clone());
         let figures = |(sent, answers, stolen): &(Sent, u64, f64)| {
             json!({"requests": sent.latencies_ms.len(), "p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99),
                 "max_ms": sent.latency(1.0), "p99_rise_percent": (sent.latency(0.99) / alone.latency(0.99) - 1.0) * 100.0,

@@ -10,10 +10,15 @@ use crate::generate::Shape;
 use crate::http::{Client, encoded};
 use crate::process::Server;
 
-/// One that computes for long, and one whose answer is megabytes of JSON.
+/// Turns in which each server is asked a query, and for how long in each.
+const TURNS: usize = 10;
+const TURN_MS: f64 = 100.0;
+
+/// One that computes for long, one whose answer is megabytes of JSON, and one that reads labels.
 const HEAVY: (&str, &str) = ("range, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))");
 const LARGE: (&str, &str) =
     ("range, 1 % unaggregated", "rate(http_requests_total{namespace=\"payments\"}[5m])");
+const SERIES: (&str, &str) = ("series, 10 %", "http_requests_total{region=\"eu-west-1\"}");
 
 /// Names and expressions; the first word says how one is asked.
 const QUERIES: &[(&str, &str)] = &[
@@ -51,7 +56,7 @@ const QUERIES: &[(&str, &str)] = &[
     ("range, rate of 10 %", "sum by (job) (rate(http_requests_total{region=\"eu-west-1\"}[5m]))"),
     ("values of pod, all", ""),
     ("values of pod, of 10 %", "http_requests_total{region=\"eu-west-1\"}"),
-    ("series, 10 %", "http_requests_total{region=\"eu-west-1\"}"),
+    SERIES,
 ];
 
 /// One question.
@@ -68,9 +73,10 @@ pub fn all(shape: &Shape) -> Vec<Query> {
     QUERIES.iter().map(|query| about(shape, query)).collect()
 }
 
-/// Two that keep all cores busy: by computing, and by a large answer that is compressed, as Grafana asks for it.
-pub fn loads(shape: &Shape) -> [Query; 2] {
-    [about(shape, &HEAVY), Query { headers: &[("Accept-Encoding", "gzip")], ..about(shape, &LARGE) }]
+/// Three that keep all cores busy: by computing, and by large answers that are compressed, as Grafana asks for them.
+pub fn loads(shape: &Shape) -> [Query; 3] {
+    let compressed = |query| Query { headers: &[("Accept-Encoding", "gzip")], ..about(shape, query) };
+    [about(shape, &HEAVY), compressed(&LARGE), compressed(&SERIES)]
 }
 
 fn about(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Query {
@@ -98,26 +104,39 @@ impl Query {
         Ok(begun.elapsed().as_secs_f64() * 1e3)
     }
 
-    /// Asks for a second, five times at least, after a warm-up. Fails where the answer is empty.
-    pub fn warm(&self, server: &Server) -> Result<Value> {
-        let mut client = Client::new(&server.address);
-        let answer = client.get(&format!("{}&stats=true", self.path)).context(self.name)?;
-        let data = &serde_json::from_slice::<Value>(&answer)?["data"];
-        let series = data.as_array().or(data["result"].as_array()).map_or(0, Vec::len);
-        ensure!(series > 0, "{}: the answer is empty", self.name);
-        let (cpu, mut times, mut total) = (server.cpu_seconds()?, Vec::new(), 0.0);
-        while times.len() < 5 || total < 1e3 {
-            let time = self.time(&mut client)?;
-            total += time;
-            times.push(time);
+    /// The figures of each of the `servers`, after a warm-up. They are asked in turns, since a machine's speed drifts by more than
+    /// the smallest queries differ. Fails where an answer is empty.
+    pub fn warm(&self, servers: &[Server]) -> Result<Vec<Value>> {
+        let mut all = Vec::new();
+        for server in servers {
+            let mut client = Client::new(&server.address);
+            let answer = client.get(&format!("{}&stats=true", self.path)).context(self.name)?;
+            let data = &serde_json::from_slice::<Value>(&answer)?["data"];
+            let series = data.as_array().or(data["result"].as_array()).map_or(0, Vec::len);
+            ensure!(series > 0, "{}: the answer is empty", self.name);
+            let figures = json!({"query": self.name, "path": self.path, "series": series,
+                "peak_bytes": data["stats"]["isobar"]["peakBytes"]});
+            all.push((client, figures, server.cpu_seconds()?, Vec::new()));
         }
-        let cpu_ms = (server.cpu_seconds()? - cpu) * 1e3 / times.len() as f64;
-        times.sort_by(f64::total_cmp);
-        Ok(
-            json!({"query": self.name, "path": self.path, "series": series, "median_ms": times[times.len() / 2],
-            "max_ms": times.last(), "cpu_ms": cpu_ms, "repetitions": times.len(),
-            "peak_bytes": data["stats"]["isobar"]["peakBytes"]}),
-        )
+        for _ in 0..TURNS {
+            for (client, _, _, times) in &mut all {
+                let mut left_ms = TURN_MS;
+                while left_ms > 0.0 {
+                    let time = self.time(client)?;
+                    left_ms -= time;
+                    times.push(time);
+                }
+            }
+        }
+        let figures = |(server, (_, mut figures, cpu, mut times)): (&Server, (_, Value, f64, Vec<f64>))| {
+            times.sort_by(f64::total_cmp);
+            figures["median_ms"] = times[times.len() / 2].into();
+            figures["max_ms"] = times[times.len() - 1].into();
+            figures["cpu_ms"] = ((server.cpu_seconds()? - cpu) * 1e3 / times.len() as f64).into();
+            figures["repetitions"] = times.len().into();
+            Ok(figures)
+        };
+        servers.iter().zip(all).map(figures).collect()
     }
 
     /// Does `work` while two clients for each core ask without a pause; also says how many answers they got.

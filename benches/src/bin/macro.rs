@@ -1,23 +1,24 @@
-//! The macro run: the same generated samples to Isobar and to the peers, one server at a time, in one run.
+//! The macro run: the same generated samples to Isobar and to the peers, in one run. Only one server has work at a time.
 //!
-//! For each server: start on an empty folder, send the steps that create the series, send the rest, settle, time the
-//! queries, restart after `kill -9`, time each query as the first after a start, write beside queries.
+//! Each is started on an empty folder and sent the steps that create the series, then the rest. The queries are timed on all in turns.
+//! Each is restarted after `kill -9`. The queries are timed as the first after a start, in turns again. Each takes writes beside queries.
 //! Prints Markdown tables; writes every figure of every run as JSON to `--out`.
 //!
 //! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs N] [--out FILE]
 //! [--queries TEXT] [--turns N]`; only the queries with `TEXT` in their names are timed.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
+use benches::beside;
 use benches::generate::{Generator, Request, Shape};
 use benches::http::{Client, encoded};
 use benches::options::Options;
 use benches::process::{Server, disk_bytes};
+use benches::queries::{self, Query};
 use benches::send::send;
-use benches::{beside, queries};
 use serde_json::{Value, json};
 
 /// First steps, which carry the cost of creating the series.
@@ -26,8 +27,13 @@ const CREATION_STEPS: usize = 10;
 /// Starts after which a query is the first.
 const COLD_STARTS: usize = 3;
 
-/// Servers by their kind.
-type Programs = Vec<(String, String)>;
+/// A server to be measured.
+struct Program {
+    kind: String,
+    path: String,
+    /// For its data and log.
+    folder: PathBuf,
+}
 
 /// How much is asked of each server.
 struct Extent {
@@ -38,14 +44,16 @@ struct Extent {
 }
 
 /// What is measured.
-fn options() -> Result<(Programs, Extent, Options)> {
+fn options() -> Result<(Vec<Program>, Extent, Options)> {
     let (mut programs, mut named, mut turns) = (Vec::new(), String::new(), "24".to_owned());
     let options = Options::read(60, "benchmark.json", |flag, value| {
         match flag {
             "--queries" => value.clone_into(&mut named),
             "--turns" => value.clone_into(&mut turns),
             "--isobar" | "--prometheus" | "--victoria" => {
-                programs.push((flag[2..].to_owned(), value.to_owned()))
+                let name = format!("isobar-bench-{}-{}", std::process::id(), programs.len());
+                let folder = std::env::temp_dir().join(name);
+                programs.push(Program { kind: flag[2..].to_owned(), path: value.to_owned(), folder });
             }
             _ => return false,
         }
@@ -59,14 +67,14 @@ fn options() -> Result<(Programs, Extent, Options)> {
     Ok((programs, Extent { named, turns: turns.parse().context("--turns")? }, options))
 }
 
-/// Address, ready path and arguments of a server of that kind with its data in `folder`.
-fn start(kind: &str, program: &str, folder: &Path) -> Result<Server> {
+/// Starts the server and waits until it is ready.
+fn start(Program { kind, path, folder }: &Program) -> Result<Server> {
     let text = |parts: &[&str]| parts.iter().map(|p| (*p).to_owned()).collect::<Vec<_>>();
     let data = folder.join("data").display().to_string();
     let config = folder.join("empty.yml");
     std::fs::write(&config, "scrape_configs: []\n")?;
     let config = format!("--config.file={}", config.display());
-    let (address, ready, args) = match kind {
+    let (address, ready, args) = match kind.as_str() {
         "isobar" => {
             let args = [
                 &config,
@@ -102,21 +110,52 @@ fn start(kind: &str, program: &str, folder: &Path) -> Result<Server> {
             ("127.0.0.1:19192", "/health", text(&args))
         }
     };
-    Server::start(program, &args, address, ready, &folder.join("server.log"))
+    Server::start(path, &args, address, ready, &folder.join("server.log"))
 }
 
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
+/// The figures of each of the `programs`.
 fn measure(
-    kind: &str,
-    program: &str,
+    programs: &[Program],
     shape: &Shape,
     steps: &[Vec<Request>],
     extent: &Extent,
-) -> Result<Value> {
-    let folder = std::env::temp_dir().join(format!("isobar-bench-{}-{kind}", std::process::id()));
-    std::fs::create_dir_all(&folder)?;
-    let server = start(kind, program, &folder)?;
-    let command = server.command.clone();
+) -> Result<Vec<Value>> {
+    let (mut servers, mut results) = (Vec::new(), Vec::new());
+    for program in programs {
+        progress(&format!("writing to {}", program.kind));
+        std::fs::create_dir_all(&program.folder)?;
+        let server = start(program)?;
+        results.push(ingest(program, &server, shape, steps)?);
+        servers.push(server);
+    }
+    progress("warm queries");
+    let asked: Vec<_> =
+        queries::all(shape).into_iter().filter(|query| query.name.contains(&extent.named)).collect();
+    let mut of_queries = asked.iter().map(|query| query.warm(&servers)).collect::<Result<Vec<_>>>()?;
+    servers.into_iter().try_for_each(Server::kill)?;
+    for (program, result) in programs.iter().zip(&mut results) {
+        result["restart_after_kill"] = restart(program, shape)?;
+    }
+    for (query, of_servers) in asked.iter().zip(&mut of_queries) {
+        progress(&format!("cold: {}", query.name));
+        for (figures, times) in of_servers.iter_mut().zip(cold(programs, query)?) {
+            figures["cold_ms"] = times[COLD_STARTS / 2].into();
+            figures["cold_runs_ms"] = times.into();
+        }
+    }
+    for (at, (program, result)) in programs.iter().zip(&mut results).enumerate() {
+        progress(&format!("writing to {} beside queries", program.kind));
+        result["queries"] = of_queries.iter().map(|of_servers| of_servers[at].clone()).collect();
+        let server = start(program)?;
+        result["turns"] = beside::writes(&server, shape, extent.turns)?;
+        server.stop()?;
+        std::fs::remove_dir_all(&program.folder)?;
+    }
+    Ok(results)
+}
+
+/// Sends `steps` to an empty server; what that cost once it has settled.
+fn ingest(program: &Program, server: &Server, shape: &Shape, steps: &[Vec<Request>]) -> Result<Value> {
     let empty_rss = server.memory("VmRSS")?;
 
     let cpu = server.cpu_seconds()?;
@@ -132,46 +171,11 @@ fn measure(
     let rss = server.memory("VmRSS")?;
     let anonymous = server.memory("RssAnon")?;
     let peak = server.memory("VmHWM")?;
-    let disk = disk_bytes(&folder.join("data"))?;
-    let all = queries::all(shape);
-    let asked: Vec<_> = all.iter().filter(|query| query.name.contains(&extent.named)).collect();
-    let mut queries = asked.iter().map(|query| query.warm(&server)).collect::<Result<Vec<_>>>()?;
-
-    server.kill()?;
-    let begun = Instant::now();
-    let mut server = start(kind, program, &folder)?;
-    let ready_s = begun.elapsed().as_secs_f64();
-    let end = (shape.start_ms + (shape.steps as i64 - 1) * shape.interval_ms) as f64 / 1e3 + 14.0;
-    let path = format!("/api/v1/query?query={}&time={end}", encoded("count({__name__=~\".+\"})"));
-    let wanted = format!("\"{}\"", shape.series / 100 * 100);
-    loop {
-        let answer = Client::new(&server.address).get(&path).unwrap_or_default();
-        if String::from_utf8_lossy(&answer).contains(&wanted) {
-            break;
-        }
-        if begun.elapsed().as_secs() > 120 {
-            bail!("{kind}: no right count within 120 s of the restart: {}", String::from_utf8_lossy(&answer));
-        }
-    }
-    let first_answer_s = begun.elapsed().as_secs_f64();
-    for (query, figures) in asked.iter().zip(&mut queries) {
-        let mut times = Vec::new();
-        for _ in 0..COLD_STARTS {
-            server.stop()?;
-            server = start(kind, program, &folder)?;
-            times.push(query.time(&mut Client::new(&server.address))?);
-        }
-        times.sort_by(f64::total_cmp);
-        figures["cold_ms"] = times[COLD_STARTS / 2].into();
-        figures["cold_runs_ms"] = times.into();
-    }
-    let turns = beside::writes(&server, shape, extent.turns)?;
-    server.stop()?;
-    std::fs::remove_dir_all(&folder)?;
+    let disk = disk_bytes(&program.folder.join("data"))?;
 
     let series = (shape.series / 100 * 100) as f64;
     Ok(json!({
-        "server": kind, "command": command, "series": series,
+        "server": program.kind, "command": server.command, "series": series,
         "creation": {"samples": created.samples, "cpu_s_per_million": creation_cpu / created.samples as f64 * 1e6},
         "main": {"samples": main.samples, "samples_per_s": main.samples as f64 / main.seconds,
             "cpu_s_per_million": main_cpu / main.samples as f64 * 1e6,
@@ -180,14 +184,55 @@ fn measure(
         "memory": {"empty_rss": empty_rss, "settled_rss": rss, "peak_rss": peak, "rss_bytes_per_series": rss as f64 / series,
             "anonymous_bytes_per_series": anonymous as f64 / series},
         "disk_bytes_per_sample": disk as f64 / (created.samples + main.samples) as f64,
-        "queries": queries, "turns": turns,
-        "restart_after_kill": {"ready_s": ready_s, "first_right_answer_s": first_answer_s},
     }))
 }
 
-fn version(kind: &str, program: &str) -> String {
+/// Starts a server that was killed; the seconds until it is ready, and until it counts all series.
+#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
+fn restart(program: &Program, shape: &Shape) -> Result<Value> {
+    let begun = Instant::now();
+    let server = start(program)?;
+    let ready_s = begun.elapsed().as_secs_f64();
+    let end = (shape.start_ms + (shape.steps as i64 - 1) * shape.interval_ms) as f64 / 1e3 + 14.0;
+    let path = format!("/api/v1/query?query={}&time={end}", encoded("count({__name__=~\".+\"})"));
+    let wanted = format!("\"{}\"", shape.series / 100 * 100);
+    loop {
+        let answer = Client::new(&server.address).get(&path).unwrap_or_default();
+        let answer = String::from_utf8_lossy(&answer);
+        if answer.contains(&wanted) {
+            break;
+        }
+        if begun.elapsed().as_secs() > 120 {
+            bail!("{}: no right count within 120 s of the restart: {answer}", program.kind);
+        }
+    }
+    let first_answer_s = begun.elapsed().as_secs_f64();
+    server.stop()?;
+    Ok(json!({"ready_s": ready_s, "first_right_answer_s": first_answer_s}))
+}
+
+/// For each of the `programs`, how long `query` took as the first after a start: ms, ascending.
+fn cold(programs: &[Program], query: &Query) -> Result<Vec<Vec<f64>>> {
+    let mut all = vec![Vec::new(); programs.len()];
+    for _ in 0..COLD_STARTS {
+        for (program, times) in programs.iter().zip(&mut all) {
+            let server = start(program)?;
+            times.push(query.time(&mut Client::new(&server.address))?);
+            server.stop()?;
+        }
+    }
+    all.iter_mut().for_each(|times| times.sort_by(f64::total_cmp));
+    Ok(all)
+}
+
+#[allow(clippy::print_stderr, reason = "a program of its own")]
+fn progress(step: &str) {
+    eprintln!("{step}");
+}
+
+fn version(Program { kind, path, .. }: &Program) -> String {
     let flag = if kind == "isobar" { "version" } else { "--version" };
-    let output = std::process::Command::new(program).arg(flag).output();
+    let output = std::process::Command::new(path).arg(flag).output();
     output.map_or_else(
         |e| e.to_string(),
         |o| {
@@ -260,24 +305,21 @@ fn report(results: &[Value]) {
     }
 }
 
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "a program of its own")]
+#[allow(clippy::print_stdout, reason = "a program of its own")]
 fn main() -> Result<()> {
     let (programs, extent, options) = options()?;
-    eprintln!("generating {} series × {} steps", options.shape.series, options.shape.steps);
+    progress(&format!("generating {} series × {} steps", options.shape.series, options.shape.steps));
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
     while let Some(step) = generator.next_step() {
         steps.push(step);
     }
     let versions: BTreeMap<&str, String> =
-        programs.iter().map(|(kind, program)| (kind.as_str(), version(kind, program))).collect();
+        programs.iter().map(|program| (program.kind.as_str(), version(program))).collect();
     let mut all = Vec::new();
     for run in 0..options.runs {
-        let mut results = Vec::new();
-        for (kind, program) in &programs {
-            eprintln!("run {} of {}: {kind}", run + 1, options.runs);
-            results.push(measure(kind, program, &options.shape, &steps, &extent)?);
-        }
+        progress(&format!("run {} of {}", run + 1, options.runs));
+        let results = measure(&programs, &options.shape, &steps, &extent)?;
         println!("\n## Run {}\n", run + 1);
         report(&results);
         all.push(results);
