@@ -11,7 +11,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 
 /// About the length of a pod's name.
 const USUAL_BYTES: usize = 32;
-/// The most texts for which a set makes room before they come.
+/// The most texts for which a set makes room before they come: what a table of 8,192 entries takes.
 const MOST_AHEAD: usize = 7 << 10;
 
 /// A list of texts.
@@ -126,8 +126,9 @@ fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
     a.cmp(b)
 }
 
-/// Has all bits of the table's hash depend on all bits of `hash`.
-fn spread(hash: u32) -> u64 {
+/// The hash for a table whose entries keep only these 32 bits of theirs: all its bits depend on them.
+#[inline]
+pub fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 

@@ -6,6 +6,7 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::labels::push_pair;
 use model::seam::Terms;
+use model::texts::spread;
 use model::{Labels, Matcher, Texts};
 use roaring::RoaringBitmap;
 
@@ -298,11 +299,6 @@ impl MemIndex {
 
 fn hash(hasher: &DefaultHashBuilder, name: u32, value: &str) -> u32 {
     hasher.hash_one((name, value)) as u32
-}
-
-/// Has all bits of the table's hash depend on all bits of `hash`.
-fn spread(hash: u32) -> u64 {
-    u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 impl View for MemIndex {
