@@ -21,7 +21,10 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     /// whole page, and its bytes are no page of the stored format.
     pub(crate) fn excerpt(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
         let all = &self.table.series;
-        let wanted = self.positions_of(slots);
+        // A page's series are of one group.
+        let first_slot = all.first().map_or(0, |entry| entry.slot - entry.slot % MAX_SERIES as u32);
+        let found = positions(slots).filter_map(|bit| self.find(first_slot + bit as u32));
+        let wanted = found.fold(0, |bits, at| bits | 1 << at);
         let mut kept = wanted;
         for at in positions(wanted) {
             kept |= self.reference(at)?.map_or(0, |(_, to)| 1 << to);
@@ -47,22 +50,6 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         }
         let Table { meta, min_time, max_time, .. } = self.table;
         Ok(PageReader { bytes: bytes.into(), table: Table { meta, min_time, max_time, columns, series } })
-    }
-
-    /// The bits of the positions whose series have one of these [`slot_bit`]s.
-    fn positions_of(&self, slots: u64) -> u64 {
-        match &self.table.series[..] {
-            // A group from its beginning, without gaps.
-            all @ [first, .., last]
-                if slot_bit(first.slot) == 1 && (last.slot - first.slot) as usize == all.len() - 1 =>
-            {
-                slots & u64::MAX >> (MAX_SERIES - all.len())
-            }
-            all => all
-                .iter()
-                .rev()
-                .fold(0, |bits, entry| bits << 1 | u64::from(slots & slot_bit(entry.slot) != 0)),
-        }
     }
 
     /// Where the series at position `at` has the values of another: the offset of that position in its bytes, and the position.
