@@ -100,11 +100,18 @@ groups:
       runbook_url: docs/runbooks.md#isobarconfigurationnotloaded
   - alert: IsobarSettingsDiffer
     expr: isobar_cluster_settings_drift > 0
-    for: 1h
+    for: 15m
     labels: {severity: ticket}
     annotations:
-      summary: Flags of {{ $labels.instance }} ask for other settings than the cluster has
+      summary: The flags or configuration of {{ $labels.instance }} have drifted from the cluster's
       runbook_url: docs/runbooks.md#isobarsettingsdiffer
+  - alert: IsobarRoleUnassigned
+    expr: max by (role) (isobar_cluster_role_unassigned) > 0
+    for: 5m
+    labels: {severity: page}
+    annotations:
+      summary: Work is configured for the role {{ $labels.role }}, and no running node does it
+      runbook_url: docs/runbooks.md#isobarroleunassigned
   - alert: IsobarRulesFail
     expr: sum by (rule_group) (increase(prometheus_rule_evaluation_failures_total{job="isobar"}[10m])) > 0
     for: 10m

@@ -37,6 +37,10 @@ pub(crate) enum Reach {
     Node,
 }
 
+/// Among the extensions of a request that is about the whole node, not about a tenant's data.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NodeWide;
+
 /// Who asks, among the extensions of a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
@@ -176,6 +180,9 @@ pub(crate) async fn check(reach: Reach, mut request: Request, next: Next) -> Res
             caller.name
         );
         return refuse("a user who is tied to tenants asked for the whole node", told);
+    }
+    if reach == Reach::Node {
+        request.extensions_mut().insert(NodeWide);
     }
     if reach == Reach::Answers || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return next.run(request).await;

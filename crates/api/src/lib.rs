@@ -67,5 +67,5 @@ pub use operate::own_metrics;
 pub use router::{endpoints, router};
 pub use state::{
     ApiState, BuildInfo, Holder, Namespaces, PoolConfigFn, Readiness, ReadyState, ReloadFn, RuleStore, Rules,
-    RuntimeInfo, Settings, UnreadyFn, WritePlaces,
+    RuntimeInfo, Settings, TenancyConflict, UnreadyFn, WritePlaces,
 };

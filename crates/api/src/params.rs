@@ -10,12 +10,12 @@ use model::text::shortened;
 use model::{TenantId, TimeRange, number, time};
 use query::Origin;
 
-use crate::access::{Asked, Caller};
+use crate::access::{Asked, Caller, NodeWide};
 use crate::body::read_limited;
 use crate::error::ApiError;
 use crate::form::{Form, decode_form, decode_parts};
 use crate::listen::ClientAddress;
-use crate::state::ApiState;
+use crate::state::{ApiState, TenancyConflict};
 
 /// Most `match[]` parameters of a request.
 const MAX_SELECTORS: usize = 1_000;
@@ -200,6 +200,7 @@ const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
 /// user's are refused: it must never be guessed whose data is meant.
 pub(crate) fn tenant(request: &http::request::Parts, state: &ApiState) -> Result<TenantId, ApiError> {
     let caller = request.extensions.get::<Caller>();
+    reject_tenancy_conflict(request, caller, state)?;
     let default = &state.settings.default_tenant;
     if !state.settings.tenancy {
         let only = TenantId::anonymous();
@@ -210,6 +211,31 @@ pub(crate) fn tenant(request: &http::request::Parts, state: &ApiState) -> Result
         Some(caller) => caller.tenant(named, default),
         None => Ok(named.unwrap_or_else(|| default.clone())),
     }
+}
+
+/// Fails if this node would take the request for another tenant's than the rest of its cluster. Another node may serve a retry.
+fn reject_tenancy_conflict(
+    request: &http::request::Parts,
+    caller: Option<&Caller>,
+    state: &ApiState,
+) -> Result<(), ApiError> {
+    let conflict = state.readiness.tenancy_conflict();
+    if **conflict == TenancyConflict::default() || request.extensions.get::<NodeWide>().is_some() {
+        return Ok(());
+    }
+    let implied = match caller.and_then(|caller| caller.tenants.as_deref()) {
+        Some([only]) => Some(only.clone()),
+        _ => None,
+    };
+    let reason = match named_tenant(&request.headers)?.or(implied) {
+        Some(tenant) => conflict.named.as_ref().filter(|_| tenant != TenantId::anonymous()),
+        None => conflict.default.as_ref(),
+    };
+    let Some(reason) = reason else { return Ok(()) };
+    if let Some(caller) = caller {
+        caller.journal.refused(&caller.name, &caller.client, &request.method, request.uri.path(), reason);
+    }
+    Err(ApiError::busy(reason.clone(), Duration::from_secs(1)))
 }
 
 fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {

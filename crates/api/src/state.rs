@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use model::regex::Regex;
 use model::seam::{BoxFuture, Clock, ClusterView, SampleSink, StorageView, TargetsView};
 use model::{Labels, TenantId};
@@ -207,9 +208,27 @@ pub enum ReadyState {
 
 /// Whether this node serves; starts as [`ReadyState::NotReady`].
 #[derive(Debug, Default)]
-pub struct Readiness(AtomicU8);
+pub struct Readiness(AtomicU8, ArcSwap<TenancyConflict>);
+
+/// The requests that a node rejects because its tenancy settings differ from its cluster's, each with the reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TenancyConflict {
+    /// Those of a named tenant: it would take them for the anonymous tenant's.
+    pub named: Option<String>,
+    /// Those that name no tenant: it would take them for another default tenant's.
+    pub default: Option<String>,
+}
 
 impl Readiness {
+    /// Sets which requests are rejected from now on.
+    pub fn set_tenancy_conflict(&self, conflict: TenancyConflict) {
+        self.1.store(Arc::new(conflict));
+    }
+
+    pub(crate) fn tenancy_conflict(&self) -> arc_swap::Guard<Arc<TenancyConflict>> {
+        self.1.load()
+    }
+
     /// Sets the state.
     pub fn set(&self, state: ReadyState) {
         let number = match state {

@@ -42,12 +42,13 @@ macro_rules! script {
 }
 
 /// The files of the document: path, media type, text.
-const FILES: [(&str, &str, &str); 35] = [
+const FILES: [(&str, &str, &str); 36] = [
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../ui/app.css")),
     ("/favicon.svg", IMAGE, ICON),
     script!("alert.js"),
     script!("alerts.js"),
     script!("app.js"),
+    script!("banner.js"),
     script!("base.js"),
     script!("chart.js"),
     script!("cluster.js"),

@@ -1,6 +1,7 @@
 // The page at `alerts`: what fires, in the groups in which people are told of it; and what may fire soon.
 
 import { aboutNodes, moment, roughly, summaryOf, weight } from "./alert.js";
+import { quorumIsLost } from "./banner.js";
 import { alertmanager, api, el, note } from "./base.js";
 import { live } from "./live.js";
 import { matchersOf } from "./matchers.js";
@@ -190,10 +191,10 @@ export async function alertsPage(main) {
       return [groupCard({ ...group, alerts }, known, doing)];
     });
     const soon = pending.filter(fits).slice(0, MAX_ROWS);
-    const nothing = !firing ? "Nothing fires." : "No alert fits.";
+    const nothing = firing ? "No alert fits." : quorumIsLost() ? "Unknown: no rule is evaluated without a quorum." : "Nothing fires.";
     return [
       tells ? null : note("warn", "Nobody is told of alerts: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), "."),
-      el("p", { class: "figures-line" }, pill(firing ? "bad" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${held.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
+      el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${held.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
       ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
       room > 0 ? null : note("info", "Not all groups are shown: search for the others."),
       soon.length ? pendingCard(soon, ofRules) : null,

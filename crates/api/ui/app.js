@@ -2,7 +2,8 @@
 // so that any prefix works.
 
 import { alertsPage } from "./alerts.js";
-import { $, api, changed, el, errorNote, isDark, note, store, theme } from "./base.js";
+import { followBanners } from "./banner.js";
+import { $, changed, el, errorNote, isDark, store, theme } from "./base.js";
 import { clusterPage } from "./cluster.js";
 import { notificationsPage } from "./notifications.js";
 import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
@@ -68,7 +69,7 @@ async function start() {
   const [, title, draw] = PAGES.find(([path]) => path === here);
   document.querySelector("h1").append(title);
   document.title = here === "graph" ? "Isobar" : `${title} – Isobar`;
-  api("notifications").then(({ data }) => $("notifications").replaceChildren(...data.map(({ text }) => note("warn", text))), () => {});
+  followBanners();
   const main = $("main");
   main.replaceChildren(loading());
   try {

@@ -22,8 +22,9 @@ function troubles(cluster, names) {
   for (const node of cluster.members) {
     if (!node.answers) notes.push(["bad", `Node ${node.name} does not answer at ${node.address}.`]);
     if (node.diskFull) notes.push(["bad", `The disk of node ${node.name} is full: it leads no shards until there is space.`]);
-    for (const { setting, node: own, cluster: common } of node.drift) notes.push(["warn", `Node ${node.name} was started with ${setting} = ${own}; the cluster has ${common}.`]);
+    for (const { setting, node: own, cluster: common } of node.drift) notes.push(["warn", `Drift: node ${node.name} has ${setting} = ${own}; the cluster has ${common}.`]);
   }
+  for (const text of cluster.notes) notes.push(["warn", text]);
   const short = shards((shard) => shard.missing > 0);
   if (short) notes.push(["warn", `With fewer copies than the replication factor asks for: shard ${short}.`]);
   const behind = cluster.shards.flatMap((shard) => shard.replicas.filter((replica) => replica.state === "catching up").map((replica) => names.get(replica.node)));
@@ -80,7 +81,7 @@ function draw(cluster) {
     el("div", { class: "card" }, el("h2", {}, `Settings of the cluster, version ${cluster.settingsVersion}`), pairs(cluster.settings)),
     cluster.scrub ? el("p", { class: "hint" }, `Stored data of ${names.get(cluster.node)}: ${cluster.scrub}.`) : null,
     el("p", { class: "hint" }, `As this node saw it at ${formatTime(Math.floor(Date.now() / 1000) * 1000)} ${zoneName()}. In a shell: `, el("code", {}, "isobar cluster status --watch")),
-  ];
+  ].filter(Boolean);
 }
 
 export const clusterPage = (main) => live(main, AGAIN_MS, async () => (await api("cluster/status")).data, draw).first;

@@ -52,6 +52,7 @@ mod upkeep;
 pub use storage::log::SeededBug;
 
 pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
+pub use context::Findings;
 pub use error::ReplicationError;
 pub use folder::DataFolder;
 pub use node::{Operator, Progress, Replication, SalvageLine};

@@ -270,7 +270,7 @@ impl Metrics {
         r.register("members", "Nodes of the cluster", metrics.members.clone());
         r.register(
             "settings_drift",
-            "Settings in which this node's flags differ from the cluster's",
+            "Settings in which this node's flags or configuration differ from the cluster's",
             metrics.settings_drift.clone(),
         );
         metrics

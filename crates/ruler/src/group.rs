@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, restore, wanted};
-use crate::resume;
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
 use crate::seam::{AlertSink, Answer, Board, Queries};
@@ -41,6 +40,8 @@ pub struct Settings {
     pub grace_period: i64,
     /// Rules evaluated at a time (`--rules.max-concurrent-evals`); positive.
     pub concurrency: usize,
+    /// Whether tenancy is enabled.
+    pub tenancy: bool,
     /// A bug to have, for proving that tests find it: who goes on with a group does not know since when its alerts hold.
     #[cfg(feature = "seeded_bugs")]
     pub forgets: bool,
@@ -54,14 +55,12 @@ impl Default for Settings {
             outage_tolerance: OUTAGE_TOLERANCE,
             grace_period: GRACE_PERIOD,
             concurrency: 4,
+            tenancy: false,
             #[cfg(feature = "seeded_bugs")]
             forgets: false,
         }
     }
 }
-
-/// How long a node that goes on with a group tries to read its alerts at least, ms: the shards may have lost their leader with it.
-const RESUME_TIMEOUT: i64 = 30_000;
 
 /// What all groups share.
 pub(crate) struct Shared {
@@ -83,10 +82,10 @@ pub(crate) struct Shared {
 /// How the last evaluation of a rule went.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
-    health: Health,
-    error: String,
-    at: i64,
-    took: Duration,
+    pub(crate) health: Health,
+    pub(crate) error: String,
+    pub(crate) at: i64,
+    pub(crate) took: Duration,
 }
 
 /// What evaluating a rule gave.
@@ -105,7 +104,9 @@ pub(crate) struct Running {
     /// One for each rule, so that those of a batch do not wait for each other.
     pub(crate) rules: Vec<Mutex<(RuleState, Report)>>,
     /// The rest of the group's state, when it was last evaluated, and how long that took.
-    rest: Mutex<(GroupState, i64, Duration)>,
+    pub(crate) rest: Mutex<(GroupState, i64, Duration)>,
+    /// The latest slot that the state of the rules reflects, if only in part.
+    pub(crate) evaluated_at: AtomicI64,
     /// Whether this node evaluates it.
     pub(crate) is_here: AtomicBool,
     pub(crate) stop: CancellationToken,
@@ -130,12 +131,15 @@ impl Running {
     pub(crate) fn new(group: Group, mut state: GroupState, shared: &Arc<Shared>) -> Self {
         let tenant = if group.tenant == TenantId::anonymous() { "" } else { group.tenant.as_str() };
         let slash = if tenant.is_empty() { "" } else { "/" };
-        let label = GroupLabel { rule_group: format!("{tenant}{slash}{};{}", group.file, group.name) };
+        // The source of a stored group differs from its namespace only where a file has that name.
+        let file = if group.stored { &group.source } else { &group.file };
+        let label = GroupLabel { rule_group: format!("{tenant}{slash}{file};{}", group.name) };
         let rules = state.rules.drain(..).map(|rule| Mutex::new((rule, Report::default()))).collect();
         Self {
             group,
             shared: Arc::clone(shared),
             rules,
+            evaluated_at: AtomicI64::new(state.last_slot.unwrap_or(0)),
             rest: Mutex::new((state, 0, Duration::ZERO)),
             is_here: AtomicBool::new(false),
             stop: shared.shutdown.child_token(),
@@ -172,69 +176,6 @@ impl Running {
         self.rest.lock().0.last_slot
     }
 
-    /// Finds out what the rules remembered after the slot `last`, which another node evaluated, or an earlier run of this one.
-    pub(crate) async fn resume(&self, last: i64) {
-        let (group, shared) = (&self.group, &self.shared);
-        #[cfg(feature = "seeded_bugs")]
-        if shared.settings.forgets {
-            self.set_state(GroupState { last_slot: Some(last), ..GroupState::new(group, true) });
-            return;
-        }
-        let now = shared.clock.now_ms();
-        let until = now + group.interval;
-        let around = Arc::clone(&shared.around.read());
-        let at = last - group.query_offset;
-        let mut found = Vec::new();
-        if let Some(matchers) = resume::wanted(group) {
-            let range = TimeRange::closed(at - shared.settings.outage_tolerance, at);
-            let read = || shared.queries.last_samples(&group.tenant, matchers.clone(), range);
-            match self.persist(until.max(now + RESUME_TIMEOUT), None, read).await {
-                Ok(samples) => found = samples,
-                // The group that takes its place reads them.
-                Err(_) if self.stop.is_cancelled() => return,
-                Err(error) => {
-                    tracing::error!(group = %group.name, %error, "the alerts of before cannot be read: they wait anew");
-                }
-            }
-        }
-        let due = Due { slot: last, until, is_begun: true, claimed: shared.clock.monotonic() };
-        let rules = group.rules.iter().map(|rule| async {
-            // The semaphore is never closed.
-            let _place = shared.places.acquire().await;
-            let before = resume::alerts(group, rule, last, &found);
-            let outcome = match self.ask(&rule.expr, at, due, rule, None).await {
-                Ok(mut result) => {
-                    let first = self.outcome(rule, &before, due, &around, &result).await;
-                    let given = result.len();
-                    result.extend(
-                        first.iter().flat_map(|first| resume::stand_ins(group, rule, &found, &first.state)),
-                    );
-                    if result.len() == given {
-                        first
-                    } else {
-                        self.outcome(rule, &before, due, &around, &result).await
-                    }
-                }
-                Err(failure) => Err(failure.message),
-            };
-            let (health, error) = match &outcome {
-                Ok(Outcome { error: None, .. }) => (Health::Ok, String::new()),
-                Ok(Outcome { error: Some(error), .. }) | Err(error) => (Health::Err, error.clone()),
-            };
-            let report = Report { health, error, at: last, took: Duration::ZERO };
-            let state =
-                outcome.map_or_else(|_| before.clone(), |outcome| resume::remembered(&before, outcome));
-            (state, report)
-        });
-        let (rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
-        self.set_state(GroupState { rules, last_slot: Some(last), ..GroupState::default() });
-        // It is shown as the node before showed it.
-        for (rule, report) in self.rules.iter().zip(reports) {
-            rule.lock().1 = report;
-        }
-        self.rest.lock().1 = last;
-    }
-
     /// Evaluates all rules at a slot.
     pub(crate) async fn evaluate(&self, mut due: Due) {
         let (slot, shared) = (due.slot, &self.shared);
@@ -258,6 +199,7 @@ impl Running {
             samples += self.store(computed, due, &around).await;
         }
         self.end_orphans(slot).await;
+        self.record_kept_alerts().await;
         let took = shared.clock.monotonic().saturating_sub(started);
         {
             let mut rest = self.rest.lock();
@@ -317,7 +259,7 @@ impl Running {
     }
 
     /// What evaluating a rule gives, without any effect.
-    async fn outcome(
+    pub(crate) async fn outcome(
         &self,
         rule: &Rule,
         before: &RuleState,
@@ -390,6 +332,7 @@ impl Running {
             }
         }
         self.strike().await;
+        self.delete_kept_alerts().await;
         let state = self.state();
         let mut series: BTreeSet<Labels> = state.orphans;
         series.extend(state.rules.iter().flat_map(|rule| rule.series.iter().cloned()));
@@ -402,7 +345,7 @@ impl Running {
 
     /// Asks a query. When not all data can be read, it is asked again while there is time. `first` is the answer that there is
     /// already.
-    async fn ask(
+    pub(crate) async fn ask(
         &self,
         expr: &str,
         time: i64,
@@ -410,12 +353,21 @@ impl Running {
         rule: &Rule,
         first: Option<Result<Vec<Sample>, Failure>>,
     ) -> Result<Vec<Sample>, Failure> {
-        let read = || self.shared.queries.instant(&self.group.tenant, expr, time, &rule.name);
-        self.persist(due.until, first, read).await
+        let reads = AtomicUsize::new(usize::from(first.is_some()));
+        let read = || {
+            reads.fetch_add(1, Ordering::Relaxed);
+            self.shared.queries.instant(&self.group.tenant, expr, time, &rule.name)
+        };
+        let result = self.persist(due.until, first, read).await?;
+        // A retry may have outlasted an outage, whose samples are not there yet.
+        if reads.into_inner() > 1 && self.is_in_outage(due.slot).await {
+            return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
+        }
+        Ok(result)
     }
 
     /// Reads until it succeeds, fails for good, or `until` (ms) is near. `first` is what came of it already.
-    async fn persist<'a, T>(
+    pub(crate) async fn persist<'a, T>(
         &self,
         until: i64,
         mut first: Option<Result<T, Failure>>,
@@ -510,14 +462,6 @@ fn rule_view(rule: &Rule, (state, report): &(RuleState, Report)) -> RuleView {
     let alerting = match &rule.kind {
         RuleKind::Recording => None,
         RuleKind::Alerting { hold, keep_firing, annotations } => {
-            let alert = |(labels, alert): (&Labels, &crate::Alert)| AlertView {
-                labels: labels.clone(),
-                annotations: alert.annotations.clone(),
-                state: alert.state,
-                active_at: alert.active_at,
-                keep_firing_since: alert.keep_firing_since,
-                value: alert.value,
-            };
             let going = state.alerts.iter().filter(|(_, alert)| alert.state != AlertState::Inactive);
             let furthest =
                 state.alerts.values().map(|alert| alert.state).max().unwrap_or(AlertState::Inactive);
@@ -530,7 +474,7 @@ fn rule_view(rule: &Rule, (state, report): &(RuleState, Report)) -> RuleView {
                 duration: *hold as f64 / 1000.0,
                 keep_firing_for: *keep_firing as f64 / 1000.0,
                 annotations: builder.build().unwrap_or_else(|_| Labels::empty()),
-                alerts: going.map(alert).collect(),
+                alerts: going.map(|(labels, alert)| AlertView::of(labels, alert)).collect(),
             })
         }
     };

@@ -91,6 +91,10 @@ impl Board for Nobody {
         watch::channel(0).1
     }
 
+    fn was_ingesting(&self, _: i64) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
+
     fn ask(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async { Ok(Vec::new()) })
     }
@@ -179,6 +183,28 @@ async fn alerts_carry_external_labels_and_answers_to_their_templates() {
     assert_eq!(metric_text(&notice.labels), r#"{alertname="A", i="1", region="eu"}"#);
     assert_eq!(notice.annotations.get("a"), Some("7.5"));
     assert_eq!(bench.written().len(), 2);
+}
+
+#[tokio::test]
+async fn the_tenant_of_a_group_wins_over_the_label_of_a_series_or_rule() {
+    let bench = bench();
+    for (labels, series, expected) in [
+        ("{}", "up", r#"{alertname="A", tenant="a"}"#),
+        ("{}", r#"up{tenant="a"}"#, r#"{alertname="A", tenant="a"}"#),
+        ("{}", r#"up{tenant="b"}"#, r#"{alertname="A", exported_tenant="b", tenant="a"}"#),
+        (
+            "{tenant: c}",
+            r#"up{exported_tenant="b"}"#,
+            r#"{alertname="A", exported_exported_tenant="c", exported_tenant="b", tenant="a"}"#,
+        ),
+    ] {
+        let group = groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
+        let group = group.of(TenantId::new("a").unwrap());
+        let state = GroupState::new(&group, true);
+        bench.queries.answers.lock().push_back(Ok(vec![(series, 1.0)]));
+        Running::new(group, state, &bench.manager.shared_for_tests()).evaluate(due(1_000_000)).await;
+        assert_eq!(metric_text(&bench.alerts.0.lock().pop().unwrap().labels), expected);
+    }
 }
 
 #[tokio::test]

@@ -3,7 +3,8 @@
 //! The way of a rule: `file` (YAML, checked as promtool checks it) → `rule` (parsed) → `order` (what may run side by side) →
 //! `step` (one evaluation, a pure function of state, moment and query result) → `group` (the shell around it: asks queries) →
 //! `store` (samples and alerts) at its `turn`, under `manager` (which groups run). `share` says which node evaluates what;
-//! `resume` and `restore` bring back what was remembered elsewhere or before.
+//! `resume`, `restore` and `keep_firing` bring back what was remembered elsewhere or before; `renew` keeps alerts firing while
+//! their rule cannot be evaluated.
 //!
 //! Not here: how queries are spread, where samples go, how alerts are delivered: see [`Queries`], [`AlertSink`] and
 //! `model::seam::SampleSink`.
@@ -12,9 +13,11 @@ mod check;
 mod emit;
 mod file;
 mod group;
+mod keep_firing;
 mod manager;
 mod metrics;
 mod order;
+mod renew;
 mod restore;
 mod resume;
 mod rule;

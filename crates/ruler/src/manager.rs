@@ -29,6 +29,9 @@ use crate::wire;
 /// How long another node may take to show its groups.
 const ANSWER: Duration = Duration::from_secs(3);
 
+/// How long evaluations may go on once the node stops.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+
 /// Why rule files were not taken.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("; "))]
@@ -37,7 +40,7 @@ pub struct LoadError(
     pub Vec<String>,
 );
 
-/// Groups with their tasks, by tenant, file and name.
+/// Groups with their tasks, by [`Group::id`].
 type Groups = BTreeMap<(String, String, String), (Arc<Running>, JoinHandle<()>)>;
 
 /// The rules of a node. Must be used inside a tokio runtime.
@@ -120,6 +123,9 @@ impl Manager {
                 if let Err(error) = task.await {
                     tracing::error!(group = %old.group.name, %error, "a rule group had ended by itself");
                 }
+                if old.group.file != group.file {
+                    old.forget();
+                }
                 let state = old.state().carried_over(&old.group, &group);
                 next.insert(id, self.start(group, state));
                 continue;
@@ -162,7 +168,7 @@ impl Manager {
     pub fn told(&self) -> Vec<u8> {
         let running = self.running();
         let here = running.iter().filter(|group| group.is_here.load(Ordering::Relaxed));
-        wire::encode(&here.map(|group| group.view()).collect())
+        wire::encode(&here.map(|group| group.view()).collect::<Vec<_>>())
     }
 
     /// The groups of all nodes, by tenant, file and name, each as the node shows it that evaluates it; and which nodes did not say.
@@ -173,7 +179,7 @@ impl Manager {
         let answers = others.map(|peer| async move {
             let answer = tokio::time::timeout(ANSWER, board.ask(peer)).await;
             let late = |_| Err(Failure::unavailable(format!("no answer within {ANSWER:?}"), ANSWER));
-            let groups = answer.unwrap_or_else(late).map(|bytes| wire::decode(&bytes));
+            let groups = answer.unwrap_or_else(late).map(|bytes| wire::decode::<Vec<GroupView>>(&bytes));
             match groups {
                 Ok(Some(groups)) => Ok(groups),
                 Ok(None) => Err("the answer is of another version".to_owned()),
@@ -182,9 +188,8 @@ impl Manager {
         });
         let (mut all, mut missing) = (BTreeMap::new(), Vec::new());
         let answers = join_all(answers).await;
-        let mut add = |group: GroupView| {
-            all.insert((group.tenant.clone(), group.file.clone(), group.name.clone()), group)
-        };
+        // By identity: nodes may spell a file differently.
+        let mut add = |group: GroupView| all.insert(group.token.clone(), group);
         self.groups().into_iter().for_each(|group| drop(add(group)));
         for answer in answers {
             match answer {
@@ -194,7 +199,9 @@ impl Manager {
                 }
             }
         }
-        (all.into_values().collect(), missing)
+        let mut all: Vec<GroupView> = all.into_values().collect();
+        all.sort_by(|a, b| (&a.tenant, &a.file, &a.name).cmp(&(&b.tenant, &b.file, &b.name)));
+        (all, missing)
     }
 
     #[cfg(test)]
@@ -215,13 +222,22 @@ impl Manager {
         }
     }
 
-    /// Stops all groups after their present evaluations. Nothing ends: another node or a restart goes on.
+    /// Stops all groups after their present evaluations, which are cut short where they hang. Nothing ends: another node or a
+    /// restart goes on.
     pub async fn shutdown(&self) {
         self.shared.shutdown.cancel();
         let groups = std::mem::take(&mut *self.groups.lock());
-        for (group, task) in groups.into_values() {
-            if let Err(error) = task.await {
-                tracing::error!(group = %group.group.name, %error, "a rule group had ended by itself");
+        let deadline = tokio::time::Instant::now() + SHUTDOWN_GRACE;
+        for (group, mut task) in groups.into_values() {
+            match tokio::time::timeout_at(deadline, &mut task).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    tracing::error!(group = %group.group.name, %error, "a rule group had ended by itself");
+                }
+                Err(_) => {
+                    tracing::info!(group = %group.group.name, "an evaluation is cut short by the shutdown");
+                    task.abort();
+                }
             }
         }
     }

@@ -32,6 +32,7 @@ pub(crate) struct Metrics {
     pub(crate) samples: Family<GroupLabel, Gauge>,
     pub(crate) duration: Histogram,
     pub(crate) retries: Counter,
+    pub(crate) renewed: Counter,
 }
 
 impl Metrics {
@@ -49,6 +50,7 @@ impl Metrics {
             samples: Family::default(),
             duration: Histogram::new([0.01, 0.1, 1.0, 10.0]),
             retries: Counter::default(),
+            renewed: Counter::default(),
         };
         let counters = [
             ("prometheus_rule_evaluations", "The total number of rule evaluations", &metrics.evaluations),
@@ -102,6 +104,11 @@ impl Metrics {
             "isobar_rule_query_retries",
             "Queries of rules that were asked again within their interval, since not all data could be read",
             metrics.retries.clone(),
+        );
+        registry.register(
+            "isobar_rule_alerts_renewed",
+            "Firing alerts that were resent unchanged because their rule could not be evaluated",
+            metrics.renewed.clone(),
         );
         metrics
     }

@@ -1,8 +1,14 @@
-//! Which rules of a group may be evaluated side by side: those that none of the others feeds or reads.
+//! Which rules of a group may be evaluated concurrently with the results that they would have one after the other.
+//!
+//! All rules of a batch read before any of them writes. So a rule comes in a later batch than every earlier rule whose output it
+//! may read, and in no earlier batch than an earlier rule that may read its output or write the same series.
 
-use model::Matcher;
+use std::collections::HashMap;
 
-use crate::rule::Rule;
+use model::{METRIC_NAME, MatchOp, Matcher};
+use promql::{Expr, ExprKind};
+
+use crate::rule::{Rule, RuleKind};
 
 /// Indexes of rules that may be evaluated at the same time, once all batches before are done.
 pub(crate) type Batch = Vec<usize>;
@@ -10,46 +16,85 @@ pub(crate) type Batch = Vec<usize>;
 /// Series that stand for alerts.
 const ALERT_SERIES: [&str; 2] = ["ALERTS", "ALERTS_FOR_STATE"];
 
-/// The rules in batches. An expression that could read anything makes the group run in order.
-pub(crate) fn batches(rules: &[Rule]) -> Vec<Batch> {
-    let Some(feeds) = feeds(rules) else { return (0..rules.len()).map(|index| vec![index]).collect() };
-    let (mut first, mut chain, mut last) = (Vec::new(), Vec::new(), Vec::new());
-    for index in 0..rules.len() {
-        let reads = feeds.iter().any(|(_, reader)| *reader == index);
-        let feeds = feeds.iter().any(|(source, _)| *source == index);
-        match (reads, feeds) {
-            (false, _) => first.push(index),
-            (true, true) => chain.push(vec![index]),
-            (true, false) => last.push(index),
-        }
+/// The series that a rule writes: their metric name, and their `alertname` where that is known.
+type Output<'r> = (&'r str, Option<&'r str>);
+
+/// The series that a rule may read. A matcher that is absent matches everything.
+#[derive(Clone, Copy, Default)]
+struct Input<'r> {
+    name: Option<&'r Matcher>,
+    alertname: Option<&'r Matcher>,
+}
+
+impl<'r> Input<'r> {
+    fn exact_name(&self) -> Option<&'r str> {
+        self.name.filter(|matcher| matcher.op() == MatchOp::Equal).map(Matcher::value)
     }
-    let mut batches = vec![first];
-    batches.append(&mut chain);
-    batches.push(last);
-    batches.retain(|batch| !batch.is_empty());
+
+    fn matches(&self, (name, alertname): Output<'_>) -> bool {
+        self.name.is_none_or(|matcher| matcher.matches(name))
+            && self.alertname.zip(alertname).is_none_or(|(matcher, value)| matcher.matches(value))
+    }
+}
+
+/// The rules in batches, each in the order of the group.
+pub(crate) fn batches(rules: &[Rule]) -> Vec<Batch> {
+    let mut batches: Vec<Batch> = Vec::new();
+    // With the batch of each, by metric name: most selectors name one, so that large groups cost linear time.
+    let mut written: HashMap<&str, Vec<(Output<'_>, usize)>> = HashMap::new();
+    let mut read: HashMap<Option<&str>, Vec<(Input<'_>, usize)>> = HashMap::new();
+    for (index, rule) in rules.iter().enumerate() {
+        let (inputs, outputs) = (inputs(rule), outputs(rule));
+        let mut batch = 0;
+        for input in &inputs {
+            let candidates: Vec<_> = match input.exact_name() {
+                Some(name) => written.get(name).into_iter().collect(),
+                None => written.values().collect(),
+            };
+            let sources = candidates.into_iter().flatten().filter(|(output, _)| input.matches(*output));
+            batch = sources.fold(batch, |batch, (_, source)| batch.max(source + 1));
+        }
+        for output in &outputs {
+            let readers = [Some(output.0), None].into_iter().filter_map(|name| read.get(&name)).flatten();
+            let readers = readers.filter(|(input, _)| input.matches(*output)).map(|(_, at)| *at);
+            let writers = written.get(output.0).into_iter().flatten();
+            let writers = writers.filter(|(other, _)| other == output).map(|(_, at)| *at);
+            batch = readers.chain(writers).fold(batch, usize::max);
+        }
+        for input in inputs {
+            read.entry(input.exact_name()).or_default().push((input, batch));
+        }
+        for output in outputs {
+            written.entry(output.0).or_default().push((output, batch));
+        }
+        batches.resize_with(batches.len().max(batch + 1), Vec::new);
+        batches[batch].push(index);
+    }
     batches
 }
 
-/// Pairs (a rule, a later rule that reads what it gives); `None` when that cannot be told.
-fn feeds(rules: &[Rule]) -> Option<Vec<(usize, usize)>> {
-    let mut pairs = Vec::new();
-    for (reader, rule) in rules.iter().enumerate() {
-        for (selector, _) in rule.tree.selectors() {
-            let matcher = |name: &str| selector.matchers.iter().find(|m| m.name() == name);
-            let name = matcher(model::METRIC_NAME)?;
-            let alert = matcher("alertname");
-            let reads_alerts = ALERT_SERIES.iter().any(|series| name.matches(series));
-            for (source, other) in rules[..reader].iter().enumerate() {
-                let by_alerts = reads_alerts
-                    && other.is_alerting()
-                    && alert.is_none_or(|m: &Matcher| m.matches(&other.name));
-                if name.matches(&other.name) || by_alerts {
-                    pairs.push((source, reader));
-                }
-            }
-        }
+fn outputs(rule: &Rule) -> Vec<Output<'_>> {
+    match rule.kind {
+        RuleKind::Recording => vec![(&rule.name, None)],
+        RuleKind::Alerting { .. } => ALERT_SERIES.map(|name| (name, Some(rule.name.as_str()))).into(),
     }
-    Some(pairs)
+}
+
+fn inputs(rule: &Rule) -> Vec<Input<'_>> {
+    if rule.texts().any(|text| text.may_query()) || calls_info(&rule.tree) {
+        return vec![Input::default()];
+    }
+    let selectors = rule.tree.selectors().into_iter().map(|(selector, _)| {
+        let matcher = |name: &str| selector.matchers.iter().find(|matcher| matcher.name() == name);
+        Input { name: matcher(METRIC_NAME), alertname: matcher("alertname") }
+    });
+    selectors.collect()
+}
+
+/// `info` reads series that no selector names.
+fn calls_info(expr: &Expr) -> bool {
+    matches!(&expr.kind, ExprKind::Call(call) if call.function.name == "info")
+        || expr.children().into_iter().any(calls_info)
 }
 
 #[cfg(test)]
@@ -58,17 +103,18 @@ mod tests {
 
     use crate::{Defaults, Group};
 
+    #[track_caller]
     fn check(rules: &[&str], expected: &[&[usize]]) {
         let rules: Vec<String> = rules.iter().map(|rule| format!("  - {{{rule}}}\n")).collect();
         let text = format!("groups:\n- name: g\n  rules:\n{}", rules.concat());
-        let file = crate::parse(&text, false, &ParseOptions::default()).unwrap();
+        let options = ParseOptions { experimental_functions: true, ..ParseOptions::default() };
+        let file = crate::parse(&text, false, &options).unwrap();
         let defaults = Defaults { interval: 1000, query_offset: 0 };
-        let groups = Group::all_of("f", &file, defaults, &ParseOptions::default()).unwrap();
-        assert_eq!(groups[0].batches, expected);
+        assert_eq!(Group::all_of("f", &file, defaults, &options).unwrap()[0].batches, expected);
     }
 
     #[test]
-    fn only_what_depends_waits() {
+    fn a_rule_waits_for_the_earlier_rules_that_it_reads() {
         check(&["record: a, expr: up", "record: b, expr: up"], &[&[0, 1]]);
         check(
             &[
@@ -82,7 +128,30 @@ mod tests {
         check(&["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"A\"})'"], &[&[0], &[1]]);
         check(&["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"B\"})'"], &[&[0, 1]]);
         check(&["record: a, expr: up", "record: b, expr: '{job=\"x\"}'"], &[&[0], &[1]]);
-        // What stands later feeds the next round.
+        check(&["record: a, expr: up", "record: b, expr: '{__name__=~\"a|c\"}'"], &[&[0], &[1]]);
+        check(&["record: target_info, expr: up", "record: b, expr: 'info(up)'"], &[&[0], &[1]]);
+    }
+
+    #[test]
+    fn a_rule_does_not_overtake_an_earlier_one_that_reads_it_or_writes_the_same() {
         check(&["record: b, expr: a", "record: a, expr: up"], &[&[0, 1]]);
+        check(&["record: a, expr: up", "record: b, expr: a - c", "record: c, expr: up"], &[&[0], &[1, 2]]);
+        check(&["record: a, expr: up", "record: b, expr: a", "record: b, expr: up"], &[&[0], &[1, 2]]);
+        check(
+            &["record: a, expr: up", "record: b, expr: a + count(ALERTS)", "alert: A, expr: up"],
+            &[&[0], &[1, 2]],
+        );
+    }
+
+    #[test]
+    fn a_template_with_a_query_may_read_anything() {
+        for texts in ["labels", "annotations"] {
+            let alert = |text: &str| format!("alert: A, expr: up, {texts}: {{x: '{text}'}}");
+            let around = |alert: &str, expected: &[&[usize]]| {
+                check(&["record: a, expr: up", alert, "record: b, expr: up"], expected);
+            };
+            around(&alert(r#"{{ "a" | query | len }}"#), &[&[0], &[1, 2]]);
+            around(&alert("a slow query of {{ $labels.job | urlquery }}"), &[&[0, 1, 2]]);
+        }
     }
 }

@@ -60,6 +60,8 @@ pub struct GroupState {
     pub orphans: BTreeSet<Labels>,
     /// The last slot that was evaluated, ms.
     pub last_slot: Option<i64>,
+    /// The slot whose alerts could not be read when the group was taken over.
+    pub unread_slot: Option<i64>,
 }
 
 impl GroupState {

@@ -25,6 +25,10 @@ pub struct Group {
     pub tenant: TenantId,
     /// The file it stands in, or the namespace.
     pub file: String,
+    /// What identifies that file or namespace in the whole cluster, however this node spells it.
+    pub source: String,
+    /// Whether a tenant stored it by the API.
+    pub stored: bool,
     /// Its name there.
     pub name: String,
     /// How often it is evaluated, ms; positive.
@@ -109,6 +113,23 @@ impl Rule {
         matches!(self.kind, RuleKind::Alerting { .. })
     }
 
+    /// Its labels and annotations.
+    pub(crate) fn texts(&self) -> impl Iterator<Item = &Text> {
+        let annotations = match &self.kind {
+            RuleKind::Recording => &[][..],
+            RuleKind::Alerting { annotations, .. } => annotations,
+        };
+        self.labels.iter().chain(annotations).map(|(_, text)| text)
+    }
+
+    /// Its `keep_firing_for`, ms.
+    pub(crate) fn keep_firing(&self) -> i64 {
+        match self.kind {
+            RuleKind::Recording => 0,
+            RuleKind::Alerting { keep_firing, .. } => keep_firing,
+        }
+    }
+
     /// Whether it goes on with the state of `other` after a reload: same name, kind and labels.
     pub(crate) fn continues(&self, other: &Self) -> bool {
         (&self.name, &self.labels, self.is_alerting()) == (&other.name, &other.labels, other.is_alerting())
@@ -130,7 +151,10 @@ impl PartialEq for Rule {
 impl PartialEq for Group {
     fn eq(&self, other: &Self) -> bool {
         let key = |g: &Self| (g.interval, g.query_offset, g.limit);
-        self.id() == other.id() && key(self) == key(other) && self.rules == other.rules
+        self.id() == other.id()
+            && self.file == other.file
+            && key(self) == key(other)
+            && self.rules == other.rules
     }
 }
 
@@ -150,6 +174,8 @@ impl Group {
             Ok(Self {
                 tenant: TenantId::anonymous(),
                 file: file.to_owned(),
+                source: file.to_owned(),
+                stored: false,
                 name: spec.name.clone(),
                 interval: if spec.interval > 0 { spec.interval } else { defaults.interval },
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
@@ -167,19 +193,49 @@ impl Group {
         Self { tenant, ..self }
     }
 
-    /// What tells it from all others: tenant, file and name.
+    /// The same group with another [`Group::source`].
+    #[must_use]
+    pub fn identified_by(self, source: String) -> Self {
+        Self { source, ..self }
+    }
+
+    /// What tells it from all others: tenant, source and name.
     pub fn id(&self) -> (&str, &str, &str) {
-        (self.tenant.as_str(), &self.file, &self.name)
+        (self.tenant.as_str(), &self.source, &self.name)
     }
 
     /// A hash of its id, the same on every node.
     pub(crate) fn hash(&self) -> u128 {
         let id = Labels::from_pairs([
-            ("file", self.file.as_str()),
+            ("file", self.source.as_str()),
             ("name", &self.name),
             ("tenant", self.tenant.as_str()),
         ]);
         id.unwrap_or_else(|_| Labels::empty()).hash128()
+    }
+
+    /// A hash of all that decides its results, to compare nodes by.
+    pub fn digest(&self) -> u128 {
+        let rules = self.rules.iter().map(|rule| {
+            let timing = match &rule.kind {
+                RuleKind::Recording => None,
+                RuleKind::Alerting { hold, keep_firing, annotations } => {
+                    Some((hold, keep_firing, annotations.iter().map(|(name, _)| name).collect::<Vec<_>>()))
+                }
+            };
+            let texts: Vec<&str> = rule.texts().map(Text::as_str).collect();
+            let names: Vec<&String> = rule.labels.iter().map(|(name, _)| name).collect();
+            (&rule.name, &rule.expr, names, timing, texts)
+        });
+        let all =
+            (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
+        Labels::empty().with("group", &format!("{all:?}")).hash128()
+    }
+
+    /// The slot at which an alert of `rule` fires that is active since `active_at`.
+    pub(crate) fn fired_at(&self, rule: &Rule, active_at: i64) -> i64 {
+        let RuleKind::Alerting { hold, .. } = rule.kind else { return active_at };
+        active_at + (hold + self.interval - 1) / self.interval * self.interval
     }
 
     /// The last moment up to `now_ms` at which it is due. Groups are spread over their interval by a hash of their id, so that

@@ -81,6 +81,10 @@ pub trait Board: Send + Sync {
     /// Counts on whenever something of it may have changed.
     fn changes(&self) -> watch::Receiver<u64>;
 
+    /// Whether the cluster accepted samples at `at` (ms), as far as this node or another one saw. If it did not, senders may
+    /// still hold the samples of that time.
+    fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool>;
+
     /// Asks another node for what it shows of the groups that it evaluates: [`crate::Manager::told`] there.
     fn ask(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

@@ -12,6 +12,9 @@ use crate::templates::{Answers, Surroundings, Text, Tools};
 /// A resolved alert is kept and sent again for so long, ms: the Alertmanager may have missed it.
 const RESOLVED_RETENTION: i64 = 15 * 60 * 1000;
 
+/// For how many resend periods an alert is valid: two evaluations or two deliveries may fail before it is taken for resolved.
+pub(crate) const VALID_PERIODS: i64 = 4;
+
 /// What an alert is at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AlertState {
@@ -325,8 +328,7 @@ fn due(rule: &Rule, alerts: &mut BTreeMap<Labels, Alert>, moment: Moment, interv
             labels: labels.clone(),
             annotations: alert.annotations.clone(),
             starts_at: alert.fired_at.unwrap_or(alert.active_at),
-            // Two evaluations or two deliveries may fail before it is taken for resolved.
-            ends_at: alert.resolved_at.unwrap_or(slot + 4 * interval.max(resend_delay)),
+            ends_at: alert.resolved_at.unwrap_or(slot + VALID_PERIODS * interval.max(resend_delay)),
             expr: rule.expr.clone(),
             evaluated_at: slot,
         });

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use model::seam::{RejectReason, WriteBatch};
@@ -14,6 +15,9 @@ use crate::group::{Computed, Due, Running};
 use crate::sample::SampleValue;
 use crate::step::Notice;
 use crate::templates::Surroundings;
+
+/// The label by which alerts are routed to their tenant.
+const TENANT: &str = "tenant";
 
 type Samples = Vec<(Labels, SampleValue)>;
 
@@ -31,6 +35,7 @@ impl Running {
     /// Makes the effects of evaluations take place that do not depend on each other. Gives how many samples they made.
     pub(crate) async fn store(&self, computed: Vec<Computed>, due: Due, around: &Surroundings) -> usize {
         let timestamp = due.slot - self.group.query_offset;
+        self.evaluated_at.store(due.slot, Ordering::Relaxed);
         let (mut notices, mut writing) = (Vec::new(), Vec::with_capacity(computed.len()));
         for Computed { index, at, took, outcome } in computed {
             let (samples, ended) = (Vec::new(), Vec::new());
@@ -40,7 +45,7 @@ impl Running {
                 Ok(outcome) => {
                     self.rules[index].lock().0 = outcome.state;
                     let told = outcome.notices.into_iter();
-                    notices.extend(told.map(|notice| with_external(notice, around, &self.group.tenant)));
+                    notices.extend(told.map(|notice| with_external(notice, around, self.tenant_label())));
                     (one.samples, one.ended) = (outcome.samples, outcome.ended);
                     one.error = outcome.error.unwrap_or_default();
                 }
@@ -64,6 +69,15 @@ impl Running {
             self.report(index, at, took, due.slot, error);
         }
         count
+    }
+
+    /// The tenant that the label `tenant` of its alerts must name; `None` where that is a label like any other: without tenancy,
+    /// and in the operator's files as long as the default tenant has no name.
+    pub(crate) fn tenant_label(&self) -> Option<&TenantId> {
+        let group = &self.group;
+        let is_tenants =
+            group.tenant != TenantId::anonymous() || group.stored && self.shared.settings.tenancy;
+        is_tenants.then_some(&group.tenant)
     }
 
     /// Stores the samples, and notes the series that rules have now.
@@ -146,13 +160,26 @@ impl Running {
     }
 }
 
-/// The alert with the server's external labels and its tenant, where it has none of these names itself.
-fn with_external(mut notice: Notice, around: &Surroundings, tenant: &TenantId) -> Notice {
-    let tenant = (*tenant != TenantId::anonymous()).then_some(("tenant", tenant.as_str()));
+/// The alert with the server's external labels, where it has none of these names itself, and with its tenant.
+///
+/// Routes and inhibition separate tenants by the label `tenant`, so neither a series nor a rule decides it. Their value becomes
+/// `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous tenant get the label only in the place of another value.
+pub(crate) fn with_external(mut notice: Notice, around: &Surroundings, tenant: Option<&TenantId>) -> Notice {
     let mut builder = LabelsBuilder::from_labels(&notice.labels);
-    for (name, value) in around.external_labels.iter().chain(tenant) {
-        if notice.labels.get(name).is_none() {
-            builder.set(name, value);
+    for (name, value) in around.external_labels.iter().filter(|(name, _)| notice.labels.get(name).is_none()) {
+        builder.set(name, value);
+    }
+    if let Some(tenant) = tenant {
+        let other = notice.labels.get(TENANT).filter(|own| *own != tenant.as_str());
+        if let Some(other) = other {
+            let mut name = format!("exported_{TENANT}");
+            while notice.labels.get(&name).is_some() {
+                name.insert_str(0, "exported_");
+            }
+            builder.set(&name, other);
+        }
+        if other.is_some() || *tenant != TenantId::anonymous() {
+            builder.set(TENANT, tenant.as_str());
         }
     }
     notice.labels = builder.build().unwrap_or(notice.labels);

@@ -112,6 +112,12 @@ impl Text {
         self.template.is_some()
     }
 
+    /// Whether expanding it may run a query. Errs on the side of yes: the word may stand between two actions.
+    pub(crate) fn may_query(&self) -> bool {
+        let actions = self.text.find("{{").map_or("", |first| &self.text[first..]);
+        self.is_template() && actions.split(|c: char| !c.is_alphanumeric()).any(|word| word == "query")
+    }
+
     /// The text for one alert. What goes wrong stands in the text itself, as upstream has it: better a broken annotation than
     /// no alert.
     pub(crate) fn expand(&self, data: &Value, tools: &Tools<'_>) -> String {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::group::{Due, Running};
-use crate::restore::GroupState;
+use crate::rule::Group;
 use crate::share::{Progress, progress_key};
 
 /// The most slots before a group was taken over that are made up for, and the most that come while that is done.
@@ -18,6 +18,8 @@ const SHORT_OUTAGE: i64 = 5 * 60_000;
 const NOTED: Duration = Duration::from_secs(3);
 /// Others go on with the groups of a node that is silent for longer than this.
 const MISSED: Duration = Duration::from_secs(2);
+/// An evaluation that starts later than this after its slot, ms, makes up for a missed one.
+const LATE: i64 = 1_000;
 /// Between two looks at a group that another node is not done with.
 const LOOK: Duration = Duration::from_secs(1);
 
@@ -38,6 +40,8 @@ enum Claim {
     Lost,
     /// The table could not be changed in time.
     Late,
+    /// Ingestion was unavailable at the slot.
+    InOutage,
 }
 
 impl Running {
@@ -57,7 +61,10 @@ impl Running {
             let Some(start) = self.take_over().await else { continue };
             self.measure();
             self.is_here.store(true, Ordering::Relaxed);
-            self.evaluate_slots(start).await;
+            tokio::select! {
+                () = self.evaluate_slots(start) => {}
+                never = self.renew_alerts() => match never {},
+            }
             if !self.stop.is_cancelled() {
                 self.is_here.store(false, Ordering::Relaxed);
                 self.forget();
@@ -66,7 +73,7 @@ impl Running {
     }
 
     /// Whether this node is to evaluate the group.
-    fn is_mine(&self) -> bool {
+    pub(crate) fn is_mine(&self) -> bool {
         self.shared.roster.borrow().is_of(self.group.hash(), self.shared.board.me())
     }
 
@@ -113,11 +120,11 @@ impl Running {
             }
             let first = group.slot_before(progress.slot) + if progress.done { group.interval } else { 0 };
             let is_seen = first > since;
+            let last = first - group.interval;
             if !is_seen && present - first > SHORT_OUTAGE {
-                self.set_state(GroupState::new(group, false));
+                self.resume_kept_only(last, present - first).await;
                 return Some(anew);
             }
-            let last = first - group.interval;
             // What is remembered need not be what the rules say now: after a reload before the first slot here, or when the one
             // that took the group over did not end a slot.
             let remembers = self.last_slot() == Some(last);
@@ -152,7 +159,7 @@ impl Running {
         let Start { mut known, mut slot, present } = start;
         let mut roster = self.shared.roster.subscribe();
         let me = self.shared.board.me();
-        let mut count = 0u64;
+        let (mut count, mut skipped) = (0u64, 0u64);
         loop {
             loop {
                 let wait = slot - clock.now_ms();
@@ -173,9 +180,15 @@ impl Running {
             let is_begun = known.is_some_and(|known| known.slot == slot && !known.done);
             let until = slot.max(clock.now_ms()) + interval;
             let claimed = clock.monotonic();
-            match self.claim(&mut known, slot, until).await {
+            match self.claim_new(&mut known, slot, until).await {
                 Claim::Made => {
+                    if skipped > 0 {
+                        let Group { file, name, .. } = &self.group;
+                        let evaluations = std::mem::take(&mut skipped);
+                        tracing::warn!(%file, group = %name, evaluations, "evaluations were skipped: ingestion was unavailable at their time");
+                    }
                     tracing::debug!(group = %self.group.name, slot, "a slot begins");
+                    self.resume_unread().await;
                     self.evaluate(Due { slot, until, is_begun, claimed }).await;
                     known = self.end_slot(known).await;
                     count += 1;
@@ -186,6 +199,10 @@ impl Running {
                 }
                 Claim::Lost => return,
                 Claim::Late => self.count_missed(1),
+                Claim::InOutage => {
+                    skipped += 1;
+                    self.count_missed(1);
+                }
             }
             if self.stop.is_cancelled() || !self.is_mine() {
                 return;
@@ -203,6 +220,23 @@ impl Running {
             // Positive.
             self.shared.metrics.missed.get_or_create(&self.label).inc_by(slots.unsigned_abs());
             self.shared.metrics.iterations.get_or_create(&self.label).inc_by(slots.unsigned_abs());
+        }
+    }
+
+    /// Whether `slot` is past and fell into an outage of ingestion. Evaluating it now would miss the samples that senders have
+    /// yet to deliver, and a gap is better than a wrong value.
+    pub(crate) async fn is_in_outage(&self, slot: i64) -> bool {
+        self.shared.clock.now_ms() - slot > LATE && !self.shared.board.was_ingesting(slot).await
+    }
+
+    /// Claims `slot` unless it fell into an outage, which may also be what the claim has waited for.
+    async fn claim_new(&self, known: &mut Option<Progress>, slot: i64, until: i64) -> Claim {
+        if self.is_in_outage(slot).await {
+            return Claim::InOutage;
+        }
+        match self.claim(known, slot, until).await {
+            Claim::Made if self.is_in_outage(slot).await => Claim::InOutage,
+            claim => claim,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Several nodes over one table and one store, with a clock that is made.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use model::seam::fake::{MemorySource, RecordingSink};
 use model::seam::{
@@ -20,8 +21,11 @@ use crate::templates::metric_text;
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;
 use crate::{
-    AlertSink, Board, Defaults, Group, LastSample, Manager, Notice, Queries, Sample, Settings, Surroundings,
+    AlertSink, Board, Defaults, LastSample, Manager, Notice, Queries, Sample, Settings, Surroundings,
 };
+
+#[path = "outage_test.rs"]
+mod outage;
 
 const START: i64 = 1_700_000_000_000;
 const SECOND: Duration = Duration::from_secs(1);
@@ -58,6 +62,11 @@ struct World {
     pace: Mutex<Duration>,
     /// A node that has no answer when it notes a slot so (the last word), and whether that is noted all the same.
     unanswered: Mutex<Option<(u64, &'static str, bool)>>,
+    /// When no samples were accepted, ms.
+    outage: Mutex<Range<i64>>,
+    /// Until when expressions fail, ms.
+    failing: Mutex<i64>,
+    resend_delay: Mutex<i64>,
 }
 
 impl Queries for World {
@@ -68,6 +77,9 @@ impl Queries for World {
         time: i64,
         _: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
+        if self.clock.now_ms() < *self.failing.lock() {
+            return Box::pin(async { Err(Failure::unavailable("no quorum", SECOND)) });
+        }
         let answer = Promql.instant(&self.data.lock(), expr, time, 60_000).map_err(Failure::invalid);
         Box::pin(async move {
             let (stuck, pace) = (self.stuck.lock().take(), *self.pace.lock());
@@ -187,6 +199,10 @@ impl Board for Seat {
         self.0.version.subscribe()
     }
 
+    fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool> {
+        Box::pin(async move { !self.0.outage.lock().contains(&at) })
+    }
+
     fn ask(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let told = self.0.shown.lock().get(&peer.node).map(|manager| manager.told());
         Box::pin(async move { told.ok_or_else(|| Failure::unavailable("gone", SECOND)) })
@@ -213,13 +229,16 @@ impl World {
             clock: Arc::new(Ticks(Instant::now())),
             pace: Mutex::new(Duration::from_millis(5)),
             unanswered: Mutex::default(),
+            outage: Mutex::default(),
+            failing: Mutex::default(),
+            resend_delay: Mutex::new(3_600_000),
         })
     }
 
     /// A node comes: its rules run.
     async fn join(self: &Arc<Self>, node: u64, life: u64, rules: &str) -> Arc<Manager> {
         let peer = Peer { node, life, since: self.clock.now_ms() };
-        let settings = Settings { resend_delay: 3_600_000, ..Settings::default() };
+        let settings = Settings { resend_delay: *self.resend_delay.lock(), ..Settings::default() };
         let this = || Arc::clone(self);
         let seat = Arc::new(Seat(this(), peer));
         let clock = Arc::clone(&self.clock) as Arc<dyn Clock>;

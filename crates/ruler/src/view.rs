@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use model::Labels;
 
-use crate::step::AlertState;
+use crate::step::{Alert, AlertState};
 
 /// How the last evaluation of a rule went.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -103,4 +103,17 @@ pub struct AlertView {
     pub keep_firing_since: Option<i64>,
     /// The value of the expression.
     pub value: f64,
+}
+
+impl AlertView {
+    pub(crate) fn of(labels: &Labels, alert: &Alert) -> Self {
+        Self {
+            labels: labels.clone(),
+            annotations: alert.annotations.clone(),
+            state: alert.state,
+            active_at: alert.active_at,
+            keep_firing_since: alert.keep_firing_since,
+            value: alert.value,
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! The views of groups as bytes, for other nodes.
+//! The views of groups and alerts as bytes, for other nodes and for the records of `keep_firing`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 const VERSION: u8 = 1;
 
 /// A value that has bytes. Reading takes them off the front; `None` when they are damaged.
-trait Wire: Sized {
+pub(crate) trait Wire: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn take(input: &mut &[u8]) -> Option<Self>;
 }
@@ -159,18 +159,18 @@ impl<T: Wire> Wire for Vec<T> {
     }
 }
 
-/// The bytes of `groups`.
-pub(crate) fn encode(groups: &Vec<GroupView>) -> Vec<u8> {
+/// The bytes of `value`.
+pub(crate) fn encode(value: &impl Wire) -> Vec<u8> {
     let mut out = vec![VERSION];
-    groups.put(&mut out);
+    value.put(&mut out);
     out
 }
 
 /// Reads them back; `None` when they are damaged, or of another version.
-pub(crate) fn decode(bytes: &[u8]) -> Option<Vec<GroupView>> {
+pub(crate) fn decode<T: Wire>(bytes: &[u8]) -> Option<T> {
     let (&VERSION, mut rest) = bytes.split_first()? else { return None };
-    let groups = Wire::take(&mut rest)?;
-    rest.is_empty().then_some(groups)
+    let value = T::take(&mut rest)?;
+    rest.is_empty().then_some(value)
 }
 
 #[cfg(test)]
@@ -220,9 +220,9 @@ mod tests {
         let bytes = encode(&groups);
         assert_eq!(decode(&bytes), Some(groups));
         for cut in 0..bytes.len() {
-            assert_eq!(decode(&bytes[..cut]), None, "cut at {cut}");
+            assert_eq!(decode::<Vec<GroupView>>(&bytes[..cut]), None, "cut at {cut}");
         }
         // A count that no memory would hold.
-        assert_eq!(decode(&[VERSION, 255, 255, 255, 255]), None);
+        assert_eq!(decode::<Vec<GroupView>>(&[VERSION, 255, 255, 255, 255]), None);
     }
 }

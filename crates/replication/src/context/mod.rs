@@ -52,6 +52,15 @@ pub(crate) struct Setup {
     pub(crate) address: String,
 }
 
+/// What the comparison of the nodes' configurations has found; it is shown with the cluster's status.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Findings {
+    /// The settings in which each node differs: key, its value, the cluster's.
+    pub drift: BTreeMap<NodeId, Vec<(String, String, String)>>,
+    /// What else an operator should know, a sentence each.
+    pub notes: Vec<String>,
+}
+
 /// What all parts of a node share.
 pub(crate) struct Context {
     pub(crate) node: NodeId,
@@ -81,6 +90,7 @@ pub(crate) struct Context {
     pub(crate) map: Arc<ArcSwap<ShardMap>>,
     /// What this node's own flags say of the settings that must agree.
     pub(crate) own: Mutex<BTreeMap<String, String>>,
+    pub(crate) findings: Mutex<Findings>,
     /// Why this node belongs to no cluster yet, or may not any more.
     pub(crate) waits_for: Mutex<String>,
     /// Why it cannot belong to its cluster, if it cannot.
@@ -139,6 +149,7 @@ impl Context {
             cluster: ArcSwapOption::empty(),
             map: Arc::new(ArcSwap::from_pointee(unknown)),
             own: Mutex::new(own),
+            findings: Mutex::default(),
             waits_for: Mutex::new("starting".to_owned()),
             membership_failure: Mutex::default(),
             stopping: AtomicBool::new(false),
@@ -186,6 +197,18 @@ impl Context {
                 Err(LeadError::Failed(Failure::internal(what)))
             }
         }
+    }
+
+    /// The settings in which `node`, whose flags say `own`, differs from the cluster: key, its value, the cluster's.
+    pub(crate) fn drift(
+        &self,
+        cluster: &Cluster,
+        node: NodeId,
+        own: &BTreeMap<String, String>,
+    ) -> Vec<(String, String, String)> {
+        let mut drift = cluster.settings.drift(own);
+        drift.extend(self.findings.lock().drift.get(&node).into_iter().flatten().cloned());
+        drift
     }
 
     /// This node as it introduces itself.

@@ -4,7 +4,7 @@
 //! replica whenever the meta state places one here. Each answers as soon as it is ready. Until the cluster is known the
 //! shard map is one of epoch 0, under which nothing is written or read.
 //!
-//! Below: [`seams`] (what other crates ask), [`status`], [`operator`] and [`retention`] (what people see and change),
+//! Below: [`seams`] (what other crates ask), [`status`], [`health`], [`operator`] and [`retention`] (what people see and change),
 //! [`peer_service`] and [`answer`] (what other nodes ask); in the background [`reconcile`] (groups are brought to what the meta
 //! state says), [`moves`] (which copies move), [`hibernate`], [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover`] (data folders made from
 //! others); [`stop`].
@@ -45,6 +45,7 @@ use crate::{ReplicationError, duties};
 
 mod answer;
 mod connectivity;
+mod health;
 mod hibernate;
 pub(crate) mod moves;
 mod operator;

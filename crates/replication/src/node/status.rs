@@ -98,7 +98,12 @@ impl ClusterView for Replication {
     }
 
     fn notes(&self) -> Vec<String> {
-        membership::notes(&self.parts.membership)
+        let found = self.parts.context.findings.lock().notes.clone();
+        let quorum = self.has_lost_quorum().then(|| {
+            "Quorum lost: this node reaches no majority of the replicas of the meta group or of a shard."
+                .to_owned()
+        });
+        quorum.into_iter().chain(found).chain(membership::notes(&self.parts.membership)).collect()
     }
 
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
@@ -181,7 +186,7 @@ async fn gather(local: &LocalShards) -> ClusterStatus {
             stores: member.stores(),
             drained: cluster.drained.contains(node),
             disk_full: told.get(node).and_then(Option::as_ref).is_some_and(OwnStatus::is_full),
-            drift: cluster.settings.drift(&member.own),
+            drift: context.drift(&cluster, *node, &member.own),
         })
         .collect();
     ClusterStatus {

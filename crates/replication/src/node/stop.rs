@@ -29,18 +29,23 @@ impl Replication {
     /// log is closed. Returns within 25 s: a step that hangs is given up and named in the error. Nothing acknowledged is lost
     /// by that, since it is in the log, which the next start reads. Idempotent.
     pub async fn shutdown(&self) -> Result<(), Failure> {
+        self.shutdown_within(STOP).await
+    }
+
+    /// The same within `limit`, of which waiting for other nodes takes half at most.
+    pub async fn shutdown_within(&self, limit: Duration) -> Result<(), Failure> {
         if self.parts.context.stopping.swap(true, Ordering::SeqCst) {
             return Ok(());
         }
         let step = Mutex::new("");
-        match timeout(STOP, self.stop_in_order(|now| *step.lock() = now)).await {
+        match timeout(limit, self.stop_in_order(HAND_OVER.min(limit / 4), |now| *step.lock() = now)).await {
             Ok(result) => result,
             Err(_) => {
                 self.given_up.store(true, Ordering::Relaxed);
                 // Whoever is last to let go of it would wait for what hangs.
                 std::mem::forget(Arc::clone(&self.parts));
                 let reason = format!(
-                    "{} did not end within {STOP:?} in all and is given up; what was acknowledged is in the log, and the \
+                    "{} did not end within {limit:.0?} in all and is given up; what was acknowledged is in the log, and the \
                      next start takes a little longer for it",
                     step.lock()
                 );
@@ -49,13 +54,13 @@ impl Replication {
         }
     }
 
-    async fn stop_in_order(&self, step: impl Fn(&'static str)) -> Result<(), Failure> {
+    async fn stop_in_order(&self, patience: Duration, step: impl Fn(&'static str)) -> Result<(), Failure> {
         step("answering writes");
         // Writes that are stuck are told by the stop of their group.
-        let _ = timeout(HAND_OVER, self.parts.local.waiting.drained()).await;
+        let _ = timeout(patience, self.parts.local.waiting.drained()).await;
         step("handing leaderships over");
         // Where nobody can take them, others elect once this node is silent.
-        let _ = timeout(HAND_OVER, hand_over_all(&self.parts.local)).await;
+        let _ = timeout(patience, hand_over_all(&self.parts.local)).await;
         if !self.parts.context.config.stores {
             step("leaving the cluster");
             // Where that does not succeed the cluster forgets this node after a while.

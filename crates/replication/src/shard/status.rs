@@ -104,7 +104,7 @@ pub(crate) fn measure(local: &LocalShards) {
     let gauge = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
     let metrics = &context.metrics;
     metrics.members.set(gauge(cluster.members.len()));
-    metrics.settings_drift.set(gauge(cluster.settings.drift(&context.own.lock()).len()));
+    metrics.settings_drift.set(gauge(context.drift(&cluster, context.node, &context.own.lock()).len()));
     let stopped = local.restarts.shards();
     let (mut leads, mut leaderless, mut short) = (0, stopped.len(), 0);
     for (shard, group) in context.running_shards() {

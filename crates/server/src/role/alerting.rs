@@ -39,14 +39,16 @@ pub(super) struct Prepared {
     config: Config,
     texts: Texts,
     callers: Callers,
+    /// What nodes compare it by; `None` without a configuration.
+    pub(super) digest: Option<String>,
 }
 
 impl Alerting {
-    /// Begins with the first configuration, if this node `may` do the alerting. `duties` are those of the cluster. Must be called
+    /// Begins with the first configuration, while this node `may` do the alerting. `duties` are those of the cluster. Must be called
     /// inside a runtime.
     pub(super) fn new(
         flags: &ServeFlags,
-        may: bool,
+        may: tokio::sync::watch::Receiver<bool>,
         duties: Duties,
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
@@ -90,7 +92,8 @@ impl Alerting {
             tracing::warn!(setting = %what, "not active yet in the alertmanager file");
         }
         let callers = self.senders.read(&config)?;
-        Ok(Prepared { config, texts, callers })
+        let digest = super::agreement::alertmanager_digest(loaded, &config.templates);
+        Ok(Prepared { config, texts, callers, digest })
     }
 
     /// Makes a configuration the one in force.

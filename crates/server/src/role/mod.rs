@@ -1,7 +1,9 @@
 //! What a process runs: a `node` of a cluster with some or all `roles`, or an `agent`, which only sends on.
 
 mod agent;
+mod agreement;
 mod alerting;
+mod availability;
 pub(crate) mod features;
 mod federation;
 mod node;

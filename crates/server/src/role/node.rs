@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use api::web::WebSource;
-use api::{Notifications, ReadyState, RuntimeInfo, Settings};
+use api::{Notifications, Readiness, ReadyState, RuntimeInfo, Settings};
 use arc_swap::ArcSwap;
 use ingest::Ingest;
 use model::regex::Regex;
@@ -21,14 +21,15 @@ use prometheus_client::registry::Registry;
 use query::Frontend;
 use replication::Replication;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::agreement::Agreement;
+use super::availability::Availability;
 use super::federation::Regions;
 use super::operator::Operator;
 use super::process::ReloadState;
 use super::roles::Roles;
-use super::rules::Rules;
+use super::rules::{Cluster, Rules};
 use super::scraping::Scraping;
 use super::sending::Sending;
 use super::start::{self, Opened, config_file, load};
@@ -38,12 +39,17 @@ use crate::flags::{Millis, ServeFlags};
 
 mod interface;
 mod retention;
+mod stop;
 
 /// The configuration in force, and how another takes its place.
 struct Configuration {
     flags: ServeFlags,
     roles: Roles,
     current: ArcSwap<Loaded>,
+    /// Held while a configuration is applied.
+    applying: tokio::sync::Mutex<()>,
+    agreement: Arc<Agreement>,
+    readiness: Arc<Readiness>,
     scraper: Arc<scrape::Manager>,
     scraping: Arc<Scraping>,
     rules: Arc<Rules>,
@@ -82,6 +88,7 @@ impl Configuration {
     }
 
     async fn apply(&self) -> Result<(), String> {
+        let _applying = self.applying.lock().await;
         let mut loaded = load(&self.flags, &self.web).map_err(|e| e.to_string())?;
         self.operator.add_to(&mut loaded);
         if let Some(name) = self.replication.name_among_others() {
@@ -99,11 +106,7 @@ impl Configuration {
         })?;
         self.sending.apply(receivers).await?;
         self.regions.apply(&loaded.isobar.regions);
-        let mut scrape = loaded.scrape.clone();
-        if !self.roles.scrape {
-            scrape.jobs.clear();
-        }
-        self.scraper.apply(scrape).await.map_err(|e| e.to_string())?;
+        self.apply_jobs(&loaded).await?;
         self.scraping.join(&self.scraper);
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
         self.rules.apply(rules, &self.scraper).await;
@@ -111,36 +114,40 @@ impl Configuration {
         self.replication.ask_settings(retention::asked(&self.flags, &loaded));
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
         self.operator.want(loaded.isobar.operator.as_ref());
+        self.agreement.update(&loaded, &self.rules);
         self.current.store(Arc::new(loaded));
         Ok(())
     }
 
-    /// Ends everything in an order in which nothing is lost.
-    async fn shut_down(
-        &self,
-        server: JoinHandle<std::io::Result<()>>,
-        drained: &CancellationToken,
-        again: bool,
-    ) -> Result<()> {
-        tracing::info!("stopping: no new scrapes and requests, then everything is flushed");
-        if !again {
-            super::notify::tell("STOPPING=1");
+    /// Has the scraper run the jobs of `loaded` that are this node's business.
+    async fn apply_jobs(&self, loaded: &Loaded) -> Result<(), String> {
+        let mut scrape = loaded.scrape.clone();
+        if !self.roles.scrape || *self.agreement.suspended().borrow() {
+            scrape.jobs.clear();
         }
-        self.notifications.set(STOPPING, true, self.clock.now_ms());
-        // Others go on with its targets before it stops.
-        self.scraper.leave().await;
-        self.scraper.shutdown().await;
-        self.rules.shutdown().await;
-        self.notifications.close();
-        drained.cancel();
-        server.await.context("the HTTP server")?.context("the HTTP server")?;
-        self.sending.shutdown().await;
-        self.replication.shutdown().await.context("flushing and closing the node's groups")?;
-        tracing::info!("stopped");
-        Ok(())
+        self.scraper.apply(scrape).await.map_err(|e| e.to_string())
     }
 
-    /// Loads the file again whenever it changes, where a flag asks for that, and when objects change that it names. Never ends.
+    /// Stops and resumes scrape jobs and rule files as this node's default tenant differs from the cluster's or agrees. Never ends.
+    async fn follow_suspension(&self) -> Infallible {
+        let mut suspended = self.agreement.suspended();
+        loop {
+            suspended.mark_unchanged();
+            {
+                let _applying = self.applying.lock().await;
+                if let Err(error) = self.apply_jobs(&self.current.load_full()).await {
+                    tracing::error!(%error, "cannot apply the scrape jobs");
+                }
+                self.rules.apply_again().await;
+            }
+            if suspended.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Loads the file again whenever it changes, where a flag asks for that, and when objects change that it names; compares
+    /// it with those of the other nodes. Never ends.
     async fn follow_changes(&self) -> Infallible {
         let file = async {
             if self.flags.auto_reload
@@ -154,6 +161,8 @@ impl Configuration {
         tokio::select! {
             never = file => never,
             never = self.operator.follow(|| self.reload()) => never,
+            never = self.follow_suspension() => never,
+            never = self.agreement.follow(|| self.agreement.update(&self.current.load(), &self.rules)) => never,
         }
     }
 }
@@ -217,23 +226,28 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         Arc::new(scrape::Manager::new(options, Arc::clone(&sink), Arc::clone(&clock), &mut registry));
     let scraping = Scraping::new(&replication);
     scraper.share(Arc::clone(&scraping) as _);
+    let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
+    let shown = (Arc::clone(&readiness), Arc::clone(&notifications));
+    let agreement = Agreement::new(&replication, &flags, roles, &settings, shown, &mut registry);
+    let cluster = Cluster {
+        duties: replication.duties(),
+        clock: replication.agreed_clock(),
+        availability: Availability::start(&replication, Arc::clone(&notifications)),
+        may_alert: agreement.may_alert(),
+        suspended: agreement.suspended(),
+    };
     let tenant = settings.default_tenant.clone();
-    let rules = Rules::new(
-        &flags,
-        roles,
-        frontend.clone(),
-        Arc::clone(&sink),
-        replication.duties(),
-        replication.agreed_clock(),
-        tenant,
-        &mut registry,
-    );
+    let rules =
+        Rules::new(&flags, roles, frontend.clone(), Arc::clone(&sink), cluster, tenant, &mut registry);
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
 
     let configuration = Arc::new(Configuration {
         flags: flags.clone(),
         roles,
         current: ArcSwap::from_pointee(loaded),
+        applying: tokio::sync::Mutex::default(),
+        agreement,
+        readiness,
         scraper: Arc::clone(&scraper),
         scraping,
         rules: Arc::clone(&rules),
@@ -249,7 +263,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         ),
         replication: Arc::clone(&replication),
         state: Arc::default(),
-        notifications: Arc::default(),
+        notifications,
         web: Arc::clone(&web),
         clock: Arc::clone(&clock),
         first_seen,
@@ -282,6 +296,7 @@ async fn serve(
     super::notify::tell("READY=1");
     let started = async {
         wait_until_caught_up(replication).await;
+        configuration.agreement.begin().await;
         // The file was read well above; what can still fail is what it names (certificates, say).
         configuration.reload().await.map_err(anyhow::Error::msg)?;
         if tokio::time::timeout(retention::PATIENCE, ages_are_known).await.is_err() {
@@ -365,11 +380,24 @@ async fn wait_for_stop(
     configuration: &Arc<Configuration>,
     stop: &CancellationToken,
 ) -> Result<()> {
-    while signals.wants_reload(stop).await {
-        // The outcome is logged and counted by reload itself.
-        let _ = configuration.reload().await;
+    let wanted = tokio::sync::Notify::new();
+    // Apart, since a reload may wait for a quorum: the node must hear SIGTERM meanwhile.
+    let reloads = async {
+        loop {
+            wanted.notified().await;
+            // The outcome is logged and counted by reload itself.
+            let _ = configuration.reload().await;
+        }
+    };
+    let stopped = async {
+        while signals.wants_reload(stop).await {
+            wanted.notify_one();
+        }
+    };
+    tokio::select! {
+        () = stopped => Ok(()),
+        never = reloads => never,
     }
-    Ok(())
 }
 
 /// `global.external_labels` as a set of labels. None where the node answers for several regions: their series are not of this cluster.

@@ -5,9 +5,13 @@
 
 mod alertmanagers;
 mod board;
+mod identity;
 mod stored;
 
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use model::seam::{BoxFuture, Clock, SampleSink};
 use model::{Code, Failure, Labels, Matcher, TenantId, TimeRange};
@@ -19,14 +23,48 @@ use ruler::{Defaults, Group, LastSample, Notice, Sample, SampleValue, Settings, 
 
 use self::alertmanagers::Alertmanagers;
 use self::board::Board;
+use self::identity::{RuleFile, Spellings};
 use self::stored::Stored;
+use super::agreement::digest;
 use super::alerting::{self, Alerting, external_url};
+use super::availability::Availability;
 use super::roles::Roles;
+use super::start::config_file;
 use crate::config::Loaded;
 use crate::flags::ServeFlags;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
 /// The `User-Agent` of requests to alertmanagers.
 const USER_AGENT: &str = concat!("isobar/", env!("CARGO_PKG_VERSION"));
+
+/// How long a configuration waits for the cluster to record the identities of new rule files.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often that is tried where other nodes record files at the same moment, and the pause before a retry.
+const RECORD_TRIES: (usize, Duration) = (10, Duration::from_millis(100));
+
+/// What rules and alerting need of their cluster.
+pub(super) struct Cluster {
+    pub(super) duties: Duties,
+    /// The time on which most nodes agree.
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) availability: Arc<Availability>,
+    /// Whether this node may hold the alerting lease.
+    pub(super) may_alert: watch::Receiver<bool>,
+    /// Whether this node must not evaluate rule files.
+    pub(super) suspended: watch::Receiver<bool>,
+}
+
+/// The configuration in force, as nodes compare it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Summary {
+    /// Whether there are rule groups, in files or stored.
+    pub(super) has_groups: bool,
+    /// A digest of the groups in files, if there are any.
+    pub(super) rule_files: Option<String>,
+    /// A digest of the Alertmanager configuration, if there is one.
+    pub(super) alertmanager: Option<String>,
+}
 
 /// The rules of this node, and who is told of their alerts.
 pub(super) struct Rules {
@@ -39,32 +77,83 @@ pub(super) struct Rules {
     tenant: TenantId,
     options: ParseOptions,
     external_url: String,
+    /// The directory of the configuration file.
+    config_dir: PathBuf,
 }
 
 /// What runs: the groups of files and those that were stored over HTTP.
 struct Running {
     rules: Arc<ruler::Manager>,
     stored: Stored,
+    duties: Duties,
+    /// That of the groups in files.
+    tenant: TenantId,
+    suspended: watch::Receiver<bool>,
+    summary: Mutex<Summary>,
     /// The configuration in force; none before the first.
     files: tokio::sync::Mutex<Option<Files>>,
 }
 
 /// What a configuration says of rules.
 struct Files {
+    files: Vec<RuleFile>,
     groups: Vec<Group>,
+    /// Whether the cluster has recorded the identities of all files.
+    is_recorded: bool,
     defaults: Defaults,
     around: Surroundings,
 }
 
 impl Running {
     /// Has the manager run what there is now.
-    async fn apply(&self, files: &Files) {
+    async fn apply(&self, files: &mut Files) {
+        let spellings = self.spellings(files).await;
+        let sources = spellings.sources(&files.files);
+        let of_file = |group: &Group| {
+            let source = sources.get(group.file.as_str()).unwrap_or(&group.file).clone();
+            group.clone().identified_by(source)
+        };
+        let mut groups: Vec<Group> = files.groups.iter().map(of_file).collect();
         let stored = self.stored.groups(files.defaults).unwrap_or_else(|error| {
             tracing::error!(%error, "rule groups that were stored over HTTP cannot be read");
             Vec::new()
         });
-        let groups = files.groups.iter().cloned().chain(stored).collect();
+        {
+            let digests: BTreeSet<u128> = groups.iter().map(Group::digest).collect();
+            let mut summary = self.summary.lock();
+            summary.has_groups = !groups.is_empty() || !stored.is_empty();
+            summary.rule_files = (!groups.is_empty())
+                .then(|| format!("{} groups, {}", groups.len(), digest(&format!("{digests:?}"))));
+        }
+        if *self.suspended.borrow() {
+            groups.clear();
+        }
+        groups.extend(stored.into_iter().map(|mut group| {
+            group.stored = true;
+            if group.tenant == self.tenant {
+                group.source = spellings.of_namespace(&group.file);
+            }
+            group
+        }));
         self.rules.apply(groups, files.around.clone()).await;
+    }
+
+    /// The identities of the cluster's rule files with this node's among them; without a quorum, as this node spells them.
+    async fn spellings(&self, files: &mut Files) -> Spellings {
+        let (tries, pause) = RECORD_TRIES;
+        let deadline = tokio::time::Instant::now() + RECORD_TIMEOUT;
+        let mut spellings = Spellings::default();
+        for _ in 0..tries {
+            match Spellings::record(&self.duties, &files.files).await {
+                Ok(recorded) => (spellings, files.is_recorded) = recorded,
+                Err(error) => tracing::error!(%error, "cannot read the identities of rule files"),
+            }
+            if files.is_recorded || tokio::time::Instant::now() >= deadline {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+        }
+        spellings
     }
 
     /// Follows changes over HTTP, here or on other nodes, until the node stops.
@@ -74,11 +163,10 @@ impl Running {
         while changes.changed().await.is_ok()
             && let Some(running) = running.upgrade()
         {
-            let version = running.stored.version();
-            if version == known {
-                continue;
-            }
-            if let Some(files) = &*running.files.lock().await {
+            let version = Some((running.stored.version(), duties.get(identity::VERSION).ok().flatten()));
+            if let Some(files) = &mut *running.files.lock().await
+                && (version != known || !files.is_recorded)
+            {
                 running.apply(files).await;
                 known = version;
             }
@@ -100,21 +188,22 @@ impl Rules {
         roles: Roles,
         frontend: Frontend,
         sink: Arc<dyn SampleSink>,
-        duties: Duties,
-        clock: Arc<dyn Clock>,
+        cluster: Cluster,
         tenant: TenantId,
         registry: &mut Registry,
     ) -> Result<Self, String> {
+        let Cluster { duties, clock, availability, may_alert, suspended } = cluster;
         let settings = Settings {
             resend_delay: flags.rules_resend_delay.0,
             outage_tolerance: flags.rules_outage_tolerance.0,
             grace_period: flags.rules_grace_period.0,
             concurrency: flags.rules_concurrency,
+            tenancy: flags.tenancy,
             #[cfg(feature = "seeded_bugs")]
             forgets: super::has_bug("forgotten-for"),
         };
         let external_url = external_url(flags);
-        let alerting = Alerting::new(flags, roles.alert, duties.clone(), &clock, registry);
+        let alerting = Alerting::new(flags, may_alert, duties.clone(), &clock, registry);
         let options = frontend.config().parser;
         let queries = Arc::new(Queries(frontend));
         let outside = Arc::new(Alertmanagers::new(flags, Arc::clone(&clock), registry));
@@ -123,16 +212,28 @@ impl Rules {
             alerting: alerting.clone(),
             external_url: external_url.clone(),
         };
-        let board = Arc::new(Board::new(duties.clone()).map_err(|error| error.message)?);
+        let board = Arc::new(Board::new(duties.clone(), availability).map_err(|error| error.message)?);
         let seat = Arc::clone(&board) as _;
         let rules = ruler::Manager::new(settings, queries, sink, Arc::new(told), seat, clock, registry);
         let running = Arc::new(Running {
             rules: Arc::new(rules),
             stored: Stored::new(duties.clone(), options),
+            duties: duties.clone(),
+            tenant: tenant.clone(),
+            suspended,
+            summary: Mutex::default(),
             files: tokio::sync::Mutex::default(),
         });
         tokio::spawn(Running::follow(Arc::downgrade(&running), duties));
-        Ok(Self { running, board, evaluates: roles.rule, outside, alerting, tenant, options, external_url })
+        let config_dir =
+            config_file(flags).as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
+        let evaluates = roles.rule;
+        Ok(Self { running, board, evaluates, outside, alerting, tenant, options, external_url, config_dir })
+    }
+
+    /// The configuration in force, as nodes compare it.
+    pub(super) fn summary(&self) -> Summary {
+        self.running.summary.lock().clone()
     }
 
     /// What the API shows and changes.
@@ -167,7 +268,9 @@ impl Rules {
             );
         }
         files.sort();
-        files.dedup();
+        // Patterns may spell one file differently.
+        let mut seen = BTreeSet::new();
+        files.retain(|file| seen.insert(file.canonicalize().unwrap_or_else(|_| file.clone())));
         let global = &loaded.global;
         let defaults =
             Defaults { interval: global.evaluation_interval, query_offset: global.rule_query_offset };
@@ -186,13 +289,20 @@ impl Rules {
             external_labels,
             show_histogram: Some(ruler::unit::histogram_literal),
         };
-        Ok(Prepared { files: Files { groups, defaults, around }, outside, alerting })
+        let titled = loaded.rule_texts.iter().map(|(title, _)| RuleFile::titled(title));
+        let files = files.iter().map(|file| RuleFile::at(file, &self.config_dir)).chain(titled).collect();
+        Ok(Prepared {
+            files: Files { files, groups, is_recorded: false, defaults, around },
+            outside,
+            alerting,
+        })
     }
 
     /// Makes a configuration the one in force.
     pub(super) async fn apply(&self, prepared: Prepared, scraper: &scrape::Manager) {
         // First who is told, then what there is to tell.
         self.outside.apply(prepared.outside, scraper);
+        self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
         self.alerting.apply(prepared.alerting);
         let mut files = self.running.files.lock().await;
         self.running.apply(files.insert(prepared.files)).await;
@@ -202,13 +312,18 @@ impl Rules {
         }
     }
 
+    /// Applies the configuration in force again, for when it is suspended or resumed.
+    pub(super) async fn apply_again(&self) {
+        if let Some(files) = &mut *self.running.files.lock().await {
+            self.running.apply(files).await;
+        }
+    }
+
     /// Stops: first the rules, then the notifications.
     pub(super) async fn shutdown(&self) {
         self.running.rules.shutdown().await;
         // Only now: others go on with what is done.
-        self.board.leave().await;
-        self.outside.shutdown().await;
-        self.alerting.shutdown().await;
+        tokio::join!(self.board.leave(), self.outside.shutdown(), self.alerting.shutdown());
     }
 }
 

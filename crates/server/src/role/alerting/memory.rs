@@ -19,26 +19,37 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Replicated {
     duties: Duties,
     /// Whether this node offers to do it.
-    may: bool,
+    may: watch::Receiver<bool>,
     /// The right to write, and where it is told who has it.
     held: Mutex<Option<(Lease, watch::Receiver<Option<Lease>>)>>,
 }
 
 impl Replicated {
-    pub(super) fn new(duties: Duties, may: bool) -> Self {
+    pub(super) fn new(duties: Duties, may: watch::Receiver<bool>) -> Self {
         Self { duties, may, held: Mutex::default() }
+    }
+
+    /// Returns once whether this node may hold the lease is as `wanted`; never if the node stops before.
+    async fn until_may(&self, wanted: bool) {
+        if self.may.clone().wait_for(|may| *may == wanted).await.is_err() {
+            std::future::pending::<()>().await;
+        }
     }
 }
 
 impl alert::Memory for Replicated {
     fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(async move {
-            if !self.may {
-                std::future::pending::<()>().await;
-            }
-            let mut offered = self.duties.offer(NAME);
             loop {
-                let lease = offered.wait_for(Option::is_some).await.ok().and_then(|lease| lease.clone());
+                self.until_may(true).await;
+                let mut offered = self.duties.offer(NAME);
+                let lease = tokio::select! {
+                    lease = async { offered.wait_for(Option::is_some).await.ok().and_then(|lease| lease.clone()) } => lease,
+                    () = self.until_may(false) => {
+                        self.give_back().await;
+                        continue;
+                    }
+                };
                 if lease.is_none() {
                     // The node stops.
                     std::future::pending::<()>().await;
@@ -77,7 +88,11 @@ impl alert::Memory for Replicated {
             let held = self.held.lock().clone();
             let Some((lease, mut offered)) = held else { return };
             // An error means that the node stops: then it is over as well.
-            let _ = offered.wait_for(|now| now.as_ref() != Some(&lease)).await;
+            let lost = async { drop(offered.wait_for(|now| now.as_ref() != Some(&lease)).await) };
+            tokio::select! {
+                () = lost => {}
+                () = self.until_may(false) => self.give_back().await,
+            }
         })
     }
 

@@ -50,7 +50,7 @@ impl Parts {
             not_active: Box::new(move || counted().len()),
         }));
         let registry = Arc::new(registry);
-        let (readiness, stop) = Default::default();
+        let (readiness, stop) = (Arc::clone(&configuration.readiness), CancellationToken::new());
         Self { sink, registry, metrics, settings, not_active, start_ms, readiness, stop }
     }
 }

@@ -13,14 +13,16 @@ use replication::duties::{Duties, Participant, Responder};
 use ruler::Peer;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::role::availability::Availability;
+
 /// The duty of evaluating rules, which all nodes share.
 const RULES: &str = "rules";
 /// Before the keys of rules.
 const PREFIX: &str = "rules/";
 /// How long changes are gathered.
 const GATHER: Duration = Duration::from_millis(5);
-/// The most changes in one entry.
-const MOST: usize = 2000;
+/// The most changes in one entry, and the bytes after which no more are added.
+const MOST: (usize, usize) = (2000, 1 << 20);
 
 /// A change of one key that waits for its turn.
 struct Change {
@@ -33,6 +35,7 @@ struct Change {
 /// The table of rules of this node's cluster.
 pub(super) struct Board {
     duties: Duties,
+    availability: Arc<Availability>,
     me: Peer,
     peers: watch::Receiver<Vec<Participant>>,
     changes: mpsc::UnboundedSender<Change>,
@@ -44,11 +47,11 @@ fn peer(participant: &Participant) -> Peer {
 
 impl Board {
     /// The table, on which this node does not take part yet. Must be called inside a runtime.
-    pub(super) fn new(duties: Duties) -> Result<Self, Failure> {
+    pub(super) fn new(duties: Duties, availability: Arc<Availability>) -> Result<Self, Failure> {
         let (changes, waiting) = mpsc::unbounded_channel();
         tokio::spawn(make(duties.clone(), waiting));
         let me = peer(&duties.me()?);
-        Ok(Self { peers: duties.participants(RULES), me, duties, changes })
+        Ok(Self { peers: duties.participants(RULES), me, duties, availability, changes })
     }
 
     /// Has this node evaluate rules; `rules` answers the others.
@@ -104,6 +107,10 @@ impl ruler::Board for Board {
         self.duties.changes()
     }
 
+    fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool> {
+        Box::pin(self.availability.was_ingesting(at))
+    }
+
     fn ask(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(self.duties.ask_node(NodeId(peer.node), RULES, Vec::new()))
     }
@@ -113,10 +120,15 @@ impl ruler::Board for Board {
 async fn make(duties: Duties, mut waiting: mpsc::UnboundedReceiver<Change>) {
     while let Some(first) = waiting.recv().await {
         tokio::time::sleep(GATHER).await;
-        let mut changes = vec![first];
-        while changes.len() < MOST
+        let size = |change: &Change| {
+            [&change.before, &change.after].into_iter().flatten().map(Vec::len).sum::<usize>()
+        };
+        let (mut bytes, mut changes) = (size(&first), vec![first]);
+        while changes.len() < MOST.0
+            && bytes < MOST.1
             && let Ok(next) = waiting.try_recv()
         {
+            bytes += size(&next);
             changes.push(next);
         }
         // The next ones are gathered while these are on their way.

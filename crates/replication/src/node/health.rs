@@ -1,0 +1,28 @@
+//! What the rest of the process learns of the cluster's health, and what it adds to the cluster's status.
+
+use super::Replication;
+use crate::context::Findings;
+
+impl Replication {
+    /// Whether this node belongs to a cluster and reaches no quorum of its meta group or of some shard.
+    pub fn has_lost_quorum(&self) -> bool {
+        self.duties().quorum().is_some_and(|quorum| !quorum.of_meta_group || !quorum.lost_shards.is_empty())
+    }
+
+    /// Whether samples of every shard can be stored through this node, elections aside.
+    pub fn can_ingest(&self) -> bool {
+        let context = &self.parts.context;
+        !self.has_lost_quorum() && context.failure().is_none() && !context.guard.is_full()
+    }
+
+    /// Whether `node` is a member that may hold replicas.
+    pub fn stores(&self, node: model::NodeId) -> bool {
+        let cluster = self.parts.context.cluster.load();
+        cluster.as_ref().and_then(|cluster| cluster.members.get(&node)).is_some_and(|member| member.stores())
+    }
+
+    /// Adds `findings` to the cluster's status and to this node's drift metric, in the place of those before.
+    pub fn set_findings(&self, findings: Findings) {
+        *self.parts.context.findings.lock() = findings;
+    }
+}
