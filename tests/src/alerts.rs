@@ -133,9 +133,27 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         )
     }
 
-    /// From when on each alert has fired once that was seen from its beginning, ms since 1970.
+    /// A configuration that differs from [`Alerts::config`] in tenancy, rule files and receivers, and spells the file of these
+    /// alerts differently, but treats them alike.
+    ///
+    /// # Errors
+    /// Its files cannot be written.
+    pub fn changed_config(&self) -> Result<String> {
+        let file = |name: &str| self.folder.path().join(name);
+        let receivers = std::fs::read_to_string(file("alertmanager.yml"))?;
+        std::fs::write(file("changed.yml"), receivers.replace("receivers: [", "receivers: [{name: new}, "))?;
+        std::fs::write(file("more.yml"), "groups: [{name: more, rules: [{record: more, expr: vector(1)}]}]")?;
+        let [rules, more, changed] =
+            ["./rules.yml", "more.yml", "changed.yml"].map(|name| file(name).display().to_string());
+        Ok(format!(
+            "rule_files: ['{rules}', '{more}']\nisobar: {{alertmanager_file: '{changed}', tenancy: {{enabled: true}}}}\n"
+        ))
+    }
+
+    /// From when on each alert has fired once that was seen from its beginning, and some alert since the last outage, ms since 1970.
     pub fn ripe(&self) -> i64 {
-        self.since + PERIOD + FOR + 2 * LATE
+        let after_outages = self.off.iter().map(|(_, end)| end + INTERVAL + PERIOD / ALERTS);
+        after_outages.fold(self.since + PERIOD, i64::max) + FOR + 2 * LATE
     }
 
     /// Something was done to nodes from `from` to `to`, ms since 1970; with `off` none was there for some of it.

@@ -254,6 +254,14 @@ impl Cluster {
         Ok(())
     }
 
+    /// Replaces the whole configuration file of a node, for its next start.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn replace_config(&self, at: usize, text: &str) -> Result<()> {
+        Ok(std::fs::write(self.config(at), text)?)
+    }
+
     /// Starts a node that does not run, as `how` says; returns once it answers HTTP, ready or not.
     ///
     /// # Errors

@@ -16,6 +16,8 @@ mod limits;
 mod links;
 mod overload;
 mod packets;
+mod quorum;
+mod rollout;
 
 use std::time::Duration;
 
@@ -39,8 +41,7 @@ const ROUNDS: u64 = 5;
 /// are busy.
 const REFUSAL: Duration = Duration::from_millis(2_500);
 
-/// Within which time a node ends that is told to, whatever hangs: 10 s for requests under way, 25 s for its groups, and
-/// what a busy machine needs.
+/// Within which time a node ends that is told to, whatever hangs: 30 s, and what a busy machine needs.
 const STOP: Duration = Duration::from_secs(45);
 
 /// What strace does for a disk whose every fsync takes 300 ms longer.
@@ -155,6 +156,8 @@ pub(crate) fn inflict(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::BusyReceiver => alerting::receiver(s, Manner::Busy(3)),
         Fault::CuttingReceiver => alerting::receiver(s, Manner::Cut),
         Fault::BrokenTlsReceiver => alerting::broken_tls(s),
+        Fault::QuorumLossWithAlerts => quorum::lose(s),
+        Fault::RollingConfiguration => rollout::roll(s),
     }
 }
 

@@ -182,6 +182,17 @@ fn f4_f10_partitions_and_wrong_clocks_beside_alerts_i22_to_i24() -> Result<()> {
     run("f4-f10-alerts", options, &[Fault::IsolateLeader, Fault::WrongClockNotifier])
 }
 
+#[test]
+fn f13_the_quorum_is_lost_while_alerts_fire_i23_i24() -> Result<()> {
+    let flags = vec!["--rules.alert.resend-delay=1s".to_owned()];
+    run("f13-quorum", Options { alerts: true, flags, ..Options::new(135) }, &[Fault::QuorumLossWithAlerts])
+}
+
+#[test]
+fn f18_a_configuration_is_rolled_out_and_back_i22_to_i24() -> Result<()> {
+    run("f18-rollout", Options { alerts: true, ..Options::new(182) }, &[Fault::RollingConfiguration])
+}
+
 /// What can go on beside other faults, as far as this machine has what it needs.
 fn standing() -> Vec<Fault> {
     let possible = [Fault::SlowNetwork, Fault::SlowFsync, Fault::ClockSteps];

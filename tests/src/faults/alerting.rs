@@ -116,12 +116,12 @@ pub(super) fn freeze_ruler(s: &mut Scenario) -> Result<u64> {
     Ok(1)
 }
 
-fn receivers(s: &Scenario) -> Result<Receivers> {
+pub(super) fn receivers(s: &Scenario) -> Result<Receivers> {
     Ok(s.cluster.alerts.as_ref().context("a cluster with alerts")?.receivers.clone())
 }
 
 /// The node that tells people, as it says itself; of several one that `is_other`.
-fn notifier(s: &Scenario, is_other: impl Fn(usize) -> bool) -> Result<usize> {
+pub(super) fn notifier(s: &Scenario, is_other: impl Fn(usize) -> bool) -> Result<usize> {
     let mut found = None;
     until(s, "a node tells people", |s| {
         for at in s.cluster.running().into_iter().filter(|at| is_other(*at)) {

@@ -126,6 +126,10 @@ pub enum Fault {
     CuttingReceiver,
     /// F13: the TLS of a receiver is broken.
     BrokenTlsReceiver,
+    /// F1 with F13: SIGKILL of all nodes but one while alerts fire.
+    QuorumLossWithAlerts,
+    /// F18: one node after the other restarts with tenancy, other rule files and another Alertmanager configuration, and back.
+    RollingConfiguration,
 }
 
 /// What a fault needs of the machine and of the cluster's [`Options`](crate::cluster::Options).
@@ -165,7 +169,7 @@ impl Need {
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 61] = [
+    pub const ALL: [Self; 63] = [
         Self::KillLeader,
         Self::KillFollower,
         Self::KillTwo,
@@ -227,6 +231,8 @@ impl Fault {
         Self::BusyReceiver,
         Self::CuttingReceiver,
         Self::BrokenTlsReceiver,
+        Self::QuorumLossWithAlerts,
+        Self::RollingConfiguration,
     ];
 
     /// The invariants that it puts to the test beside I1 to I6, which hold in every scenario, and I22 to I24, which hold wherever
@@ -282,6 +288,10 @@ impl Fault {
             | Self::BusyReceiver
             | Self::CuttingReceiver
             | Self::BrokenTlsReceiver => "I1 to I6, I24",
+            Self::QuorumLossWithAlerts => {
+                "I1 to I6, I23, I24 (no incident is resolved; the loss is reported)"
+            }
+            Self::RollingConfiguration => "I1 to I6, I22 to I24 (drift is shown; tenants stay apart)",
         }
     }
 
@@ -335,7 +345,9 @@ impl Fault {
             | Self::FailingReceiver
             | Self::BusyReceiver
             | Self::CuttingReceiver
-            | Self::BrokenTlsReceiver => &[Need::Alerts],
+            | Self::BrokenTlsReceiver
+            | Self::QuorumLossWithAlerts
+            | Self::RollingConfiguration => &[Need::Alerts],
             _ => &[],
         }
     }
@@ -361,9 +373,19 @@ impl Fault {
         )
     }
 
-    /// Whether no node is there for some of it, or none knows the time.
+    /// Whether no quorum is there for some of it, or no node knows the time.
     pub fn ends_all(self) -> bool {
-        matches!(self, Self::KillAll | Self::PowerCutAll | Self::PowerCutSlowDisks | Self::ClockAheadAtStart)
+        matches!(
+            self,
+            Self::KillTwo
+                | Self::QuorumLossWithAlerts
+                | Self::FullDiskAll
+                | Self::TerminateStuck
+                | Self::KillAll
+                | Self::PowerCutAll
+                | Self::PowerCutSlowDisks
+                | Self::ClockAheadAtStart
+        )
     }
 
     /// Whether it is made by many clients.
