@@ -19,6 +19,10 @@ pub struct Metrics {
     pub duplicates: Counter,
     /// Samples that came when their slot already had a newer one.
     pub late_samples: Counter,
+    /// Out-of-order samples that fell between samples of their series, in shards that this node leads.
+    pub interleaved: Counter,
+    /// Out-of-order staleness markers that shards led by this node dropped.
+    pub dropped_markers: Counter,
     /// Staleness markers made for series missing from a scrape.
     pub staleness_markers: Counter,
     /// Series created.
@@ -61,6 +65,16 @@ impl Metrics {
                 "staleness_markers",
                 "Staleness markers made for series missing from a scrape",
                 &metrics.staleness_markers,
+            ),
+            (
+                "interleaved_samples",
+                "Out-of-order samples that fell between samples of their series, as when two senders write it",
+                &metrics.interleaved,
+            ),
+            (
+                "dropped_staleness_markers",
+                "Out-of-order staleness markers that were dropped because their series had continued",
+                &metrics.dropped_markers,
             ),
             ("series_created", "Series created", &metrics.series_created),
             ("flushes", "Flushes to the database", &metrics.flushes),

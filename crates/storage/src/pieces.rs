@@ -218,6 +218,7 @@ impl Pieces {
             min_timestamp: batch.min_timestamp,
             max_timestamp: batch.max_timestamp,
             token: batch.token,
+            ignores_window: batch.ignores_window,
             ..ShardBatch::default()
         };
         if with_known {

@@ -1,45 +1,117 @@
-//! Figures of heads for the status page.
+//! The TSDB status over several shards. A label value may be in any number of them, so each shard lists all of its label
+//! pairs and the lists are merged: neither distinct values nor the largest counts follow from the shards' own totals.
+//!
+//! A shard's status is bytes, since it may come from another node: version u8, series varint, chunks varint, oldest and
+//! newest timestamp zigzag, then to the end name, value and series of each label pair.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use hashbrown::HashMap;
+use model::METRIC_NAME;
+use model::seam::StorageStatus;
 
-use model::TenantId;
-use model::seam::{NamedCount, StorageStatus};
+use crate::StorageError;
+use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_varint};
 
-use crate::shard::Shard;
+const VERSION: u8 = 1;
 
-/// Names counted per shard before the sums are cut: enough that the largest over all shards are right in practice.
-const PER_SHARD: usize = 1000;
-
-/// Sums the figures of `shards` for one tenant, or for all, each list cut to `limit`, largest first.
-pub(crate) fn status(shards: &[Arc<Shard>], tenant: Option<&TenantId>, limit: usize) -> StorageStatus {
-    let mut sum = StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() };
-    let mut lists: [BTreeMap<String, u64>; 4] = Default::default();
-    for shard in shards {
-        let part = shard.status(tenant, PER_SHARD.max(limit));
-        sum.series += part.series;
-        sum.label_pairs += part.label_pairs;
-        sum.chunks += part.chunks;
-        sum.min_time = sum.min_time.min(part.min_time);
-        sum.max_time = sum.max_time.max(part.max_time);
-        let parts = [part.series_by_metric, part.values_by_label, part.memory_by_label, part.series_by_pair];
-        for (list, part) in lists.iter_mut().zip(parts) {
-            for (name, count) in part {
-                *list.entry(name).or_default() += count;
-            }
-        }
-    }
-    let mut lists = lists.into_iter().map(|list| largest(list, limit));
-    let mut next = || lists.next().unwrap_or_default();
-    (sum.series_by_metric, sum.values_by_label, sum.memory_by_label, sum.series_by_pair) =
-        (next(), next(), next(), next());
-    sum
+/// The figures of a status that are no lists.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Totals {
+    pub(crate) series: u64,
+    pub(crate) chunks: u64,
+    pub(crate) min_time: i64,
+    pub(crate) max_time: i64,
 }
 
-/// The largest counts first, names in order where counts are equal.
-pub(crate) fn largest(list: BTreeMap<String, u64>, limit: usize) -> Vec<NamedCount> {
-    let mut list: Vec<NamedCount> = list.into_iter().collect();
-    list.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
-    list.truncate(limit);
-    list
+impl Default for Totals {
+    fn default() -> Self {
+        Self { series: 0, chunks: 0, min_time: i64::MAX, max_time: i64::MIN }
+    }
+}
+
+/// The status of one shard.
+pub(crate) fn encode<'a>(totals: Totals, pairs: impl Iterator<Item = (&'a str, &'a str, u64)>) -> Vec<u8> {
+    let mut out = vec![VERSION];
+    put_varint(&mut out, totals.series);
+    put_varint(&mut out, totals.chunks);
+    put_signed(&mut out, totals.min_time);
+    put_signed(&mut out, totals.max_time);
+    for (name, value, series) in pairs {
+        put_bytes(&mut out, name.as_bytes());
+        put_bytes(&mut out, value.as_bytes());
+        put_varint(&mut out, series);
+    }
+    out
+}
+
+/// The sum of what [`crate::Shard::status`] gives for several shards.
+#[derive(Debug, Default)]
+pub struct StatusSum {
+    totals: Totals,
+    /// Series by label name and value.
+    labels: HashMap<String, HashMap<String, u64>>,
+}
+
+impl StatusSum {
+    /// Adds a shard. After an error the sum is of no use.
+    pub fn add(&mut self, status: &[u8]) -> Result<(), StorageError> {
+        self.read(&mut Reader::new(status))
+            .map_err(|error| StorageError::corrupt("the status of a shard", error.to_string()))
+    }
+
+    fn read(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        match reader.byte()? {
+            VERSION => {}
+            other => return Err(DecodeError::Version(other)),
+        }
+        let totals = &mut self.totals;
+        totals.series = totals.series.saturating_add(reader.varint()?);
+        totals.chunks = totals.chunks.saturating_add(reader.varint()?);
+        totals.min_time = totals.min_time.min(reader.signed()?);
+        totals.max_time = totals.max_time.max(reader.signed()?);
+        while !reader.is_empty() {
+            let (name, value) = (reader.text()?, reader.text()?);
+            let series = self.labels.entry_ref(name).or_default().entry_ref(value).or_default();
+            *series = series.saturating_add(reader.varint()?);
+        }
+        Ok(())
+    }
+
+    /// The status, each list cut to `limit`.
+    pub fn finish(self, limit: usize) -> StorageStatus {
+        let Totals { series, chunks, min_time, max_time } = self.totals;
+        let owned = |list: Vec<(&String, u64)>| list.into_iter().map(|(name, n)| (name.clone(), n)).collect();
+        let by_label = |count: fn(&HashMap<String, u64>) -> usize| {
+            owned(largest(self.labels.iter().map(|(name, values)| (name, count(values) as u64)), limit))
+        };
+        let metrics = self.labels.get(METRIC_NAME).into_iter().flatten().map(|(name, n)| (name, *n));
+        let pairs = self
+            .labels
+            .iter()
+            .flat_map(|(name, values)| values.iter().map(move |(value, n)| ((name, value), *n)));
+        let pairs = largest(pairs, limit).into_iter();
+        StorageStatus {
+            series,
+            label_pairs: self.labels.values().map(|values| values.len() as u64).sum(),
+            chunks,
+            min_time,
+            max_time,
+            series_by_metric: owned(largest(metrics, limit)),
+            values_by_label: by_label(HashMap::len),
+            memory_by_label: by_label(|values| values.keys().map(String::len).sum()),
+            series_by_pair: pairs.map(|((name, value), n)| (format!("{name}={value}"), n)).collect(),
+            warnings: Vec::new(),
+        }
+    }
+}
+
+/// The `limit` largest counts, largest first, equal ones by name.
+fn largest<T: Ord>(all: impl Iterator<Item = (T, u64)>, limit: usize) -> Vec<(T, u64)> {
+    let order = |a: &(T, u64), b: &(T, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
+    let mut all: Vec<_> = all.collect();
+    if limit < all.len() {
+        all.select_nth_unstable_by(limit, order);
+        all.truncate(limit);
+    }
+    all.sort_unstable_by(order);
+    all
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use model::seam::StorageStatus;
+use model::seam::{OrderWarning, StorageStatus};
 use model::{ReplicaId, ShardId, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -16,9 +16,10 @@ use crate::head::exemplars::Budget;
 use crate::kv::{Kv, RocksConfig, RocksKv};
 use crate::log::NodeLog;
 use crate::metrics::Metrics;
+use crate::out_of_order::OutOfOrder;
 use crate::shard::{PageCache, Shard};
 use crate::transfer::{Incoming, Subject};
-use crate::{MetaTable, StorageError};
+use crate::{MetaTable, StatusSum, StorageError};
 
 /// Settings of [`Store::open`].
 #[derive(Clone, Debug)]
@@ -27,9 +28,13 @@ pub struct StoreConfig {
     pub cache_bytes: usize,
     /// Bytes that one column family may hold in memory before it is flushed. Default 32 MiB.
     pub write_buffer_bytes: usize,
-    /// Late samples in memory of one shard above which further ones are rejected as out of order until the next flush.
-    /// Default 1,000,000.
+    /// Late samples in memory of one shard from which on batches with further ones must wait for a flush, which is due at
+    /// half as many. Default 1,000,000.
     pub max_late_samples: usize,
+    /// `storage.tsdb.out_of_order_time_window`, ms. Default none: out-of-order samples of any age are accepted.
+    pub out_of_order_window_ms: Option<i64>,
+    /// `--query.lookback-delta`, ms: a series has continued after a staleness marker if a sample follows within it. Default 5 min.
+    pub lookback_ms: i64,
     /// How long after its end a day's index is sealed, ms. Default 2 h.
     pub late_window_ms: i64,
     /// Exemplars that the shards of the node keep together for queries; they share them fairly. Default 100,000.
@@ -45,6 +50,8 @@ impl Default for StoreConfig {
             cache_bytes: 64 << 20,
             write_buffer_bytes: 32 << 20,
             max_late_samples: 1_000_000,
+            out_of_order_window_ms: None,
+            lookback_ms: 300_000,
             late_window_ms: 2 * 3_600_000,
             max_exemplars: 100_000,
             log: None,
@@ -87,6 +94,7 @@ pub struct Store {
     metrics: Metrics,
     exemplars: Arc<Budget>,
     page_cache: Arc<PageCache>,
+    out_of_order: Arc<OutOfOrder>,
     meta: MetaTable,
     shards: Mutex<BTreeMap<ShardId, (ReplicaId, Arc<Shard>)>>,
 }
@@ -112,7 +120,9 @@ impl Store {
         registry
             .register_collector(Box::new(DatabaseMemory(Arc::downgrade(&kv), Arc::downgrade(&page_cache))));
         let exemplars = Budget::new(config.max_exemplars);
-        Ok(Arc::new(Self { kv, config, metrics, exemplars, page_cache, meta, shards: Mutex::default() }))
+        let out_of_order = Arc::new(OutOfOrder::new(&config, metrics.clone()));
+        let shards = Mutex::default();
+        Ok(Arc::new(Self { kv, config, metrics, exemplars, page_cache, out_of_order, meta, shards }))
     }
 
     /// The replica of `shard` on this node, with its durable state loaded (empty when it is new). The same handle for
@@ -138,6 +148,7 @@ impl Store {
             self.metrics.clone(),
             exemplars,
             Arc::clone(&self.page_cache),
+            Arc::clone(&self.out_of_order),
         )?);
         shards.insert(shard, (replica, Arc::clone(&handle)));
         Ok(handle)
@@ -210,6 +221,16 @@ impl Store {
         self.exemplars.set_max(max);
     }
 
+    /// Sets [`StoreConfig::out_of_order_window_ms`] from now on.
+    pub fn set_out_of_order_window(&self, window_ms: Option<i64>) {
+        self.out_of_order.set_window(window_ms);
+    }
+
+    /// What the shards here noticed about out-of-order samples while they led.
+    pub fn order_warnings(&self) -> Vec<OrderWarning> {
+        self.out_of_order.warnings()
+    }
+
     /// The meta group's table.
     pub fn meta(&self) -> &MetaTable {
         &self.meta
@@ -250,10 +271,14 @@ impl Store {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Figures over all shards opened so far, of one tenant or of all, each list cut to `limit`.
-    pub fn status(&self, tenant: Option<&TenantId>, limit: usize) -> StorageStatus {
+    /// Figures of one tenant over all shards opened so far, each list cut to `limit`.
+    pub fn status(&self, tenant: &TenantId, limit: usize) -> Result<StorageStatus, StorageError> {
         let shards: Vec<Arc<Shard>> = self.shards.lock().values().map(|(_, s)| Arc::clone(s)).collect();
-        crate::status::status(&shards, tenant, limit)
+        let mut sum = StatusSum::default();
+        for shard in shards {
+            sum.add(&shard.status(tenant)?)?;
+        }
+        Ok(sum.finish(limit))
     }
 
     /// Makes a copy of the database in `dir`, which must not be there: of everything that was flushed before this call,

@@ -84,18 +84,18 @@ pub trait TargetsView: Send + Sync {
 /// A (name, value) pair of the TSDB status page.
 pub type NamedCount = (String, u64);
 
-/// What the TSDB status page shows, over all shards of this node, of one tenant or of all.
+/// What the TSDB status page shows, over all shards of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct StorageStatus {
     /// Series in heads.
     pub series: u64,
     /// Distinct label pairs in heads.
     pub label_pairs: u64,
-    /// Chunks (sealed tiles of series) in memory.
+    /// Chunks in memory: an open one for each series, and the sealed ones that wait for a flush.
     pub chunks: u64,
-    /// Oldest sample in heads, ms (`i64::MAX` when empty).
+    /// Oldest stored sample, ms (`i64::MAX` when empty).
     pub min_time: i64,
-    /// Newest sample in heads, ms (`i64::MIN` when empty).
+    /// Newest stored sample, ms (`i64::MIN` when empty).
     pub max_time: i64,
     /// Series by metric name, largest first.
     pub series_by_metric: Vec<NamedCount>,
@@ -105,12 +105,42 @@ pub struct StorageStatus {
     pub memory_by_label: Vec<NamedCount>,
     /// Series by `name=value`, largest first.
     pub series_by_pair: Vec<NamedCount>,
+    /// Which shards are missing from these figures or may be behind, and why.
+    pub warnings: Vec<String>,
+}
+
+/// Out-of-order samples of one tenant that a shard's leader noticed without failing the write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OrderWarning {
+    /// Whose samples.
+    pub tenant: TenantId,
+    /// `interleaved` or `late_staleness_marker`.
+    pub reason: &'static str,
+    /// How many samples.
+    pub samples: u64,
+    /// In how many writes.
+    pub writes: u64,
+    /// When it was first noticed, ms.
+    pub first_ms: i64,
+    /// When it was last noticed, ms.
+    pub last_ms: i64,
+    /// The last such sample, with its series.
+    pub example: String,
 }
 
 /// What the status pages and the admin API ask of storage.
 pub trait StorageView: Send + Sync {
-    /// Figures of the head of one tenant, or of all, each list cut to `limit`.
-    fn status(&self, tenant: Option<&TenantId>, limit: usize) -> StorageStatus;
+    /// Figures of the heads of one tenant, each list cut to `limit`.
+    fn status<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<StorageStatus, Failure>>;
+
+    /// What the shards that this node leads, or has led, noticed about out-of-order samples.
+    fn order_warnings(&self) -> Vec<OrderWarning> {
+        Vec::new()
+    }
 
     /// Deletes the samples in `range` of series of `tenant` that match one of `selectors`. `Ok` once every shard has
     /// committed it; after an error some may have. Doing it again is harmless.

@@ -74,6 +74,8 @@ pub struct WriteBatch {
     pub scrape: Option<ScrapeMark>,
     /// Under which right it is written; `None` where nobody else could have it.
     pub token: Option<FencingToken>,
+    /// Set for a backfill of recording rules, to which the out-of-order time window does not apply.
+    pub backfill: bool,
 }
 
 impl WriteBatch {
@@ -93,6 +95,7 @@ impl WriteBatch {
             metadata: Vec::new(),
             scrape: None,
             token: None,
+            backfill: false,
         }
     }
 
@@ -205,7 +208,7 @@ pub enum RejectReason {
     TooFarAhead,
     /// Another value is already stored at that timestamp; the first value stays.
     DuplicateTimestamp,
-    /// A late sample, and the late area of its partition is full.
+    /// Older than the newest sample of its series, and outside the out-of-order time window.
     OutOfOrder,
     /// A histogram that contradicts itself.
     InvalidHistogram,
@@ -253,6 +256,8 @@ pub struct WriteReport {
     pub rejected: BTreeMap<RejectReason, u64>,
     /// Texts of the first few rejections, naming the series and the limit.
     pub first_reasons: Vec<String>,
+    /// One such text for each reason, where the sink has one.
+    pub examples: BTreeMap<RejectReason, String>,
 }
 
 impl WriteReport {
@@ -321,6 +326,8 @@ pub struct ShardBatch {
     pub min_timestamp: i64,
     /// Samples after this are rejected as too far ahead, ms.
     pub max_timestamp: i64,
+    /// The out-of-order time window does not apply. Older nodes cannot decode a batch that has it set.
+    pub ignores_window: bool,
 }
 
 /// The answer to a committed [`ShardBatch`].

@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (the way to a shard wherever it is), [`lead`] (what else only
 //! its leader does), [`catch_up`] (state from another node), [`compare`], [`contents`] and [`quarantine`] (replicas are equal), [`damages`], [`status`],
-//! [`ready`], [`restarts`].
+//! [`tsdb_status`], [`ready`], [`restarts`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +38,7 @@ pub(crate) mod route;
 mod route_test;
 pub(crate) mod start;
 pub(crate) mod status;
+pub(crate) mod tsdb_status;
 pub(crate) mod write;
 
 /// Groups that replay at the same time.

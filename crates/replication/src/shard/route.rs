@@ -30,6 +30,8 @@ use crate::shard::write::ShardHandle;
 
 /// Bytes that a batch may take of an entry, which others share; larger ones are committed in pieces.
 const MAX_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 2;
+/// The same for a batch whose entry was larger than estimated, which it can be threefold.
+const MAX_SMALL_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 6;
 /// Between two tries while no leader is known.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long this node's replica may need to catch up with a read index before one elsewhere serves the read.
@@ -92,7 +94,21 @@ impl LocalShards {
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        let Some(mut pieces) = Pieces::of(&batch, MAX_BATCH_BYTES) else {
+        match self.route_pieces(shard, Arc::clone(&batch), MAX_BATCH_BYTES).await {
+            Err(ShardWriteError::Failed(failure)) if failure.code == Code::TooMany => {
+                self.route_pieces(shard, batch, MAX_SMALL_BATCH_BYTES).await
+            }
+            answer => answer,
+        }
+    }
+
+    async fn route_pieces(
+        self: &Arc<Self>,
+        shard: ShardId,
+        batch: Arc<ShardBatch>,
+        max_bytes: usize,
+    ) -> Result<ShardReport, ShardWriteError> {
+        let Some(mut pieces) = Pieces::of(&batch, max_bytes) else {
             return self.route_piece(shard, batch).await;
         };
         while let Some(piece) = pieces.next() {

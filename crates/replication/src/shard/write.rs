@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{BoxFuture, Clock, MAX_ENTRY_BYTES, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
-use model::{Failure, ShardId};
+use model::{Code, Failure, ShardId};
 use storage::{Plan, Planned, Shard};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -424,7 +424,7 @@ impl Proposer {
     }
 
     /// Answers those whose entry would have `bytes`, too many: the largest batch is refused by name, the others come again.
-    /// Batches are cut before they get here (`route_write`), so that this is for one that cannot be.
+    /// Batches are cut before they get here (`route_write`), by an estimate; this one is then cut smaller.
     fn refuse_largest(&mut self, queued: Vec<Queued>, bytes: usize) {
         // Numbers that the plan took are free again.
         self.term = None;
@@ -438,11 +438,11 @@ impl Proposer {
                 let name: String = first.unwrap_or("?").chars().take(100).collect();
                 let reason = format!(
                     "shard {}: a batch of {} series (the first: {name}) makes a log entry of {bytes} bytes, the limit is \
-                     {MAX_ENTRY_BYTES}; send less at a time",
+                     {MAX_ENTRY_BYTES}",
                     self.id,
                     queued.batch.series.len()
                 );
-                ShardWriteError::Failed(Failure::invalid(reason))
+                ShardWriteError::Failed(Failure::new(Code::TooMany, reason))
             } else {
                 ShardWriteError::NotLeader { leader: None }
             };

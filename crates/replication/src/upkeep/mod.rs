@@ -133,7 +133,7 @@ fn watch_disk(local: &LocalShards, stop: &Stop, _data: &Handle) {
     }
 }
 
-/// Flushes by age, by bytes, and by the length of the log.
+/// Flushes by age, by bytes, by the number of late samples, and by the length of the log.
 fn flush_when_due(local: &LocalShards, stop: &Stop, data: &Handle) {
     let mut flushes = Flushes::default();
     while !stop.wait(CHECK_INTERVAL) {
@@ -172,7 +172,7 @@ impl Flushes {
             let bytes = figures.sealed_bytes + figures.entry_bytes;
             total += bytes;
             series += figures.series;
-            if now.saturating_sub(started) >= context.config.flush_age {
+            if figures.is_urgent || now.saturating_sub(started) >= context.config.flush_age {
                 due.push((id, group));
             } else {
                 rest.push((bytes, id, group));

@@ -29,7 +29,6 @@ mod shared;
 mod tests;
 mod values;
 
-pub use cardinality::Cardinality;
 pub use mem::MemIndex;
 pub use sealed::SealedIndex;
 pub(crate) use shared::SharedIndex;

@@ -195,7 +195,7 @@ fn large_indexes_answer_as_a_scan_does() {
 }
 
 #[test]
-fn the_largest_come_first() {
+fn pairs_are_counted_without_the_series_that_are_gone() {
     let mut index = MemIndex::new();
     for (ordinal, pairs) in (0..).zip([
         [("__name__", "up"), ("job", "long")],
@@ -204,12 +204,10 @@ fn the_largest_come_first() {
     ]) {
         index.insert(ordinal, &Labels::from_pairs(pairs).unwrap());
     }
-    let figures = index.cardinality(2, &RoaringBitmap::new());
-    let owned = |pairs: &[(&str, u64)]| pairs.iter().map(|(n, v)| ((*n).to_owned(), *v)).collect::<Vec<_>>();
-    assert_eq!(figures.series_by_metric, owned(&[("up", 2), ("down", 1)]));
-    assert_eq!(figures.values_by_label, owned(&[("__name__", 2), ("job", 2)]));
-    assert_eq!(figures.memory_by_label, owned(&[("__name__", 6), ("job", 5)]));
-    assert_eq!(figures.series_by_pair, owned(&[("__name__=up", 2), ("job=b", 2)]));
+    let gone = RoaringBitmap::from([0]);
+    let mut counts: Vec<_> = index.pair_counts(&gone).collect();
+    counts.sort_unstable();
+    assert_eq!(counts, [("__name__", "down", 1), ("__name__", "up", 1), ("job", "b", 2)]);
 }
 
 #[test]

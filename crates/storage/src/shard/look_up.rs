@@ -1,6 +1,7 @@
-//! For the planner: the sample stored at a timestamp that is not in an open tile. Whoever sends again what was stored long
+//! For the planner: the sample stored at a timestamp, and its neighbours. Whoever sends again what was stored long
 //! ago asks for many neighbours, so the pages of one group stay open from one sample to the next.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use model::seam::SeriesData;
@@ -10,7 +11,7 @@ use super::Shard;
 use super::keys::{self, PageKey};
 use super::spans::Spans;
 use crate::head::source::Stored;
-use crate::head::{Head, day_of};
+use crate::head::{DAY_MS, Head, day_of};
 use crate::kv::Family;
 use crate::page::{MAX_SERIES, PageReader, PageScratch, Precedence};
 
@@ -19,12 +20,17 @@ pub(super) struct LookUp<'a> {
     shard: &'a Shard,
     head: &'a Head,
     spans: &'a Spans,
-    /// Source, group and day of `pages`.
-    of: Option<(u32, u32, i64)>,
+    /// Which `pages` these are.
+    of: Option<GroupDay>,
     /// They are all that have samples after it, ms.
     after: i64,
     pages: Vec<OpenPage>,
+    /// The same three of the group or day that was open before.
+    before: (Option<GroupDay>, i64, Vec<OpenPage>),
 }
+
+/// Source, group and day.
+type GroupDay = (u32, u32, i64);
 
 struct OpenPage {
     page: PageReader<Arc<[u8]>>,
@@ -36,13 +42,16 @@ struct OpenPage {
 
 impl<'a> LookUp<'a> {
     pub(super) fn new(shard: &'a Shard, head: &'a Head, spans: &'a Spans) -> Self {
-        Self { shard, head, spans, of: None, after: i64::MAX, pages: Vec::new() }
+        Self { shard, head, spans, of: None, after: i64::MAX, pages: Vec::new(), before: Default::default() }
     }
 
     /// The sample stored at (`source`, `slot`, `timestamp`). A damaged page is no answer: apply decides without it, and
     /// readers say it.
     pub(super) fn get(&mut self, (source, slot): (u32, u32), timestamp: i64) -> Option<Stored> {
         let state = self.head.sources.get(source as usize)?;
+        if let Some(stored) = state.stored(slot, timestamp) {
+            return Some(stored);
+        }
         let reference = self.head.series.reference(state.slots.get(slot as usize)?.series);
         let mut found: Option<(Precedence, Stored)> = None;
         let mut consider = |precedence: Precedence, stored: Stored| {
@@ -77,10 +86,52 @@ impl<'a> LookUp<'a> {
         found.map(|(_, stored)| stored)
     }
 
+    /// Whether a slot has a sample in `range` that came in order. Late ones do not count, so that a backfill is judged the same
+    /// before and after a flush.
+    pub(super) fn has_in_order(&mut self, (source, slot): (u32, u32), range: RangeInclusive<i64>) -> bool {
+        let head = self.head;
+        let state = &head.sources[source as usize];
+        let reference = head.series.reference(state.slots[slot as usize].series);
+        let is_visible =
+            |stamps: &[i64], sequence| stamps.iter().any(|t| !head.hides(reference, sequence, *t));
+        // A deletion removes samples from the open tile instead of hiding them.
+        let open = state.tile.iter().map(|tile| (tile, u64::MAX));
+        for (tile, sequence) in open.chain(state.closed.iter().map(|closed| (&closed.tile, closed.sequence)))
+        {
+            let mut stamps = Vec::new();
+            tile.series(slot, &range, &mut stamps, &mut Vec::new());
+            if is_visible(&stamps, sequence) {
+                return true;
+            }
+        }
+        let (first, last) = range.into_inner();
+        (day_of(first)..=day_of(last)).any(|day| {
+            let is_open = self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS)).is_some();
+            is_open
+                && self.pages.iter_mut().any(|open| {
+                    let meta = open.page.meta();
+                    if meta.late || open.page.max_time() < first || open.page.min_time() > last {
+                        return false;
+                    }
+                    let stamps = open.series(slot).map_or(&[][..], |data| &data.stamps);
+                    let within =
+                        stamps.partition_point(|t| *t < first)..stamps.partition_point(|t| *t <= last);
+                    is_visible(stamps.get(within).unwrap_or_default(), meta.last_sequence.0)
+                })
+        })
+    }
+
     /// Opens the pages of a group, in memory and stored, from those with `timestamp` to the end of its day.
     fn open(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
         let day = day_of(timestamp);
-        if self.of == Some((source, group, day)) && timestamp > self.after {
+        let wanted = (source, group, day);
+        if self.of != Some(wanted) {
+            // A range across midnight goes back and forth between two days.
+            std::mem::swap(&mut self.of, &mut self.before.0);
+            std::mem::swap(&mut self.after, &mut self.before.1);
+            std::mem::swap(&mut self.pages, &mut self.before.2);
+        }
+        if self.of == Some(wanted) && timestamp > self.after {
             return Some(());
         }
         self.of = None;
@@ -119,9 +170,8 @@ impl<'a> LookUp<'a> {
 }
 
 impl OpenPage {
-    /// Bits and, if it is one, histogram of the sample of `slot` at `timestamp`; `None` outside when the page is damaged.
-    #[allow(clippy::option_option, reason = "damage is not the same as no sample")]
-    fn sample(&mut self, slot: u32, timestamp: i64) -> Option<Option<(u64, Option<Stored>)>> {
+    /// The samples of `slot`; `None` when the page is damaged.
+    fn series(&mut self, slot: u32) -> Option<&SeriesData> {
         if self.slot != Some(slot) {
             self.slot = None;
             self.data.clear();
@@ -130,9 +180,16 @@ impl OpenPage {
             }
             self.slot = Some(slot);
         }
-        let Ok(row) = self.data.stamps.binary_search(&timestamp) else { return Some(None) };
-        let histogram = self.data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize).ok();
-        let histogram = histogram.map(|at| Stored::Histogram(Arc::clone(&self.data.histograms[at].1)));
-        Some(Some((self.data.values[row].to_bits(), histogram)))
+        Some(&self.data)
+    }
+
+    /// Bits and, if it is one, histogram of the sample of `slot` at `timestamp`; `None` outside when the page is damaged.
+    #[allow(clippy::option_option, reason = "damage is not the same as no sample")]
+    fn sample(&mut self, slot: u32, timestamp: i64) -> Option<Option<(u64, Option<Stored>)>> {
+        let data = self.series(slot)?;
+        let Ok(row) = data.stamps.binary_search(&timestamp) else { return Some(None) };
+        let histogram = data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize).ok();
+        let histogram = histogram.map(|at| Stored::Histogram(Arc::clone(&data.histograms[at].1)));
+        Some(Some((data.values[row].to_bits(), histogram)))
     }
 }

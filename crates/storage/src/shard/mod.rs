@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `planner.rs` | batches → one log entry |
 //! | `plan_batch.rs` | what of a batch belongs into it |
+//! | `plan_order.rs` | samples that are not newer than their series: repeated, out of order, or to wait for |
 //! | `plan_extras.rs` | what of a batch is more than floats: start timestamps, histograms, exemplars |
 //! | `decide.rs` | deletions, retention, eviction, range, fences → an entry |
 //! | `apply.rs`, `apply_write.rs` | an entry → the head and verdicts |
@@ -17,6 +18,7 @@
 //! | `spans.rs` | where among stored pages those of a time begin |
 //! | `present.rs` | which of them have samples in a range |
 //! | `terms.rs` | the names and values of their labels |
+//! | `status.rs` | figures for the TSDB status page |
 //! | `days.rs` | partitions |
 //! | `day_index.rs` | their sealed indexes |
 //! | `merge.rs` | background work: merge pages, seal indexes, drop what expired |
@@ -43,11 +45,13 @@ mod persist;
 mod pick;
 mod plan_batch;
 mod plan_extras;
+mod plan_order;
 mod planner;
 mod present;
 mod read;
 mod seal;
 mod spans;
+mod status;
 mod terms;
 #[cfg(test)]
 mod tests;
@@ -57,14 +61,15 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
-use model::seam::{RejectReason, SeriesSource, ShardBatch, ShardReport, StorageStatus};
-use model::{Epoch, Failure, LogIndex, ReplicaId, ShardId, TenantId};
+use model::seam::{RejectReason, SeriesSource, ShardBatch, ShardReport};
+use model::{Epoch, Failure, LogIndex, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
 
 use crate::head::exemplars::Budget;
 use crate::head::source::TileWork;
 use crate::kv::{Family, Kv};
 use crate::metrics::Metrics;
+use crate::out_of_order::OutOfOrder;
 use crate::{StorageError, StoreConfig};
 use day_index::DayIndexes;
 use days::Days;
@@ -112,6 +117,8 @@ pub struct FlushFigures {
     pub entry_bytes: u64,
     /// Series that take samples: a flush writes the open rows of all that took any.
     pub series: u64,
+    /// Whether so many late samples are in memory that further ones will soon have to wait for a flush.
+    pub is_urgent: bool,
 }
 
 /// What a step of background work did.
@@ -148,6 +155,8 @@ pub struct Shard {
     /// Shared by the shards of the node.
     exemplars: Arc<Budget>,
     page_cache: Arc<PageCache>,
+    out_of_order: Arc<OutOfOrder>,
+    oldest: status::OldestSamples,
     state: RwLock<State>,
     planner: Mutex<Planner>,
     days: Days,
@@ -221,6 +230,7 @@ impl Shard {
         metrics: Metrics,
         exemplars: Arc<Budget>,
         page_cache: Arc<PageCache>,
+        out_of_order: Arc<OutOfOrder>,
     ) -> Result<Self, StorageError> {
         let (head, mark) = load::load(&*kv, id, replica, &exemplars).inspect_err(|e| {
             if matches!(e, StorageError::Corrupt { .. }) {
@@ -244,6 +254,8 @@ impl Shard {
             metrics,
             exemplars,
             page_cache,
+            out_of_order,
+            oldest: status::OldestSamples::default(),
             state: RwLock::new(state),
             planner: Mutex::default(),
             days,
@@ -286,8 +298,7 @@ impl Shard {
         let state = self.state.read();
         let head = &state.head;
         let mut look_up = LookUp::new(self, head, &state.spans);
-        let mut look_up = |place, timestamp| look_up.get(place, timestamp);
-        planner.plan(head, batches, now_ms, self.config.max_late_samples, &mut look_up)
+        planner.plan(head, batches, now_ms, self.config.max_late_samples, &self.out_of_order, &mut look_up)
     }
 
     /// Whether `RetryAppendsTwice` is on.
@@ -422,6 +433,7 @@ impl Shard {
             entries: state.entries,
             entry_bytes: state.entry_bytes,
             series: state.head.n_active() as u64,
+            is_urgent: changes.late_samples > self.config.max_late_samples / 2,
         }
     }
 
@@ -515,38 +527,6 @@ impl Shard {
         let state = self.state.read();
         let at = state.recent.binary_search_by_key(&index.0, |(index, _)| *index).ok()?;
         state.recent.get(at).map(|(_, hash)| *hash)
-    }
-
-    /// Figures of the head for one tenant, or for all together, each list cut to `limit`. Series whose samples were all
-    /// deleted do not count.
-    pub(crate) fn status(&self, tenant: Option<&TenantId>, limit: usize) -> StorageStatus {
-        let _picking = self.picking.read();
-        let deleted = self.deleted_series();
-        let (tenants, indexes) = {
-            let head = &self.state.read().head;
-            (head.tenants.clone(), head.indexes.clone())
-        };
-        let mut status = StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() };
-        let wanted = |at: usize| tenant.is_none_or(|tenant| tenants.get(at) == Some(tenant));
-        for (_, (index, deleted)) in indexes.iter().zip(&deleted).enumerate().filter(|(at, _)| wanted(*at)) {
-            let part = index.read().cardinality(limit, deleted);
-            status.series += part.series;
-            status.label_pairs += part.label_pairs;
-            status.series_by_metric.extend(part.series_by_metric);
-            status.values_by_label.extend(part.values_by_label);
-            status.memory_by_label.extend(part.memory_by_label);
-            status.series_by_pair.extend(part.series_by_pair);
-        }
-        for source in self.state.read().head.sources.iter().filter(|source| wanted(source.tenant as usize)) {
-            let tile = source.tile.as_ref().and_then(|t| t.time_range());
-            let times = source.sealed.iter().map(|p| (p.min_time, p.max_time)).chain(tile);
-            for (first, last) in times {
-                status.min_time = status.min_time.min(first);
-                status.max_time = status.max_time.max(last);
-            }
-            status.chunks += source.sealed.len() as u64;
-        }
-        status
     }
 
     /// Bytes of memory of this shard's head, roughly.

@@ -1,11 +1,13 @@
 //! Planning one batch: what of it belongs into the entry.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
-use model::seam::{Counts, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
+use model::seam::{Counts, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use model::{Epoch, SeriesRef, TenantId};
 
-use super::planner::{LookUp, PendingBatch, PlanSample, PlanWork, Planner, Resolved, TIMES, known_value};
+use super::look_up::LookUp;
+use super::plan_order::{BatchOrder, Candidate};
+use super::planner::{PendingBatch, PlanSample, PlanWork, Planner, Resolved, TIMES};
 use crate::entry::{BatchHead, MarkRecord, SlotId};
 
 /// A batch, and what is planned of it so far.
@@ -13,23 +15,11 @@ pub(super) struct BatchPlan<'b> {
     batch: &'b ShardBatch,
     tenant: &'b TenantId,
     tenant_number: Option<u32>,
-    /// Timestamps that are accepted.
-    times: RangeInclusive<i64>,
+    order: BatchOrder,
     /// What was there already.
     repeated: Counts,
     mark: Option<MarkRecord>,
     out: PendingBatch,
-}
-
-impl BatchPlan<'_> {
-    /// Why a sample with that timestamp is rejected, if it is.
-    fn outside(&self, timestamp: i64) -> Option<RejectReason> {
-        match timestamp {
-            early if early < *self.times.start() => Some(RejectReason::TooOld),
-            late if late > *self.times.end() => Some(RejectReason::TooFarAhead),
-            _ => None,
-        }
-    }
 }
 
 /// A series of a batch, as far as it is known.
@@ -38,12 +28,6 @@ struct Found {
     place: Option<SlotId>,
     /// Whether the applied state has it.
     is_applied: bool,
-}
-
-impl Found {
-    fn applied_place(&self) -> Option<SlotId> {
-        self.place.filter(|_| self.is_applied)
-    }
 }
 
 impl Planner {
@@ -69,6 +53,8 @@ impl Planner {
 
         let oldest = batch.min_timestamp.max(head.floor).max(*TIMES.start());
         let newest = batch.max_timestamp.min(*TIMES.end());
+        let order = BatchOrder::new(work, batch, tenant, oldest..=newest);
+        self.check_can_decide(work, batch, &resolved, &order, look_up).map_err(ShardWriteError::Failed)?;
         let (refs, slots) = (vec![None; batch.series.len()], vec![None; batch.series.len()]);
         let report = ShardReport { incarnation: self.incarnation, refs, ..ShardReport::default() };
         let mark = batch.scrape.filter(|m| head.targets.is_newest(m.target, m.timestamp, work.now_ms));
@@ -78,7 +64,7 @@ impl Planner {
             batch,
             tenant,
             tenant_number,
-            times: oldest..=newest,
+            order,
             repeated: Counts::default(),
             mark,
             out: PendingBatch { report, slots },
@@ -90,7 +76,8 @@ impl Planner {
             self.plan_series(work, &mut plan, (at, resolved), (from.0..until.0, from.1..until.1), look_up);
             from = until;
         }
-        let BatchPlan { mut repeated, mark, mut out, .. } = plan;
+        let BatchPlan { mut repeated, mark, mut out, order, .. } = plan;
+        order.finish(work, batch, tenant);
         self.plan_exemplars(work, batch, (oldest, newest), tenant_number, &mut out, &mut repeated.exemplars);
         out.report.written = repeated;
         let mut samples = std::mem::take(&mut self.samples);
@@ -142,12 +129,14 @@ impl Planner {
         let samples = batch.samples.get(floats.clone()).unwrap_or_default();
         // Without samples it is listed for having been seen: they came in a batch before (`pieces.rs`).
         let mut left_out = samples.is_empty() && histograms.is_empty();
+        // The same new series may be in the batch several times.
+        let place = found.place.or_else(|| self.created(work, batch, at));
+        let mut of_floats = self.series_order(work, at, place, found.is_applied);
+        // Floats and histograms are two lists, each in its own order.
+        let mut of_histograms = of_floats;
         for (number, sample) in (floats.start..).zip(samples) {
             let (timestamp, bits) = (sample.timestamp, sample.value.to_bits());
-            let verdict = match plan.outside(timestamp) {
-                Some(reason) => Err(reason),
-                None => self.judge_float(work, found.applied_place(), timestamp, bits, look_up),
-            };
+            let verdict = plan.order.judge(work, &mut of_floats, timestamp, Candidate::Float(bits), look_up);
             if !matches!(verdict, Ok(true)) {
                 left_out = true;
                 match verdict {
@@ -164,10 +153,8 @@ impl Planner {
         }
         for number in histograms {
             let Some((timestamp, histogram)) = batch.histograms.get(number) else { break };
-            let verdict = match plan.outside(*timestamp) {
-                Some(reason) => Err(reason),
-                None => work.judge_histogram(found.applied_place(), *timestamp, histogram, look_up),
-            };
+            let candidate = Candidate::Histogram(histogram);
+            let verdict = plan.order.judge(work, &mut of_histograms, *timestamp, candidate, look_up);
             if !matches!(verdict, Ok(true)) {
                 left_out = true;
                 match verdict {
@@ -186,6 +173,9 @@ impl Planner {
         {
             self.define_again(work, plan.tenant, labels);
         }
+        if let Some(place) = found.place {
+            self.planned.set(place, of_floats.newest.max(of_histograms.newest));
+        }
         plan.out.report.refs[at] = found.reference.map(SeriesRef);
         plan.out.slots[at] = found.place;
         if let (Some(mark), Some(place)) = (&mut plan.mark, found.place) {
@@ -193,35 +183,6 @@ impl Planner {
                 mark.untracked.push(place);
             } else if left_out {
                 mark.present.push(place);
-            }
-        }
-    }
-
-    /// Whether a float belongs into the entry, being new as far as the applied state tells (`place` is its slot there), or
-    /// is there already; or why it is rejected.
-    fn judge_float(
-        &self,
-        work: &mut PlanWork<'_>,
-        place: Option<SlotId>,
-        timestamp: i64,
-        bits: u64,
-        look_up: &mut LookUp<'_>,
-    ) -> Result<bool, RejectReason> {
-        let Some(place) = place else { return Ok(true) };
-        let source = &work.head.sources[place.0 as usize];
-        if timestamp > source.slots[place.1 as usize].last {
-            return Ok(true);
-        }
-        let known = known_value(source, place, timestamp, look_up);
-        #[cfg(feature = "seeded_bugs")]
-        let known = known.filter(|_| !self.forgets);
-        match known {
-            Some(old) if old.is_float(bits) => Ok(false),
-            Some(_) => Err(RejectReason::DuplicateTimestamp),
-            None if work.late_left == 0 => Err(RejectReason::OutOfOrder),
-            None => {
-                work.late_left -= 1;
-                Ok(true)
             }
         }
     }

@@ -7,7 +7,7 @@ use hashbrown::HashMap;
 use model::Histogram;
 use model::seam::{RejectReason, ShardBatch};
 
-use super::planner::{LookUp, PendingBatch, PlanWork, Planner, known_value};
+use super::planner::{PendingBatch, PlanWork, Planner};
 use crate::entry::{HistogramRecord, RowStarts, SlotId, WriteBuilder};
 use crate::head::exemplars::Judgement;
 use crate::head::source::Source;
@@ -80,31 +80,6 @@ impl ExtrasWork {
 }
 
 impl PlanWork<'_> {
-    /// Whether a histogram belongs into the entry, being new as far as the applied state tells (`place` is its slot
-    /// there), or is there already; or why it is rejected.
-    pub(super) fn judge_histogram(
-        &mut self,
-        place: Option<SlotId>,
-        timestamp: i64,
-        histogram: &Histogram,
-        look_up: &mut LookUp<'_>,
-    ) -> Result<bool, RejectReason> {
-        let Some(place) = place else { return Ok(true) };
-        let source = &self.head.sources[place.0 as usize];
-        if timestamp > source.slots[place.1 as usize].last {
-            return Ok(true);
-        }
-        match known_value(source, place, timestamp, look_up) {
-            Some(old) if old.is_histogram(histogram) => Ok(false),
-            Some(_) => Err(RejectReason::DuplicateTimestamp),
-            None if self.late_left == 0 => Err(RejectReason::OutOfOrder),
-            None => {
-                self.late_left -= 1;
-                Ok(true)
-            }
-        }
-    }
-
     /// Puts the batch's histograms into the entry, after its rows; ends what belongs to the batch.
     pub(super) fn push_histograms(&mut self) {
         let mut all = std::mem::take(&mut self.extras.histograms);

@@ -13,22 +13,22 @@ use model::{Epoch, Labels, TenantId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::apply_write::previous_bases;
+use super::look_up::LookUp;
 use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasWork;
+use super::plan_order::PlannedTimes;
 use super::{Plan, Planned};
 use crate::entry::{Base, EntryHead, SeriesDef, SlotId, SourceDef, WriteBuilder};
 use crate::head::Head;
 use crate::head::fences::Fences;
 use crate::head::slots::ones;
-use crate::head::source::{MAX_SLOTS, Source, Stored};
+use crate::head::source::MAX_SLOTS;
+use crate::out_of_order::OutOfOrder;
 
-/// Rejections listed one by one in a report.
+/// Rejections listed one by one in a report; the first of each reason is listed besides.
 const MAX_LISTED: usize = 100;
 /// Timestamps beyond these are rejected whatever the limits say, so that arithmetic on them is safe.
 pub(super) const TIMES: std::ops::RangeInclusive<i64> = i64::MIN / 4..=i64::MAX / 4;
-
-/// Looks up a sample that is not in memory by source, slot, timestamp.
-pub(super) type LookUp<'a> = dyn FnMut(SlotId, i64) -> Option<Stored> + 'a;
 
 /// What the leader remembers between plans.
 #[derive(Debug, Default)]
@@ -47,6 +47,7 @@ pub(crate) struct Planner {
     /// Sources that plans not applied yet feed, by scrape target.
     target_sources: HashMap<u64, BTreeSet<u32>>,
     pub(super) samples: Vec<PlanSample>,
+    pub(super) planned: PlannedTimes,
     /// Fences that may not be applied yet.
     pub(super) fences: Fences,
     /// `RetryAppendsTwice`: what is there already is not recognised.
@@ -132,6 +133,10 @@ impl Planner {
         let mut reports = None;
         while self.pending.front().is_some_and(|p| p.number <= number) {
             let plan = self.pending.pop_front()?;
+            if plan.number != number || outcomes.iter().any(|outcome| outcome.fenced) {
+                // Its samples will never be applied: nothing may wait for them, or be out of order because of them.
+                self.planned = PlannedTimes::default();
+            }
             if plan.number == number {
                 reports = Some(plan.batches.into_iter().zip(outcomes).map(|(b, o)| b.complete(o)).collect());
             }
@@ -156,11 +161,13 @@ impl Planner {
         batches: &[Arc<ShardBatch>],
         now_ms: i64,
         max_late: usize,
+        out_of_order: &OutOfOrder,
         look_up: &mut LookUp<'_>,
     ) -> Plan {
         let entry_head = self.head_of(head.epoch, now_ms);
         let mut work = PlanWork {
             head,
+            out_of_order,
             plan: entry_head.plan,
             now_ms,
             builder: WriteBuilder::default(),
@@ -337,26 +344,17 @@ impl Planner {
         if !samples.is_sorted_by_key(PlanSample::order) {
             samples.sort_by_key(PlanSample::order);
         }
-        let mut rest: Vec<PlanSample> = Vec::new();
         for row in samples.chunk_by(|a, b| (a.source, a.timestamp) == (b.source, b.timestamp)) {
             if row.windows(2).all(|pair| pair[0].slot < pair[1].slot) {
                 self.push_row(work, row);
                 continue;
             }
             // A slot more than once at a timestamp: further rows, so that apply judges in the order of arrival.
-            let mut left = row.to_vec();
-            while !left.is_empty() {
-                let mut taken: Vec<PlanSample> = Vec::with_capacity(left.len());
-                rest.clear();
-                for sample in left.drain(..) {
-                    if taken.last().is_some_and(|last| last.slot == sample.slot) {
-                        rest.push(sample);
-                    } else {
-                        taken.push(sample);
-                    }
-                }
-                self.push_row(work, &taken);
-                std::mem::swap(&mut left, &mut rest);
+            let of_slots = row.chunk_by(|a, b| a.slot == b.slot);
+            let mut ranked: Vec<_> = of_slots.flat_map(|of_slot| of_slot.iter().enumerate()).collect();
+            ranked.sort_by_key(|(rank, _)| *rank);
+            for of_rank in ranked.chunk_by(|a, b| a.0 == b.0) {
+                self.push_row(work, &of_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>());
             }
         }
     }
@@ -412,6 +410,7 @@ impl Planner {
 /// What lives as long as one plan is made.
 pub(super) struct PlanWork<'a> {
     pub(super) head: &'a Head,
+    pub(super) out_of_order: &'a OutOfOrder,
     plan: u64,
     pub(super) now_ms: i64,
     pub(super) builder: WriteBuilder,
@@ -419,6 +418,7 @@ pub(super) struct PlanWork<'a> {
     pub(super) sources: BTreeSet<u32>,
     /// Sources that the entry defines.
     defined: BTreeSet<u32>,
+    /// Late samples that the shard has room for; the batch that uses it up is still taken whole.
     pub(super) late_left: usize,
     pub(super) extras: ExtrasWork,
     previous_source: Option<u32>,
@@ -426,16 +426,6 @@ pub(super) struct PlanWork<'a> {
     slots: Vec<u32>,
     values: Vec<u64>,
     bases: Vec<u64>,
-}
-
-/// The sample stored at a timestamp that is not newer than the slot's last.
-pub(super) fn known_value(
-    source: &Source,
-    place: SlotId,
-    timestamp: i64,
-    look_up: &mut LookUp<'_>,
-) -> Option<Stored> {
-    source.stored(place.1, timestamp).or_else(|| look_up(place, timestamp))
 }
 
 /// Identity of a source within its tenant: job and instance; for series without instance, job and the top 8 bits of the
@@ -468,8 +458,9 @@ impl PendingBatch {
 
     pub(super) fn reject(&mut self, series: usize, timestamp: i64, reason: RejectReason) {
         let report = &mut self.report;
-        *report.rejected.entry(reason).or_default() += 1;
-        if report.rejections.len() < MAX_LISTED {
+        let count = report.rejected.entry(reason).or_default();
+        *count += 1;
+        if *count == 1 || report.rejections.len() < MAX_LISTED {
             report.rejections.push((series as u32, timestamp, reason));
         }
     }
@@ -483,7 +474,8 @@ impl PendingBatch {
         }
         self.report.written = outcome.written;
         for (place, timestamp, reason) in &outcome.rejected {
-            let listed = self.report.rejections.len() < MAX_LISTED;
+            let listed =
+                self.report.rejections.len() < MAX_LISTED || !self.report.rejected.contains_key(reason);
             let series = if listed { self.slots.iter().position(|slot| slot == &Some(*place)) } else { None };
             self.reject(series.unwrap_or(0), *timestamp, *reason);
         }

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `steps.rs` | random steps against an obvious model: batches, repeats, late samples, scrapes that lose series, deletions, eviction, flushes, merges, power cuts; equal logs give equal states |
 //! | `extras.rs` | histograms, start timestamps, exemplars, metadata |
+//! | `order.rs` | out-of-order samples: the window, staleness markers, interleaving, waiting for a flush |
+//! | `status.rs` | the TSDB status over several shards |
 //! | `pages.rs` | who makes pages, how many of them a read takes, and what of them is kept |
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
@@ -16,10 +18,12 @@ mod damage;
 mod extras;
 mod fences;
 mod format;
+mod order;
 mod pages;
 mod pieces;
 mod present;
 mod refs;
+mod status;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -59,12 +63,25 @@ fn open(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
     store.shard(ShardId(3), ReplicaId(1))
 }
 
+fn store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
+    let kv = Arc::new(MemoryKv::new());
+    let store = Store::with_kv(Arc::clone(&kv) as Arc<dyn Kv>, config, &mut Registry::default()).unwrap();
+    (kv, store)
+}
+
 impl Node {
     pub(super) fn new() -> Self {
         let kv = Arc::new(MemoryKv::new());
         let shard = open(&kv).unwrap();
         shard.begin_term(1);
         Self { kv, shard, log: Vec::new(), incarnation: 1, now: START }
+    }
+
+    /// A leader of `shard` in a store that the test keeps.
+    fn of(kv: &Arc<MemoryKv>, store: &Store, shard: u32) -> Self {
+        let shard = store.shard(ShardId(shard), ReplicaId(1)).unwrap();
+        shard.begin_term(1);
+        Self { kv: Arc::clone(kv), shard, log: Vec::new(), incarnation: 1, now: START + DAY_MS }
     }
 
     fn commit(&mut self, entry: Vec<u8>) -> Vec<ShardReport> {

@@ -30,6 +30,13 @@ impl Wanted {
         kept == bits
     }
 
+    /// `bits`, unless they are a staleness marker that is older than the series' newest sample or than `later`: `order.rs`
+    /// has those.
+    fn no_late_marker(&self, i: usize, (timestamp, bits): (i64, u64), later: i64) -> u64 {
+        let newest = self.newest.get(&i).map_or(later, |(newest, _)| later.max(*newest));
+        if bits == STALE_NAN_BITS && timestamp < newest { 0 } else { bits }
+    }
+
     fn scrape(&mut self, mark: ScrapeMark, seen: &BTreeSet<usize>) {
         if self.scraped.get(&mark.target).is_some_and(|last| *last >= mark.timestamp) {
             return;
@@ -166,7 +173,15 @@ fn run(steps: Vec<Step>) {
     let mut evicted = false;
     for step in steps {
         match step {
-            Step::Write(series) => {
+            Step::Write(mut series) => {
+                let given = series.clone();
+                for (i, samples) in &mut series {
+                    let same = given.iter().filter(|(other, _)| other == i).flat_map(|(_, samples)| samples);
+                    let later = same.map(|(timestamp, _)| *timestamp).max().unwrap();
+                    samples
+                        .iter_mut()
+                        .for_each(|sample| sample.1 = wanted.no_late_marker(*i, *sample, later));
+                }
                 let mut seen = BTreeSet::new();
                 let unique = series.iter().all(|(i, s)| s.iter().all(|(t, _)| seen.insert((*i, *t))));
                 let mut good = 0;
@@ -192,9 +207,10 @@ fn run(steps: Vec<Step>) {
                 }
                 last = Some(request);
             }
-            Step::Scrape(target, timestamp, series) => {
+            Step::Scrape(target, timestamp, mut series) => {
                 let mark = ScrapeMark { target, timestamp };
-                for (i, bits) in &series {
+                for (i, bits) in &mut series {
+                    *bits = wanted.no_late_marker(*i, (timestamp, *bits), timestamp);
                     wanted.put(*i, timestamp, *bits);
                 }
                 // A sample that another value refused counts as seen all the same.
