@@ -1,4 +1,4 @@
-//! A batch to parts, one a shard: each sample goes where its placement key lives at its timestamp.
+//! A batch to parts, as a rule one a shard: each sample goes where its placement key lives at its timestamp.
 //!
 //! Series that the cache knows travel as refs, others with their labels. Mostly all samples of a series, and of a
 //! batch, lie in one version of the shard map, and the shard is the one that the cache names; the rest of the code is
@@ -20,6 +20,12 @@ use crate::{Ingest, Rules, histogram, validate};
 
 /// Characters of an exemplar's labels, as upstream counts them.
 const MAX_EXEMPLAR_CHARS: usize = 128;
+
+/// Series of a part from which on the next part of its shard begins. A shard cuts a large part into several log entries, each
+/// of which names all known series of the part: without this bound the cost of a request would grow with its square.
+pub(crate) const MAX_PART_SERIES: usize = 1 << 15;
+/// The same for samples: a part that has to wait is sent again from its beginning.
+const MAX_PART_SAMPLES: usize = 1 << 18;
 
 impl Ingest {
     /// The parts of `batch`. What breaks a rule is counted in `outcome` and left out.
@@ -91,14 +97,12 @@ impl Ingest {
         let mut planner = Planner::new(batch, rules, &map, now, HashMap::new());
         let old = &part.batch;
         let mut first = (0, 0);
+        // They are in the order of their series.
+        let mut all_exemplars = old.exemplars.iter().peekable();
         for (at, (origin, series)) in part.origins.iter().zip(&old.series).enumerate() {
             let end = old.ends.get(at).map_or((0, 0), |end| (end.0 as usize, end.1 as usize));
-            let exemplars: Vec<Exemplar> = old
-                .exemplars
-                .iter()
-                .filter(|(series, _)| *series as usize == at)
-                .map(|(_, exemplar)| exemplar.clone())
-                .collect();
+            let own = std::iter::from_fn(|| all_exemplars.next_if(|(series, _)| *series as usize == at));
+            let exemplars: Vec<Exemplar> = own.map(|(_, exemplar)| exemplar.clone()).collect();
             let labels = match series {
                 ShardSeries::New { labels, .. } => Some(labels.clone()),
                 ShardSeries::Known(_) => None,
@@ -400,14 +404,21 @@ impl<'a> Planner<'a> {
     }
 
     fn part(&mut self, shard: ShardId) -> &mut Building {
-        let is_last = self.parts.get(self.last).is_some_and(|part| part.shard == shard);
-        if !is_last {
-            self.last = match self.parts.iter().position(|part| part.shard == shard) {
+        // A scrape stays whole: what its part lacks gets staleness markers.
+        let is_scrape = self.batch.scrape.is_some();
+        let has_room = |part: &ShardBatch| {
+            part.series.len() < MAX_PART_SERIES
+                && part.samples.len() + part.histograms.len() < MAX_PART_SAMPLES
+        };
+        let is_open = |part: &Building| part.shard == shard && (is_scrape || has_room(&part.batch));
+        if !self.parts.get(self.last).is_some_and(is_open) {
+            self.last = match self.parts.iter().rposition(is_open) {
                 Some(at) => at,
                 None => {
                     // An even share is a good guess of what the part will hold.
                     let share =
                         self.batch.series.len() / self.map.versions()[self.version].ranges().len() + 1;
+                    let share = share.min(MAX_PART_SERIES);
                     self.parts.push(Building {
                         shard,
                         batch: ShardBatch {

@@ -16,14 +16,26 @@ pub(crate) struct Outcome {
     pub(crate) written: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
     texts: Vec<String>,
+    examples: BTreeMap<RejectReason, String>,
 }
 
 impl Outcome {
     /// Counts `n` samples as rejected; `text` is only made when there is room for it.
     pub(crate) fn reject(&mut self, reason: RejectReason, n: u64, text: impl FnOnce() -> String) {
         *self.rejected.entry(reason).or_default() += n;
+        if self.wants_text(reason) {
+            self.add_text(reason, text());
+        }
+    }
+
+    fn wants_text(&self, reason: RejectReason) -> bool {
+        self.texts.len() < MAX_TEXTS || !self.examples.contains_key(&reason)
+    }
+
+    fn add_text(&mut self, reason: RejectReason, text: String) {
+        self.examples.entry(reason).or_insert_with(|| text.clone());
         if self.texts.len() < MAX_TEXTS {
-            self.texts.push(text());
+            self.texts.push(text);
         }
     }
 
@@ -35,8 +47,10 @@ impl Outcome {
         for (reason, n) in &report.rejected {
             *self.rejected.entry(*reason).or_default() += n;
         }
-        let room = MAX_TEXTS.saturating_sub(self.texts.len());
-        for (at, timestamp, reason) in report.rejections.iter().take(room) {
+        for (at, timestamp, reason) in &report.rejections {
+            if !self.wants_text(*reason) {
+                continue;
+            }
             let series = part.origins.get(*at as usize).map(|origin| series_text(batch, origin.series));
             let series = series.unwrap_or_else(|| "?".into());
             let why = match reason {
@@ -53,7 +67,9 @@ impl Outcome {
                 RejectReason::DuplicateTimestamp => {
                     "has another value than the one stored at that time".into()
                 }
-                RejectReason::OutOfOrder => "is late and there is no more room for late samples".into(),
+                RejectReason::OutOfOrder => {
+                    "is out of order, and outside storage.tsdb.out_of_order_time_window".into()
+                }
                 RejectReason::SeriesLimit => "is of a series over the limit of series".into(),
                 RejectReason::Fenced => "comes from a scraper that no longer owns its target".into(),
                 RejectReason::OutOfOrderExemplar => "is older than the newest one of the series".into(),
@@ -64,11 +80,12 @@ impl Outcome {
                 RejectReason::OutOfOrderExemplar | RejectReason::ExemplarWithoutSeries => "exemplar",
                 _ => "sample",
             };
-            self.texts.push(format!("{what} at {timestamp} of {series} {why}"));
+            self.add_text(*reason, format!("{what} at {timestamp} of {series} {why}"));
         }
     }
 
     pub(crate) fn into_report(self) -> WriteReport {
-        WriteReport { written: self.written, rejected: self.rejected, first_reasons: self.texts }
+        let Self { written, rejected, texts, examples } = self;
+        WriteReport { written, rejected, first_reasons: texts, examples }
     }
 }

@@ -1,19 +1,21 @@
-//! Parts to committed parts: all shards at once, each part on its own until it is committed or patience ends.
+//! Parts to committed parts: all shards at once, the parts of each in order, until they are committed or patience ends.
 //!
 //! | a shard says | then |
 //! |---|---|
 //! | done | refs are learnt |
 //! | unknown refs | the part goes again at once, with labels |
 //! | wrong owner | by the newer map, as soon as it is there |
-//! | not the leader, or unavailable for no longer than a second | the part goes again after a pause |
+//! | out of order, to a backfill | the part goes again at once, exempt from the time window |
+//! | not the leader, a new epoch, or unavailable for no longer than a second | the part goes again after a pause |
 //! | anything else | the write fails; sending it again is harmless |
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::seam::{ShardBatch, ShardReport, ShardSeries, ShardWriteError, WriteBatch};
+use model::seam::{RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError, WriteBatch};
 use model::{Code, Failure, ShardId};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -46,7 +48,11 @@ impl Ingest {
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
         let deadline = Instant::now() + patience(batch, rules);
-        let sending = parts.into_iter().map(|part| self.send(batch, rules, part, deadline));
+        let mut by_shard: BTreeMap<ShardId, Vec<Part>> = BTreeMap::new();
+        for part in parts.into_iter().rev() {
+            by_shard.entry(part.shard).or_default().push(part);
+        }
+        let sending = by_shard.into_values().map(|work| self.send(batch, rules, work, deadline));
         let mut failure = None;
         for result in join_all(sending).await {
             match result {
@@ -63,16 +69,15 @@ impl Ingest {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Commits one part, which may become several on the way.
+    /// Commits the parts of one shard, the last of `work` first; each may become several on the way.
     async fn send(
         &self,
         batch: &WriteBatch,
         rules: &Rules,
-        part: Part,
+        mut work: Vec<Part>,
         deadline: Instant,
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
         let mut committed = Vec::new();
-        let mut work = vec![part];
         let mut pause = FIRST_PAUSE;
         let mut held = None;
         let mut last = "it has not answered".to_owned();
@@ -81,7 +86,24 @@ impl Ingest {
             let late = |_| out_of_patience(part.shard, patience(batch, rules), &last);
             let answer = answer.map_err(late)?;
             let (wait_for, cause) = match answer {
+                // Without a token nobody else can own these series: the shard's epoch changed before the entry was applied.
+                Ok(report)
+                    if batch.token.is_none() && report.rejected.contains_key(&RejectReason::Fenced) =>
+                {
+                    ("its epoch has changed".to_owned(), Cause::WrongOwner)
+                }
+                // Not from the start, since older nodes do not know the exemption; they have no window either.
+                Ok(report)
+                    if batch.backfill
+                        && !part.batch.ignores_window
+                        && report.rejected.contains_key(&RejectReason::OutOfOrder) =>
+                {
+                    let exempt = ShardBatch { ignores_window: true, ..ShardBatch::clone(&part.batch) };
+                    work.push(Part { batch: Arc::new(exempt), ..part });
+                    continue;
+                }
                 Ok(report) => {
+                    (pause, held) = (FIRST_PAUSE, None);
                     self.learn(batch, rules, &part, &report);
                     committed.push((part, report));
                     continue;
@@ -106,6 +128,10 @@ impl Ingest {
                     ("its leader is not known just now".to_owned(), Cause::Unavailable)
                 }
                 Err(ShardWriteError::Failed(failure)) => {
+                    // What is wrong with samples is in a report. This is between nodes, and must not make the sender drop them.
+                    if matches!(failure.code, Code::Invalid | Code::Execution | Code::NotFound) {
+                        return Err(Failure::unavailable(failure.message, RETRY_AFTER));
+                    }
                     let soon = failure.retry_after.is_none_or(|wait| wait <= LONGEST_WAIT);
                     if failure.code != Code::Unavailable || !soon {
                         return Err(failure);
@@ -171,6 +197,8 @@ impl Ingest {
 /// How long a write may take. Patience is for shards that stand still: a large request takes its time where all is well.
 fn patience(batch: &WriteBatch, rules: &Rules) -> Duration {
     let bytes = batch.spelling.as_ref().map_or(batch.buffer.len(), |spelling| spelling.bytes());
+    // Where labels are spelled on demand, the buffer says nothing about the samples.
+    let bytes = bytes.max(batch.samples.len() * 16 + batch.histograms.len() * 128);
     rules.limits.patience + PER_MIB * (bytes >> 20) as u32
 }
 

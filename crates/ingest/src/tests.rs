@@ -23,6 +23,7 @@ use topology::{KeyRange, MapVersion, ShardMap, family_key, placement_key};
 use super::*;
 
 mod known;
+mod retries;
 
 const NOW: i64 = 1_700_000_000_000;
 
@@ -35,6 +36,8 @@ enum Fault {
     /// Stores the batch and says that it failed.
     StoredButFailed,
     Hang,
+    /// Commits nothing, and rejects all samples for this reason.
+    Rejects(RejectReason),
 }
 
 #[derive(Default)]
@@ -154,6 +157,10 @@ impl ShardWriter for Shards {
                         "lost its leader",
                         Duration::from_millis(200),
                     )))
+                }
+                Some(Fault::Rejects(reason)) => {
+                    let rejected = [(reason, batch.samples.len() as u64)].into();
+                    Ok(ShardReport { rejected, ..ShardReport::default() })
                 }
                 Some(Fault::Hang) => std::future::pending().await,
                 None => {
