@@ -11,6 +11,7 @@ pub mod buckets;
 pub mod expose;
 mod float;
 pub mod gzip;
+mod limits;
 pub mod negotiate;
 pub mod otlp;
 pub mod protobuf;
@@ -23,31 +24,7 @@ mod wire;
 mod wire_write;
 
 pub use float::{NORMAL_NAN, format_float, parse_float};
-
-/// What one request may hold, whatever its sender; 0 switches a limit off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestLimits {
-    /// Series, and likewise metadata entries.
-    pub max_series: usize,
-    /// Floats and histograms together, and likewise exemplars.
-    pub max_samples: usize,
-    /// Bytes of labels after expansion, where a format may repeat them by reference.
-    pub max_label_bytes: usize,
-}
-
-impl RequestLimits {
-    /// The limit of label bytes, or where none is set what offsets of 32 bits reach.
-    pub(crate) fn label_bytes(&self) -> usize {
-        if self.max_label_bytes == 0 { i32::MAX as usize } else { self.max_label_bytes }
-    }
-}
-
-impl Default for RequestLimits {
-    /// 20,000 series, 100,000 samples, 32 MiB of labels.
-    fn default() -> Self {
-        Self { max_series: 20_000, max_samples: 100_000, max_label_bytes: 32 << 20 }
-    }
-}
+pub use limits::RequestLimits;
 
 /// Why bytes were not accepted. Nothing of a request that fails so has been used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,6 +38,12 @@ pub enum DecodeError {
         found: u64,
         /// How much may be.
         limit: u64,
+    },
+    /// A request would take more memory than [`RequestLimits::decoded_bytes`].
+    #[error("the request is larger than the limit of {limit} bytes after expansion")]
+    Expansion {
+        /// That limit.
+        limit: usize,
     },
     /// Not a snappy block.
     #[error("snappy: {0}")]
@@ -105,7 +88,7 @@ pub enum DecodeError {
 impl From<DecodeError> for model::Failure {
     fn from(error: DecodeError) -> Self {
         let code = match error {
-            DecodeError::TooLarge { .. } => model::Code::TooMany,
+            DecodeError::TooLarge { .. } | DecodeError::Expansion { .. } => model::Code::TooMany,
             _ => model::Code::Invalid,
         };
         Self::new(code, error.to_string())

@@ -24,7 +24,7 @@ mod value;
 mod tests;
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::TenantId;
@@ -149,8 +149,7 @@ pub struct Context {
     pub tenant: TenantId,
     /// Now, ms: exemplars more than ten minutes ahead of it are left out.
     pub now_ms: i64,
-    /// Of series and samples four times as many are allowed as these say, since one point of a histogram becomes many,
-    /// and of label bytes twice as many; of data points as many as of samples.
+    /// How large it may become.
     pub limits: RequestLimits,
 }
 
@@ -165,6 +164,11 @@ pub struct Translated {
     pub rejected: u64,
     /// Why, for the first few.
     pub reasons: Vec<String>,
+    /// What is not in the batch, by reason: how many, and the text of the first one. The reasons are `temporality`, `no_value`
+    /// and `invalid_point` for points, `invalid_exemplar` and `invalid_target_info`.
+    pub left_out: BTreeMap<&'static str, (u64, String)>,
+    /// About how much memory the batch takes.
+    pub bytes: usize,
 }
 
 /// Translates a request. Fails on what is damaged or over a limit as a whole; a point that makes no sense is rejected

@@ -28,6 +28,8 @@ pub struct Decoded {
     pub batch: WriteBatch,
     /// What is not in `batch`, though the request had it.
     pub left_out: LeftOut,
+    /// About how much memory it takes beside its body, with all labels written out.
+    pub bytes: usize,
 }
 
 /// Series and exemplars that cost only themselves, as in upstream's `appendV2`: their references name symbols that are

@@ -1,8 +1,7 @@
 //! OTLP's JSON coding, rewritten as protobuf while it is read: nothing is built in between, unknown names are passed
 //! over, and nesting is bounded by the JSON reader (128 levels).
 //!
-//! The result may be longer than the text, since a one-digit number becomes 8 bytes and a tag; it is held to twice the
-//! text's length (or 1 MiB), which requests with names and labels in them never reach.
+//! The result is at most 4.5 times as long as the text: a one-digit number and its comma become 8 bytes and a tag.
 
 use std::fmt;
 
@@ -20,27 +19,15 @@ const LENGTH_BYTES: usize = 5;
 
 /// The request in `body` in its protobuf coding.
 pub(super) fn to_protobuf(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    let limit = (body.len() * 2).max(1 << 20);
-    let mut out = Out { bytes: Vec::with_capacity(body.len() / 2), limit };
+    let mut out = Vec::with_capacity(body.len() / 2);
     let mut reader = serde_json::Deserializer::from_slice(body);
     let read = Message { fields: &REQUEST, out: &mut out }.deserialize(&mut reader);
     let read = read.and_then(|()| reader.end());
-    crate::check_limit("bytes of numbers in JSON", out.bytes.len(), limit)?;
     read.map_err(|error| {
         // The library's text quotes what the sender wrote.
         DecodeError::Json(error.to_string().chars().take(200).collect())
     })?;
-    Ok(out.bytes)
-}
-
-/// The message as far as it is written.
-struct Out {
-    bytes: Vec<u8>,
-    limit: usize,
-}
-
-fn check<E: Error>(out: &Out) -> Result<(), E> {
-    if out.bytes.len() > out.limit { Err(E::custom("too many numbers")) } else { Ok(()) }
+    Ok(out)
 }
 
 fn tag(out: &mut Vec<u8>, number: u32, wire_type: u64) {
@@ -50,7 +37,7 @@ fn tag(out: &mut Vec<u8>, number: u32, wire_type: u64) {
 /// A JSON object as the message with `fields`; its bytes are appended without tag and length.
 struct Message<'a> {
     fields: &'static [Field],
-    out: &'a mut Out,
+    out: &'a mut Vec<u8>,
 }
 
 impl<'de> DeserializeSeed<'de> for Message<'_> {
@@ -70,7 +57,6 @@ impl<'de> Visitor<'de> for Message<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some(found) = map.next_key_seed(Name(self.fields))? {
-            check(self.out)?;
             match found {
                 Some(field) => {
                     map.next_value_seed(Value { field, repeated: field.repeated, out: self.out })?
@@ -117,11 +103,11 @@ fn same_name(camel: &str, name: &str) -> bool {
     }) && rest.next().is_none()
 }
 
-/// The value of `field`, or one of its values; null stands for an absent one.
+/// The value of `field`, or one of its values; null stands for an absent one, unless the field says otherwise.
 struct Value<'a> {
     field: &'static Field,
     repeated: bool,
-    out: &'a mut Out,
+    out: &'a mut Vec<u8>,
 }
 
 impl<'de> DeserializeSeed<'de> for Value<'_> {
@@ -135,12 +121,12 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
 impl Value<'_> {
     /// A value as the message `fields`, whose length is put in when it is known.
     fn message<'de, A: MapAccess<'de>>(self, fields: &'static [Field], map: A) -> Result<(), A::Error> {
-        tag(&mut self.out.bytes, self.field.number, 2);
-        let start = self.out.bytes.len();
-        self.out.bytes.extend_from_slice(&[0; LENGTH_BYTES]);
+        tag(self.out, self.field.number, 2);
+        let start = self.out.len();
+        self.out.extend_from_slice(&[0; LENGTH_BYTES]);
         Message { fields, out: &mut *self.out }.visit_map(map)?;
-        let mut length = self.out.bytes.len() - start - LENGTH_BYTES;
-        for (at, byte) in self.out.bytes[start..start + LENGTH_BYTES].iter_mut().enumerate() {
+        let mut length = self.out.len() - start - LENGTH_BYTES;
+        for (at, byte) in self.out[start..start + LENGTH_BYTES].iter_mut().enumerate() {
             let more = if at + 1 < LENGTH_BYTES { 0x80 } else { 0 };
             *byte = (length & 0x7f) as u8 | more;
             length >>= 7;
@@ -149,14 +135,14 @@ impl Value<'_> {
     }
 
     fn bytes(self, bytes: &[u8]) {
-        tag(&mut self.out.bytes, self.field.number, 2);
-        varint(&mut self.out.bytes, bytes.len() as u64);
-        self.out.bytes.extend_from_slice(bytes);
+        tag(self.out, self.field.number, 2);
+        varint(self.out, bytes.len() as u64);
+        self.out.extend_from_slice(bytes);
     }
 
     fn double(self, value: f64) {
-        tag(&mut self.out.bytes, self.field.number, 1);
-        self.out.bytes.extend_from_slice(&value.to_le_bytes());
+        tag(self.out, self.field.number, 1);
+        self.out.extend_from_slice(&value.to_le_bytes());
     }
 
     /// A whole number, given as the 64 bits that it has in two's complement.
@@ -166,17 +152,17 @@ impl Value<'_> {
                 return Err(E::custom("whole number for a double"));
             }
             Kind::Fixed64 => {
-                tag(&mut self.out.bytes, self.field.number, 1);
-                self.out.bytes.extend_from_slice(&bits.to_le_bytes());
+                tag(self.out, self.field.number, 1);
+                self.out.extend_from_slice(&bits.to_le_bytes());
             }
             Kind::Varint | Kind::Enum(_) => {
-                tag(&mut self.out.bytes, self.field.number, 0);
-                varint(&mut self.out.bytes, bits);
+                tag(self.out, self.field.number, 0);
+                varint(self.out, bits);
             }
             Kind::Zigzag => {
-                tag(&mut self.out.bytes, self.field.number, 0);
+                tag(self.out, self.field.number, 0);
                 let value = bits as i64;
-                varint(&mut self.out.bytes, (value << 1 ^ value >> 63) as u64);
+                varint(self.out, (value << 1 ^ value >> 63) as u64);
             }
             _ => return Err(self.unexpected("a number")),
         }
@@ -196,6 +182,9 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_unit<E: Error>(self) -> Result<(), E> {
+        if self.field.null_is_nan {
+            self.double(f64::NAN);
+        }
         Ok(())
     }
 
@@ -203,8 +192,8 @@ impl<'de> Visitor<'de> for Value<'_> {
         if !matches!(self.field.kind, Kind::Bool) {
             return Err(self.unexpected("a boolean"));
         }
-        tag(&mut self.out.bytes, self.field.number, 0);
-        self.out.bytes.push(u8::from(value));
+        tag(self.out, self.field.number, 0);
+        self.out.push(u8::from(value));
         Ok(())
     }
 
@@ -288,7 +277,6 @@ impl<'de> Visitor<'de> for Value<'_> {
             return Err(self.unexpected("a list"));
         }
         while list.next_element_seed(Value { field: self.field, repeated: false, out: self.out })?.is_some() {
-            check(self.out)?;
         }
         Ok(())
     }

@@ -45,7 +45,7 @@ pub(super) struct Point<'a> {
     pub(super) start_nanos: u64,
     pub(super) nanos: u64,
     pub(super) flags: u64,
-    pub(super) value: f64,
+    pub(super) value: Option<f64>,
     pub(super) count: u64,
     pub(super) sum: Option<f64>,
     pub(super) counts: Vec<u64>,
@@ -66,7 +66,7 @@ impl<'a> Point<'a> {
             start_nanos: 0,
             nanos: 0,
             flags: 0,
-            value: 0.0,
+            value: None,
             count: 0,
             sum: None,
             counts: Vec::new(),
@@ -96,6 +96,11 @@ impl<'a> Point<'a> {
         self.flags & NO_RECORDED_VALUE != 0
     }
 
+    /// Whether it is a number point that has no value and does not say that none was recorded, which makes it invalid.
+    pub(super) fn lacks_value(&self, shape: Shape) -> bool {
+        shape == Shape::Number && self.value.is_none() && !self.is_empty()
+    }
+
     fn clear(&mut self) {
         self.attributes.clear();
         for list in [&mut self.counts, &mut self.positive.counts, &mut self.negative.counts] {
@@ -105,7 +110,7 @@ impl<'a> Point<'a> {
         self.quantiles.clear();
         self.exemplars.clear();
         (self.start_nanos, self.nanos, self.flags, self.count, self.zero_count) = (0, 0, 0, 0, 0);
-        (self.value, self.sum, self.zero_threshold, self.scale) = (0.0, None, 0.0, 0);
+        (self.value, self.sum, self.zero_threshold, self.scale) = (None, None, 0.0, 0);
         (self.positive.offset, self.negative.offset) = (0, 0);
     }
 
@@ -128,9 +133,9 @@ impl<'a> Point<'a> {
         match field {
             2 => self.start_nanos = fixed(wire, kind)?,
             3 => self.nanos = fixed(wire, kind)?,
-            4 => self.value = f64::from_bits(fixed(wire, kind)?),
+            4 => self.value = Some(f64::from_bits(fixed(wire, kind)?)),
             5 => self.exemplar(wire, kind)?,
-            6 => self.value = fixed(wire, kind)? as i64 as f64,
+            6 => self.value = Some(fixed(wire, kind)? as i64 as f64),
             7 => self.attribute(wire, kind)?,
             8 => self.flags = number(wire, kind)?,
             _ => wire.skip(kind)?,

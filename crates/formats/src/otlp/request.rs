@@ -1,7 +1,7 @@
 //! Walks a request by offset: resources, scopes, metrics, points. A message is read twice where one of its fields is
 //! needed before those that stand in front of it.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use model::histogram::CUSTOM_BUCKETS_SCHEMA;
@@ -15,9 +15,10 @@ use super::names::{NamedKind, metric_name, unit_name};
 use super::point::{Point, Shape, Side};
 use super::value::Attributes;
 use super::{Context, Settings, Translated};
+use crate::DecodeError;
 use crate::buckets::{MAX_SCHEMA, MIN_SCHEMA, layout};
+use crate::limits::DecodedSize;
 use crate::wire::{Kind, Wire};
-use crate::{DecodeError, check_limit};
 
 /// Texts of rejections that are kept.
 const MAX_REASONS: usize = 5;
@@ -38,11 +39,18 @@ pub(super) fn translate(
     let mut walk = Walk {
         settings,
         context,
-        out: Translated { batch, points: 0, rejected: 0, reasons: Vec::new() },
+        out: Translated {
+            batch,
+            points: 0,
+            rejected: 0,
+            reasons: Vec::new(),
+            left_out: BTreeMap::new(),
+            bytes: 0,
+        },
         point: Point::new(),
         families: HashSet::new(),
         target_infos: HashSet::new(),
-        metadata_bytes: 0,
+        size: DecodedSize::new(&context.limits),
         times: None,
     };
     let mut wire = Wire::new(body, "request");
@@ -56,7 +64,7 @@ pub(super) fn translate(
             (_, kind) => wire.skip(kind)?,
         }
     }
-    let mut out = walk.out;
+    let mut out = Translated { bytes: walk.size.bytes, ..walk.out };
     if out.batch.starts.iter().all(|start| *start == 0) {
         out.batch.starts = Vec::new();
     }
@@ -74,7 +82,7 @@ struct Walk<'a> {
     families: HashSet<u128>,
     /// Samples of `target_info` that are there: (hash of the labels, timestamp).
     target_infos: HashSet<(u128, i64)>,
-    metadata_bytes: usize,
+    size: DecodedSize,
     /// The first and last time of the points of the resource, ms.
     times: Option<(i64, i64)>,
 }
@@ -90,6 +98,7 @@ struct Metric<'a, 'b> {
     typed: Option<(&'static str, String)>,
     /// A sum, whose exemplars count.
     is_sum: bool,
+    is_cumulative: bool,
     resource: &'b Result<Resource<'a>, String>,
     scope: &'b Result<Scope<'a>, String>,
 }
@@ -203,8 +212,9 @@ impl<'a> Walk<'a> {
             _ => Err(format!("metric {:?}: aggregation temporality is not stated", shortened(fields.name))),
         };
         let typed = self.settings.type_and_unit_labels.then(|| (kind.as_str(), unit_name(fields.unit)));
+        let (is_sum, is_cumulative) = (field == 7, temporality == 2);
         let metric =
-            Metric { sent_name: fields.name, name, shape, typed, is_sum: field == 7, resource, scope };
+            Metric { sent_name: fields.name, name, shape, typed, is_sum, is_cumulative, resource, scope };
         let mut stored = false;
         let mut pass = data;
         while !pass.is_done() {
@@ -229,8 +239,6 @@ impl<'a> Walk<'a> {
         let read = point.read(metric.shape, wire);
         let outcome = read.and_then(|()| {
             self.out.points += 1;
-            let limit = self.context.limits.max_samples;
-            check_limit("data points of a request", self.out.points as usize, limit)?;
             if point.nanos != 0 {
                 let at = point.timestamp();
                 let (first, last) = self.times.unwrap_or((at, at));
@@ -243,13 +251,19 @@ impl<'a> Walk<'a> {
             Ok(()) => Ok(true),
             Err(reason) => {
                 self.out.rejected += 1;
-                self.reason(reason);
+                let kind = match (metric.is_cumulative, self.point.lacks_value(metric.shape)) {
+                    (false, _) => "temporality",
+                    (true, true) => "no_value",
+                    (true, false) => "invalid_point",
+                };
+                self.reason(kind, reason);
                 Ok(false)
             }
         }
     }
 
-    fn reason(&mut self, reason: String) {
+    fn reason(&mut self, kind: &'static str, reason: String) {
+        self.out.left_out.entry(kind).or_insert_with(|| (0, reason.clone())).0 += 1;
         if self.out.reasons.len() < MAX_REASONS && !self.out.reasons.contains(&reason) {
             self.out.reasons.push(reason);
         }
@@ -267,10 +281,17 @@ impl<'a> Walk<'a> {
             (Err(reason), ..) | (_, Err(reason), _) | (_, _, Err(reason)) => return Ok(Err(reason.clone())),
         };
         let about = |reason: String| format!("metric {:?}: {reason}", shortened(metric.sent_name));
+        if point.lacks_value(metric.shape) {
+            return Ok(Err(about(
+                "a data point has no value (JSON null stands for NaN or an infinity)".into(),
+            )));
+        }
         let mut labels = match of_point(&point.attributes, resource, scope, self.settings) {
             Ok(labels) => labels,
             Err(reason) => return Ok(Err(about(reason))),
         };
+        // Bounds the work for points that have many labels of their resource and are then rejected.
+        self.size.add(4 * labels.len())?;
         if let Some((kind, unit)) = &metric.typed {
             labels.insert(TYPE_LABEL.into(), (*kind).into());
             if !unit.is_empty() {
@@ -281,7 +302,7 @@ impl<'a> Walk<'a> {
         match metric.shape {
             Shape::Number => {
                 let exemplars = if metric.is_sum { exemplars } else { Vec::new() };
-                self.float(point, &labels, name, None, point.value, exemplars)?;
+                self.float(point, &labels, name, None, point.value.unwrap_or(stale_nan()), exemplars)?;
             }
             Shape::Summary => self.summary(point, &labels, name)?,
             Shape::Histogram => {
@@ -320,7 +341,8 @@ impl<'a> Walk<'a> {
                 other => {
                     let why =
                         if other.is_some() { "lies too far ahead" } else { "has no value or no label set" };
-                    self.reason(format!("metric {:?}: an exemplar {why}", shortened(metric.sent_name)));
+                    let name = shortened(metric.sent_name);
+                    self.reason("invalid_exemplar", format!("metric {name:?}: an exemplar {why}"));
                 }
             }
         }
@@ -367,6 +389,7 @@ impl<'a> Walk<'a> {
         exemplars: Vec<Exemplar>,
     ) -> Result<(), DecodeError> {
         let histogram = if point.is_empty() { Histogram::stale() } else { histogram };
+        self.size.add_histogram(&histogram)?;
         let first = self.out.batch.histograms.len() as u32;
         self.out.batch.histograms.push((point.timestamp(), Arc::new(histogram)));
         self.out.batch.histogram_starts.push(point.start());
@@ -381,7 +404,7 @@ impl<'a> Walk<'a> {
         mut series: BatchSeries,
         exemplars: Vec<Exemplar>,
     ) -> Result<(), DecodeError> {
-        let limits = &self.context.limits;
+        exemplars.iter().try_for_each(|exemplar| self.size.add_exemplar(exemplar))?;
         let batch = &mut self.out.batch;
         let buffer: &mut Vec<u8> = &mut batch.buffer;
         let start = buffer.len();
@@ -391,13 +414,7 @@ impl<'a> Walk<'a> {
         batch.exemplars.extend(exemplars);
         series.exemplars = first..batch.exemplars.len() as u32;
         batch.series.push(series);
-        let label_limit = match limits.max_label_bytes {
-            0 => i32::MAX as usize,
-            bytes => bytes.saturating_mul(2),
-        };
-        check_limit("bytes of labels after expansion", batch.buffer.len(), label_limit)?;
-        check_limit("samples of a request", batch.series.len(), limits.max_samples.saturating_mul(4))?;
-        check_limit("exemplars of a request", batch.exemplars.len(), limits.max_samples)
+        self.size.add(DecodedSize::SERIES + DecodedSize::SAMPLE + batch.buffer.len() - start)
     }
 
     fn classic(
@@ -469,11 +486,8 @@ impl<'a> Walk<'a> {
         let key =
             [family.as_bytes(), &[0xff, *kind as u8], help.as_bytes(), &[0xff], unit.as_bytes()].concat();
         if self.families.insert(xxh3_128(&key)) {
-            self.metadata_bytes += key.len();
-            let limits = &self.context.limits;
-            check_limit("bytes of metadata", self.metadata_bytes, limits.max_label_bytes)?;
+            self.size.add_metadata(&metadata)?;
             self.out.batch.metadata.push(metadata);
-            check_limit("metadata of a request", self.out.batch.metadata.len(), limits.max_samples)?;
         }
         Ok(())
     }
@@ -490,7 +504,7 @@ impl<'a> Walk<'a> {
             Ok(Some(labels)) => labels,
             Ok(None) => return Ok(()),
             Err(reason) => {
-                self.reason(format!("{TARGET_INFO}: {reason}"));
+                self.reason("invalid_target_info", format!("{TARGET_INFO}: {reason}"));
                 return Ok(());
             }
         };

@@ -9,6 +9,8 @@ pub(super) struct Field {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
     pub(super) repeated: bool,
+    /// Whether null stands for NaN, not for an absent value.
+    pub(super) null_is_nan: bool,
 }
 
 /// How a field's value is written in JSON and coded in protobuf.
@@ -37,11 +39,16 @@ pub(super) enum Kind {
 }
 
 const fn one(number: u32, name: &'static str, kind: Kind) -> Field {
-    Field { number, name, kind, repeated: false }
+    Field { number, name, kind, repeated: false, null_is_nan: false }
 }
 
 const fn many(number: u32, name: &'static str, kind: Kind) -> Field {
-    Field { number, name, kind, repeated: true }
+    Field { repeated: true, ..one(number, name, kind) }
+}
+
+/// A double that is stored as a sample and is 0 when absent. JavaScript writes NaN and the infinities as null.
+const fn measured(number: u32, name: &'static str) -> Field {
+    Field { null_is_nan: true, ..one(number, name, Kind::Double) }
 }
 
 pub(super) static REQUEST: [Field; 1] = [many(1, "resourceMetrics", Kind::Message(&RESOURCE_METRICS))];
@@ -138,13 +145,13 @@ static SUMMARY_POINT: [Field; 7] = [
     one(2, "startTimeUnixNano", Kind::Fixed64),
     one(3, "timeUnixNano", Kind::Fixed64),
     one(4, "count", Kind::Fixed64),
-    one(5, "sum", Kind::Double),
+    measured(5, "sum"),
     many(6, "quantileValues", Kind::Message(&QUANTILE)),
     many(7, "attributes", Kind::Message(&KEY_VALUE)),
     one(8, "flags", Kind::Varint),
 ];
 
-static QUANTILE: [Field; 2] = [one(1, "quantile", Kind::Double), one(2, "value", Kind::Double)];
+static QUANTILE: [Field; 2] = [one(1, "quantile", Kind::Double), measured(2, "value")];
 
 static EXEMPLAR: [Field; 6] = [
     one(2, "timeUnixNano", Kind::Fixed64),

@@ -420,8 +420,8 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
     let many_points =
         field(1, &field(2, &field(2, &[field(1, b"m"), field(5, &field(1, b"").repeat(100_001))].concat())));
     assert_eq!(
-        fails(&many_points, Coding::Protobuf),
-        "data points of a request: 100001 is over the limit of 100000"
+        translate(&many_points, Coding::Protobuf, &context(), &Settings::default()).unwrap().points,
+        100_001
     );
     let many_attributes = field(1, &field(1, &field(1, b"").repeat(5000)));
     assert_eq!(
@@ -437,7 +437,9 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
     .concat();
     let histogram = [field(1, &point), vec![0x10, 2]].concat();
     let fan_out = field(1, &field(2, &field(2, &[field(1, b"m"), field(9, &histogram)].concat())));
-    assert!(fails(&fan_out, Coding::Protobuf).starts_with("bytes of labels after expansion: "));
+    let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..context() };
+    let error = translate(&fan_out, Coding::Protobuf, &small, &Settings::default()).unwrap_err();
+    assert_eq!(error, DecodeError::Expansion { limit: 16 << 20 });
     let buckets = [field(8, &field(2, &vec![1; 70_000]))].concat();
     let exponential = [field(1, &buckets), vec![0x10, 2]].concat();
     let wide = field(1, &field(2, &field(2, &[field(1, b"m"), field(10, &exponential)].concat())));
@@ -446,7 +448,7 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
         r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"histogram":{{"dataPoints":[{{"bucketCounts":[0{}]}}]}}}}]}}]}}]}}"#,
         ",0".repeat(1 << 20)
     );
-    assert!(fails(zeros.as_bytes(), Coding::Json).starts_with("bytes of numbers in JSON: "));
+    assert!(fails(zeros.as_bytes(), Coding::Json).starts_with("buckets of a data point: "));
 }
 
 #[test]
@@ -464,4 +466,19 @@ fn answers() {
     let status = |coding| answer::status(coding, answer::StatusCode::InvalidArgument, "no");
     assert_eq!(status(Coding::Protobuf), b"\x08\x03\x12\x02no");
     assert_eq!(status(Coding::Json), br#"{"code":3,"message":"no"}"#);
+}
+
+#[test]
+fn a_missing_value_is_never_stored_as_zero() {
+    let body = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
+        {"name":"g","gauge":{"dataPoints":[{"asDouble":null},{"asInt":null},{},{"asInt":"7","asDouble":null},{"asDouble":0},{"flags":1}]}},
+        {"name":"c","sum":{"aggregationTemporality":2,"dataPoints":[{}]}},
+        {"name":"d","sum":{"aggregationTemporality":1,"dataPoints":[{"asInt":1}]}},
+        {"name":"s","summary":{"dataPoints":[{"count":2,"sum":null,"quantileValues":[{"quantile":0.5,"value":null}]}]}}
+    ]}]}]}"#;
+    let out = translate(body.as_bytes(), Coding::Json, &context(), &Settings::default()).unwrap();
+    let values: Vec<u64> = out.batch.samples.iter().map(|sample| sample.value.to_bits()).collect();
+    assert_eq!(values, [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits));
+    let left_out: Vec<_> = out.left_out.iter().map(|(reason, (count, _))| (*reason, *count)).collect();
+    assert_eq!((out.rejected, left_out), (5, vec![("no_value", 4), ("temporality", 1)]));
 }

@@ -51,6 +51,6 @@ pub fn series(body: &[u8], limit: usize) -> Result<Decoded, DecodeError> {
         }
     }
     // The list of series is coded as in a request to write them.
-    let limits = RequestLimits { max_series: usize::MAX, max_samples: usize::MAX, max_label_bytes: 0 };
+    let limits = RequestLimits { max_bytes: usize::MAX };
     decode_v1_limited(result.to_vec(), TenantId::anonymous(), &limits)
 }

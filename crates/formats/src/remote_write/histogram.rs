@@ -9,16 +9,6 @@ use crate::{DecodeError, check_limit};
 
 /// More buckets or spans than any schema makes sense with.
 const MAX_BUCKETS: usize = 65_536;
-/// Buckets, spans and boundaries of all histograms of a request: a byte of the body may become one of eight bytes.
-const MAX_REQUEST_BUCKETS: usize = 2_000_000;
-
-/// Adds what `histogram` has to `sum`, which counts over a request.
-pub(super) fn count(histogram: &Histogram, sum: &mut usize) -> Result<(), DecodeError> {
-    let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
-    let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
-    *sum += spans + buckets + histogram.custom_values.as_ref().map_or(0, |bounds| bounds.len());
-    check_limit("buckets of all histograms of a request", *sum, MAX_REQUEST_BUCKETS)
-}
 
 /// The histogram in `wire`, its timestamp and its start timestamp (0 = unknown).
 pub(super) fn decode(mut wire: Wire<'_>) -> Result<(Histogram, i64, i64), DecodeError> {

@@ -121,7 +121,7 @@ fn v1_series_samples_and_metadata() {
     let batch = v1(request).unwrap();
     assert_eq!(
         show(&batch),
-        [r#"{"__name__": "up", "job": "a"} 1.5@1700000000000 inf@-5"#, "{}", r#"{"a": "1", "b": "2"} 0.0@0"#]
+        [r#"{"__name__": "up", "job": "a"} 1.5@1700000000000 inf@-5"#, r#"{"a": "1", "b": "2"} 0.0@0"#]
     );
     assert_eq!(format!("{:?}", batch.metadata[0].kind), "Counter");
     assert_eq!(
@@ -259,29 +259,38 @@ fn text_that_is_not_utf8_costs_only_what_uses_it() {
 }
 
 #[test]
-fn requests_are_limited() {
-    let limits = RequestLimits { max_series: 2, max_samples: 3, max_label_bytes: 20 };
-    let check = |request: &Message, expected: &str| {
-        let error = decode_v1_limited(request.0.clone(), TenantId::anonymous(), &limits).unwrap_err();
-        assert_eq!(error.to_string(), expected);
-    };
-    let empty = |n: usize| (0..n).fold(msg(), |request, _| request.message(1, msg()));
-    check(&empty(5), "series of a request: 3 is over the limit of 2");
-    let samples = (0..4).fold(msg(), |series, at| series.message(2, sample(at, 1.0)));
-    check(&msg().message(1, samples), "samples of a request: 4 is over the limit of 3");
-    let off = RequestLimits { max_series: 0, max_samples: 0, max_label_bytes: 0 };
+fn requests_are_limited_by_bytes_alone() {
+    let repeated = |message: Message, times: usize| message.0.repeat(times);
+    let (tenant, limits) = (TenantId::anonymous, RequestLimits::default());
+    let exemplar = || msg().varint(3, 1);
+    let entry = msg()
+        .message(1, msg().message(2, sample(1, 1.0)).message(3, exemplar()))
+        .message(3, msg().bytes(2, "m"));
+    let batch = decode_v1_limited(repeated(entry, 150_000), tenant(), &limits).unwrap().batch;
     assert_eq!(
-        decode_v1_limited(empty(30_000).0, TenantId::anonymous(), &off).unwrap().batch.series.len(),
-        30_000
+        [batch.series.len(), batch.samples.len(), batch.exemplars.len(), batch.metadata.len()],
+        [150_000; 4]
     );
-    let bomb = msg()
-        .bytes(4, "")
-        .bytes(4, "name")
-        .bytes(4, "a long value")
-        .message(5, msg().packed(1, &[1, 2]))
-        .message(5, msg().packed(1, &[1, 2]));
-    let error = decode_v2(&bomb.0, TenantId::anonymous(), &limits, false).unwrap_err();
-    assert_eq!(error.to_string(), "bytes of labels after expansion: 36 is over the limit of 20");
+    let entry = msg().message(5, msg().packed(1, &[1, 2]).message(2, sample(1, 1.0)).message(4, exemplar()));
+    let body = [symbols(&["", "__name__"]).0, repeated(symbols(&["m"]), 2_000_001), repeated(entry, 150_000)]
+        .concat();
+    let batch = decode_v2(&body, tenant(), &limits, false).unwrap().batch;
+    assert_eq!([batch.series.len(), batch.samples.len(), batch.exemplars.len()], [150_000; 3]);
+
+    // Small bodies that stand for much memory.
+    let small = RequestLimits { max_bytes: 2_500 };
+    let too_large = DecodeError::Expansion { limit: 20_000 };
+    let of_series = |field| msg().message(1, Message(repeated(msg().message(field, msg()), 1_000)));
+    let series = Message(repeated(msg().message(1, msg().message(1, msg())), 500));
+    let metadata = Message(repeated(msg().message(3, msg()), 1_000));
+    for body in [of_series(2), of_series(3), of_series(4), series, metadata] {
+        assert_eq!(decode_v1_limited(body.0, tenant(), &small).unwrap_err(), too_large);
+    }
+    let long = symbols(&["", "name", &"v".repeat(1_000)]).0;
+    let fan_out = [long, repeated(msg().message(5, msg().packed(1, &[1, 2])), 20)].concat();
+    for body in [fan_out, repeated(symbols(&[""]), 1_000), repeated(msg().message(5, msg()), 1_000)] {
+        assert_eq!(decode_v2(&body, tenant(), &small, false).unwrap_err(), too_large);
+    }
 }
 
 fn symbols(list: &[&str]) -> Message {
@@ -356,7 +365,7 @@ fn v2_leaves_out_what_has_wrong_references() {
     let good = || msg().packed(1, &[1, 2]).message(2, sample(1, 1.0));
     let check = |series: Message, samples: u64, exemplars: u64, problem: &str| {
         let request = base().message(5, good()).message(5, series).message(5, good());
-        let Decoded { batch, left_out } = decoded_v2(&request.0).unwrap();
+        let Decoded { batch, left_out, .. } = decoded_v2(&request.0).unwrap();
         let kept = if samples > 0 { 2 } else { 3 };
         assert_eq!(batch.series.len(), kept, "{problem}");
         assert_eq!((batch.samples.len(), batch.exemplars.len()), (kept, 0), "{problem}");
@@ -403,11 +412,10 @@ fn buckets_are_limited_while_they_are_read() {
     check(bounds, "custom bucket boundaries of a histogram: 70000 is over the limit of 65536");
     let one = msg().packed(12, &vec![2; 60_000]);
     let many = (0..40).fold(msg(), |series, _| series.message(4, one.clone()));
-    let error = decode_v1(msg().message(1, many).0, TenantId::anonymous()).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "buckets of all histograms of a request: 2040000 is over the limit of 2000000"
-    );
+    let body = msg().message(1, many).0;
+    assert_eq!(decode_v1(body.clone(), TenantId::anonymous()).unwrap().histograms.len(), 40);
+    let error = decode_v1_limited(body, TenantId::anonymous(), &RequestLimits { max_bytes: 1 << 20 }).err();
+    assert_eq!(error, Some(DecodeError::Expansion { limit: 8 << 20 }));
 }
 
 proptest! {
@@ -475,7 +483,8 @@ proptest! {
         let mut table = vec![String::new()];
         let mut first = msg();
         let mut second = msg();
-        for (labels, samples) in &series {
+        // An entry without any field is skipped in 1.0, and reported in 2.0.
+        for (labels, samples) in series.iter().filter(|(labels, samples)| labels.len() + samples.len() > 0) {
             let mut one = msg();
             let mut refs = Vec::new();
             for (name, value) in labels {

@@ -9,6 +9,7 @@ use model::seam::{BatchSeries, WriteBatch};
 use model::{Exemplar, LabelError, Labels, LabelsBuilder, MetricKind, MetricMetadata, Sample, TenantId};
 
 use super::{Decoded, LeftOut, histogram};
+use crate::limits::DecodedSize;
 use crate::wire::{Kind, Wire, short_varint};
 use crate::{DecodeError, RequestLimits, check_limit};
 
@@ -28,19 +29,18 @@ pub(super) fn decode(
     // Regions are u32, and scattered labels may double the buffer.
     check_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let mut decoder = Decoder {
-        limits,
+        size: DecodedSize::new(limits),
         spill: Vec::new(),
         base: body.len(),
         batch: empty_batch(tenant),
         series: Vec::new(),
         left_out: LeftOut::default(),
-        buckets: 0,
     };
     decoder.request(&body)?;
-    let Decoder { spill, mut batch, series, left_out, .. } = decoder;
+    let Decoder { spill, mut batch, series, left_out, size, .. } = decoder;
     body.extend_from_slice(&spill);
     (batch.buffer, batch.series) = (body.into(), series.into());
-    Ok(Decoded { batch, left_out })
+    Ok(Decoded { batch, left_out, bytes: size.bytes })
 }
 
 fn empty_batch(tenant: TenantId) -> WriteBatch {
@@ -80,19 +80,17 @@ pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), Labe
     Ok(())
 }
 
-struct Decoder<'a> {
-    limits: &'a RequestLimits,
+struct Decoder {
+    size: DecodedSize,
     /// Label fields that do not stand together; their place is `base` and after.
     spill: Vec<u8>,
     base: usize,
     batch: WriteBatch,
     series: Vec<BatchSeries>,
     left_out: LeftOut,
-    /// Of all histograms.
-    buckets: usize,
 }
 
-impl Decoder<'_> {
+impl Decoder {
     fn request(&mut self, body: &[u8]) -> Result<(), DecodeError> {
         let guess = body.len() / 128 + 1;
         self.series.reserve(guess);
@@ -102,13 +100,14 @@ impl Decoder<'_> {
             match wire.tag()? {
                 (1, Kind::Bytes) => {
                     let series = wire.message("timeseries")?;
-                    self.series(series)?;
-                    check_limit("series of a request", self.series.len(), self.limits.max_series)?;
+                    if !series.is_done() {
+                        self.series(series)?;
+                    }
                 }
                 (3, Kind::Bytes) => {
-                    let entry = wire.message("metadata")?;
-                    self.batch.metadata.push(metadata(entry)?);
-                    check_limit("metadata of a request", self.batch.metadata.len(), self.limits.max_series)?;
+                    let entry = metadata(wire.message("metadata")?)?;
+                    self.size.add_metadata(&entry)?;
+                    self.batch.metadata.push(entry);
                 }
                 (1 | 3, _) => return Err(wire.error("wrong wire type for the field")),
                 // No 1.0 request has them; one of 2.0 must not be taken for an empty one.
@@ -128,6 +127,7 @@ impl Decoder<'_> {
         let mut scattered = false;
         while !wire.is_done() {
             if let Some((sample, next)) = fast_sample(wire.buf, wire.at, wire.end) {
+                self.size.add(DecodedSize::SAMPLE)?;
                 batch.samples.push(sample);
                 wire.at = next;
                 continue;
@@ -154,9 +154,15 @@ impl Decoder<'_> {
                         labels.end = self.spill.len();
                     }
                 }
-                (2, Kind::Bytes) => batch.samples.push(sample(wire.message("timeseries.samples")?)?),
+                (2, Kind::Bytes) => {
+                    self.size.add(DecodedSize::SAMPLE)?;
+                    batch.samples.push(sample(wire.message("timeseries.samples")?)?);
+                }
                 (3, Kind::Bytes) => match exemplar(wire.message("timeseries.exemplars")?)? {
-                    Ok(exemplar) => batch.exemplars.push(exemplar),
+                    Ok(exemplar) => {
+                        self.size.add_exemplar(&exemplar)?;
+                        batch.exemplars.push(exemplar);
+                    }
                     Err(problem) => {
                         self.left_out.exemplars += 1;
                         self.left_out.tell(self.series.len(), problem);
@@ -165,16 +171,14 @@ impl Decoder<'_> {
                 (4, Kind::Bytes) => {
                     let (histogram, timestamp, _) =
                         histogram::decode(wire.message("timeseries.histograms")?)?;
-                    histogram::count(&histogram, &mut self.buckets)?;
+                    self.size.add_histogram(&histogram)?;
                     batch.histograms.push((timestamp, Arc::new(histogram)));
                 }
                 (1..=4, _) => return Err(wire.error("wrong wire type for the field")),
                 _ => wire.skip(kind)?,
             }
         }
-        let n_samples = batch.samples.len() + batch.histograms.len();
-        check_limit("samples of a request", n_samples, self.limits.max_samples)?;
-        check_limit("exemplars of a request", batch.exemplars.len(), self.limits.max_samples)?;
+        self.size.add(DecodedSize::SERIES)?;
         let base = if scattered { self.base } else { 0 };
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.series.push(BatchSeries {

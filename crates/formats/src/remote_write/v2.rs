@@ -12,6 +12,7 @@ use model::{
 use super::symbols::{DIGEST, Pair, Symbols};
 use super::v1::{MAX_EXEMPLAR_LABELS, NO_LABEL_SET, TOO_LONG, fast_sample};
 use super::{Decoded, LeftOut, histogram};
+use crate::limits::DecodedSize;
 use crate::wire::{Kind, Wire, short_varint};
 use crate::{DecodeError, RequestLimits, check_limit};
 
@@ -23,7 +24,7 @@ pub(super) fn decode(
 ) -> Result<Decoded, DecodeError> {
     check_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let mut decoder = Decoder {
-        limits,
+        size: DecodedSize::new(limits),
         typed,
         symbols: Symbols::default(),
         batch: WriteBatch::new(tenant),
@@ -32,11 +33,9 @@ pub(super) fn decode(
         has_starts: false,
         has_histogram_starts: false,
         families: HashSet::new(),
-        metadata_bytes: 0,
         refs: Vec::new(),
         last_family: None,
         left_out: LeftOut::default(),
-        buckets: 0,
     };
     // Symbols may stand behind the series that use them.
     let mut series = Vec::new();
@@ -48,13 +47,12 @@ pub(super) fn decode(
                 if decoder.symbols.count() == 0 && !symbol.is_empty() {
                     return Err(wire.error("first symbol that is not empty"));
                 }
+                decoder.size.add(SYMBOL_BYTES + symbol.len())?;
                 decoder.symbols.push(symbol);
-                let most = limits.max_series.saturating_mul(MAX_SYMBOLS_PER_SERIES);
-                check_limit("symbols of a request", decoder.symbols.count(), most)?;
             }
             (5, Kind::Bytes) => {
+                decoder.size.add(DecodedSize::SERIES)?;
                 series.push(wire.bytes()?);
-                check_limit("series of a request", series.len(), limits.max_series)?;
             }
             (4 | 5, _) => return Err(wire.error("wrong wire type for the field")),
             // Reserved, so that a request of the other version is not taken for an empty one.
@@ -79,14 +77,14 @@ const MAX_REFERENCES: usize = 1 << 18;
 /// Series for which room is taken before they are decoded.
 const MAX_RESERVED: usize = 1 << 16;
 
-/// More distinct names and values than that a series are only there to cost memory.
-const MAX_SYMBOLS_PER_SERIES: usize = 100;
+/// What a symbol takes in memory beside its text.
+const SYMBOL_BYTES: usize = 32;
 
 /// The reference of a metric's name, its kind, the references of help and unit.
 type Family = (u32, MetricKind, u32, u32);
 
-struct Decoder<'a> {
-    limits: &'a RequestLimits,
+struct Decoder {
+    size: DecodedSize,
     /// Labels for types and units are wanted.
     typed: bool,
     symbols: Symbols,
@@ -101,21 +99,19 @@ struct Decoder<'a> {
     /// The metadata taken so far.
     families: HashSet<Family>,
     last_family: Option<Family>,
-    metadata_bytes: usize,
     refs: Vec<u32>,
     left_out: LeftOut,
-    /// Of all histograms.
-    buckets: usize,
 }
 
-impl<'a> Decoder<'a> {
-    fn series(&mut self, number: usize, mut wire: Wire<'a>) -> Result<(), DecodeError> {
+impl Decoder {
+    fn series(&mut self, number: usize, mut wire: Wire<'_>) -> Result<(), DecodeError> {
         let first = (self.batch.samples.len(), self.batch.histograms.len(), self.batch.exemplars.len());
         self.refs.clear();
         let mut metadata = None;
         let mut created = 0;
         while !wire.is_done() {
             if let Some((sample, next)) = fast_sample(wire.buf, wire.at, wire.end) {
+                self.size.add(DecodedSize::SAMPLE)?;
                 self.batch.samples.push(sample);
                 self.batch.starts.push(0);
                 wire.at = next;
@@ -125,6 +121,7 @@ impl<'a> Decoder<'a> {
                 (1, kind) => references(&mut wire, kind, &mut self.refs)?,
                 (2, Kind::Bytes) => {
                     let (sample, start) = sample(wire.message("timeseries.samples")?)?;
+                    self.size.add(DecodedSize::SAMPLE)?;
                     self.batch.samples.push(sample);
                     self.batch.starts.push(start);
                     self.has_starts |= start != 0;
@@ -132,13 +129,16 @@ impl<'a> Decoder<'a> {
                 (3, Kind::Bytes) => {
                     let (histogram, timestamp, start) =
                         histogram::decode(wire.message("timeseries.histograms")?)?;
-                    histogram::count(&histogram, &mut self.buckets)?;
+                    self.size.add_histogram(&histogram)?;
                     self.batch.histograms.push((timestamp, Arc::new(histogram)));
                     self.batch.histogram_starts.push(start);
                     self.has_histogram_starts |= start != 0;
                 }
                 (4, Kind::Bytes) => match self.exemplar(wire.message("timeseries.exemplars")?)? {
-                    Ok(exemplar) => self.batch.exemplars.push(exemplar),
+                    Ok(exemplar) => {
+                        self.size.add_exemplar(&exemplar)?;
+                        self.batch.exemplars.push(exemplar);
+                    }
                     Err(problem) => {
                         self.left_out.exemplars += 1;
                         self.left_out.tell(number, problem);
@@ -152,8 +152,6 @@ impl<'a> Decoder<'a> {
             }
         }
         let n_samples = self.batch.samples.len() + self.batch.histograms.len();
-        check_limit("samples of a request", n_samples, self.limits.max_samples)?;
-        check_limit("exemplars of a request", self.batch.exemplars.len(), self.limits.max_samples)?;
         let readable = match self.symbols.check(&self.refs) {
             Ok(()) => metadata.map_or(Ok(Ok(())), |message| self.metadata(message))?,
             Err(problem) => Err(problem),
@@ -172,8 +170,9 @@ impl<'a> Decoder<'a> {
         if created != 0 {
             self.created(created, first.0, first.1);
         }
+        let before = self.symbols.bytes();
         self.buffer.extend(self.symbols.add_series(self.refs.as_chunks().0));
-        check_limit("bytes of labels after expansion", self.symbols.bytes(), self.limits.label_bytes())?;
+        self.size.add(self.symbols.bytes() - before)?;
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.all.push(BatchSeries {
             labels: range(self.buffer.len() - DIGEST, self.buffer.len()),
@@ -198,7 +197,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// An exemplar, or what is wrong with its labels.
-    fn exemplar(&mut self, mut wire: Wire<'a>) -> Result<Result<Exemplar, &'static str>, DecodeError> {
+    fn exemplar(&mut self, mut wire: Wire<'_>) -> Result<Result<Exemplar, &'static str>, DecodeError> {
         let series_refs = std::mem::take(&mut self.refs);
         let (mut value, mut timestamp) = (0.0, 0);
         while !wire.is_done() {
@@ -224,7 +223,7 @@ impl<'a> Decoder<'a> {
 
     /// Takes the metadata of the series whose labels are in `self.refs`, unless the same was there before; or says what
     /// is wrong with it.
-    fn metadata(&mut self, mut wire: Wire<'a>) -> Result<Result<(), &'static str>, DecodeError> {
+    fn metadata(&mut self, mut wire: Wire<'_>) -> Result<Result<(), &'static str>, DecodeError> {
         let (mut kind, mut help, mut unit) = (MetricKind::Unknown, 0, 0);
         while !wire.is_done() {
             match wire.tag()? {
@@ -254,18 +253,10 @@ impl<'a> Decoder<'a> {
         let [name, help_text, unit_text] = [name, help, unit].map(|at| self.symbols.text(at));
         let family = family_of(name, kind);
         if !family.is_empty() {
-            self.metadata_bytes += family.len() + help_text.len() + unit_text.len();
-            check_limit(
-                "bytes of metadata after expansion",
-                self.metadata_bytes,
-                self.limits.max_label_bytes,
-            )?;
-            self.batch.metadata.push(MetricMetadata {
-                family: family.to_owned(),
-                kind,
-                help: help_text.to_owned(),
-                unit: unit_text.to_owned(),
-            });
+            let (family, help, unit) = (family.to_owned(), help_text.to_owned(), unit_text.to_owned());
+            let entry = MetricMetadata { family, kind, help, unit };
+            self.size.add_metadata(&entry)?;
+            self.batch.metadata.push(entry);
         }
         Ok(Ok(()))
     }
@@ -296,7 +287,7 @@ impl<'a> Decoder<'a> {
         }
         (self.batch.buffer, self.batch.series) = (self.buffer.into(), self.all.into());
         self.batch.spelling = Some(Arc::new(self.symbols));
-        Decoded { batch: self.batch, left_out: self.left_out }
+        Decoded { batch: self.batch, left_out: self.left_out, bytes: self.size.bytes }
     }
 }
 
