@@ -333,7 +333,7 @@ fn bodies(now: i64) -> Vec<Row> {
             "frame format",
         ),
         Row("write: a body over 32 MiB", write(vec![0; 33 << 20]), 413, "limit of 33554432 bytes"),
-        Row("write: a million empty series", write(snappy(&empty_series)), 413, "limit of 20000"),
+        Row("write: a million empty series", write(snappy(&empty_series)), 204, ""),
         Row("write: no metric name", one(&[(b"a", b"b")], &at), 400, "invalid_labels"),
         Row("write: an empty label name", one(&[name, (b"", b"b")], &at), 400, "invalid_labels"),
         Row("write: a label twice", one(&[name, (b"a", b"b"), (b"a", b"c")], &at), 400, "invalid_labels"),
@@ -471,7 +471,12 @@ fn second_version(now: i64) -> Vec<Row> {
         ),
         Row("write 2.0: ten million references", one(&with(&vec![1; 10_000_000])), 413, "limit of 262144"),
         Row("write 2.0: a million symbols with two used", send(&no_symbols.0), 400, "no metric name"),
-        Row("write 2.0: symbols that become 540 MB of labels", send(&fan_out.0), 413, "limit of 33554432"),
+        Row(
+            "write 2.0: symbols that become 540 MB of labels",
+            send(&fan_out.0),
+            413,
+            "8 times --web.max-write-request-size",
+        ),
         Row("write 2.0: a histogram of 20 million buckets", one(&buckets), 413, "limit of 65536"),
         Row("write 2.0: a symbol that is not UTF-8", one(&with(&[1, 3])), 400, "label that is not UTF-8"),
         odd("write 2.0: a span of 2^31 buckets", |h| h.positive_spans[0].length = 1 << 31),
@@ -532,7 +537,7 @@ fn otlp(now: i64) -> Vec<Row> {
         let _ = encoder.write_all(&vec![b' '; 40 << 20]);
         encoder.finish().unwrap_or_default()
     };
-    let points = vec![format!("{{{at},\"asDouble\":1}}"); 100_001].join(",");
+    let points = vec![format!("{{{at}}}"); 100_001].join(",");
     let mut rows = vec![
         Row(
             "OTLP: not protobuf",
@@ -565,10 +570,10 @@ fn otlp(now: i64) -> Vec<Row> {
         ),
         Row("OTLP: 5,000 attributes", json(many), 413, "limit of 4096"),
         Row(
-            "OTLP: 100,001 points",
+            "OTLP: 100,001 points without a value",
             json(otlp_json(&format!(r#""gauge":{{"dataPoints":[{points}]}}"#))),
-            413,
-            "limit of 100000",
+            200,
+            "\"rejectedDataPoints\":\"100001\"",
         ),
     ];
     let refused = [

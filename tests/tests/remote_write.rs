@@ -11,6 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
+use serde_json::json;
+use tests::cluster::{Cluster, Options};
 use tests::node::Node;
 use tests::peer::{Helper, prometheus};
 use tests::remote_write::{Answer, Fields, Series, Version, body_v1, body_v2, send};
@@ -280,7 +282,7 @@ fn cases(now: i64) -> Vec<Case> {
         case("no protobuf", v1, b"\xff\xff\xff\xff".to_vec(), 400, "protobuf"),
         case("no protobuf", v2, b"\xff\xff\xff\xff".to_vec(), 400, "protobuf"),
         case("a field cut short", v1, vec![0x0a, 0x7f, 1], 400, "protobuf"),
-        case("1-byte fields", v1, [0x0a, 0].repeat(15 << 20), 413, "series of a request"),
+        case("1-byte fields", v1, [0x0a, 0].repeat(15 << 20), 204, ""),
         case("no name", v1, raw_v1(&[(b"case", b"no name")], now), 400, "has no metric name"),
         case(
             "repeated label",
@@ -544,5 +546,89 @@ fn what_is_not_remote_write_is_refused_by_its_headers() -> Result<()> {
     node.eventually(Duration::from_secs(10), "the good one is there", |n| {
         Ok(n.value("x", Some(now as f64 / 1e3))?.filter(|v| *v == 1.0))
     })?;
+    Ok(())
+}
+
+/// Sends again for as long as the response asks for it, as senders do.
+fn deliver(node: &Node, version: Version, series: &[Series]) -> Result<Answer> {
+    let body = if version == Version::V2 { body_v2(series) } else { body_v1(series) };
+    node.eventually(Duration::from_secs(120), "a response other than 503", |node| {
+        Ok(Some(send(&mut node.client(), version, None, &body)?).filter(|answer| answer.status != 503))
+    })
+}
+
+#[test]
+fn a_backfill_of_more_late_samples_than_a_shard_holds_is_stored_whole() -> Result<()> {
+    let (_folder, node) = start()?;
+    let now = now(&node)?;
+    let pod = |n: i64| Series::of(&[("__name__", "past"), ("instance", "a"), ("pod", &n.to_string())]);
+    let live: Vec<Series> = (0..130).map(|n| pod(n).float(now, 0.0)).collect();
+    ensure!(deliver(&node, Version::V1, &live)?.status == 204);
+    let past = |n| (0..10_000).fold(pod(n), |series, k| series.float(now - (10_000 - k) * 1_000, k as f64));
+    let answer = deliver(&node, Version::V1, &(0..130).map(past).collect::<Vec<_>>())?;
+    ensure!(answer.status == 204, "{answer:?}");
+    ensure!(node.value("sum(count_over_time(past[1d]))", Some(now as f64 / 1e3))? == Some(1_300_130.0));
+    ensure!(!node.get("/metrics")?.1.contains("isobar_replication_flushes_total 0\n"), "a flush made room");
+    Ok(())
+}
+
+/// Every shard has one replica, so that each node needs the others for most of what it is asked.
+#[test]
+fn large_requests_the_time_window_rejections_and_the_status_across_nodes() -> Result<()> {
+    let flags = vec!["--cluster.replication-factor=1".to_owned()];
+    let mut cluster = Cluster::start(Options { flags, ..Options::new(1) })?;
+    let now = now(cluster.node(0)?)?;
+    let configure = |cluster: &Cluster, tsdb: &str| {
+        (0..3).try_for_each(|at| cluster.configure(at, &format!("storage: {{tsdb: {{{tsdb}}}}}\n")))
+    };
+    configure(&cluster, "out_of_order_time_window: 0s")?;
+
+    // One entry for each sample, as Prometheus sends them; the second request repeats the first.
+    let series = |name: i64, host: i64| {
+        Series::of(&[("__name__", &format!("m{name}")), ("job", "j"), ("instance", &format!("h{host}"))])
+    };
+    let scrape =
+        |k: i64| (0..6_400).map(move |n| series(n % 100, n / 100).float(now - (49 - k) * 15_000, 1.0));
+    let large: Vec<Series> = (0..50).flat_map(scrape).collect();
+    for (at, version) in [(0, Version::V1), (1, Version::V2)] {
+        let answer = deliver(cluster.node(at)?, version, &large)?;
+        ensure!(answer.status == 204 && answer.written.is_none_or(|n| n[0] == 320_000), "{answer:?}");
+    }
+    for at in 0..3 {
+        let status = cluster.node(at)?.api("/api/v1/status/tsdb")?;
+        let values =
+            [("__name__", 100), ("instance", 64), ("job", 1)].map(|(n, v)| json!({"name": n, "value": v}));
+        ensure!(status["labelValueCountByLabelName"] == json!(values), "{status}");
+        let head = &status["headStats"];
+        ensure!(head["numSeries"] == 6_400 && head["numLabelPairs"] == 165, "{head}");
+        ensure!(head["minTime"] == now - 49 * 15_000 && head["maxTime"] == now, "{head}");
+    }
+
+    let late = [series(0, 0).float(now - 20_000, 2.0)];
+    for (tsdb, status) in
+        [("out_of_order_time_window: 0s", 400), ("out_of_order_time_window: 10s", 400), ("", 204)]
+    {
+        configure(&cluster, tsdb)?;
+        let answer = deliver(cluster.node(1)?, Version::V1, &late)?;
+        ensure!(answer.status == status, "{tsdb}: {answer:?}");
+    }
+    let list = cluster.node(2)?.api("/api/v1/status/rejections")?;
+    let entry = |reason: &str| list.as_array()?.iter().find(|entry| entry["reason"] == reason);
+    let rejected = entry("out_of_order").context(list.to_string())?;
+    ensure!(
+        rejected["node"] == "b" && rejected["address"] == "127.0.0.1" && rejected["requests"] == 2,
+        "{list}"
+    );
+    ensure!(entry("interleaved").is_some_and(|entry| entry["example"].to_string().contains("m0{")), "{list}");
+
+    // The logs are complete once the processes have ended.
+    cluster.kill_together(&[1, 2])?;
+    for (path, words) in [("tsdb", "is missing from these figures"), ("rejections", "node b are missing")] {
+        let (status, text) = cluster.node(0)?.get(&format!("/api/v1/status/{path}"))?;
+        ensure!(status == 200 && text.contains(words), "{text}");
+    }
+    cluster.kill(0)?;
+    let mut lines = |text| (0..3).map(|at| cluster.says(at, text)).sum::<u64>();
+    ensure!(lines("rejected samples of a write request") >= 1 && lines("samples interleave") >= 1);
     Ok(())
 }

@@ -19,6 +19,7 @@ use crate::aside::Computed;
 use crate::encode::pieces::Pieces;
 use crate::encode::push_notes;
 use crate::error::{ApiError, ErrorKind};
+use crate::state::Settings;
 
 /// Size that pieces of a streamed answer aim at.
 const PIECE_BYTES: usize = 64 << 10;
@@ -63,6 +64,15 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
             format!("request body did not arrive within the limit of {} s", timeout.as_secs()),
         )),
     }
+}
+
+/// Reads the body of a write request. One that came too slowly or broke off may arrive the next time.
+pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Result<Bytes, ApiError> {
+    let read = read_limited(body, settings.write_limits.max_bytes, settings.body_timeout).await;
+    read.map_err(|error| match error.kind {
+        ErrorKind::TooLarge => ApiError::write_too_large(settings.write_limits),
+        _ => error.retryable(),
+    })
 }
 
 /// A JSON answer from `pieces`: with a length when it fits one piece, else streamed.

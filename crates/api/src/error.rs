@@ -3,11 +3,15 @@
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
+use formats::{DecodeError, RequestLimits};
 use http::{HeaderValue, StatusCode, header};
 use model::{Code, Failure};
 use query::QueryError;
 
 use crate::encode::push_string;
+
+/// Raises the size limit of write requests.
+const WRITE_SIZE_FLAG: &str = "--web.max-write-request-size";
 
 /// Upstream's error types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +109,30 @@ impl ApiError {
         Self::new(ErrorKind::TooLarge, format!("request body is larger than the limit of {limit} bytes"))
     }
 
+    /// A write request whose body is over its limit, compressed or not.
+    pub(crate) fn write_too_large(limits: RequestLimits) -> Self {
+        let error = Self::too_large(limits.max_bytes);
+        Self { message: format!("{} ({WRITE_SIZE_FLAG})", error.message), ..error }
+    }
+
+    /// A write request that cannot be decoded.
+    pub(crate) fn undecodable(error: &DecodeError) -> Self {
+        match error {
+            DecodeError::Expansion { .. } => {
+                let times = RequestLimits::EXPANSION;
+                Self::new(ErrorKind::TooLarge, format!("{error} ({times} times {WRITE_SIZE_FLAG})"))
+            }
+            DecodeError::TooLarge { .. } => Self::new(ErrorKind::TooLarge, error.to_string()),
+            _ => Self::bad_data(error.to_string()),
+        }
+    }
+
+    /// The same as a 503, which senders of samples retry.
+    pub(crate) fn retryable(self) -> Self {
+        let (status, retry_after) = (Some(StatusCode::SERVICE_UNAVAILABLE), Some(Duration::from_secs(1)));
+        Self { status, retry_after, ..self }
+    }
+
     pub(crate) fn not_implemented(what: &str) -> Self {
         Self::new(ErrorKind::NotImplemented, format!("{what} is not there yet"))
     }
@@ -118,7 +146,7 @@ impl ApiError {
         match self.status() {
             StatusCode::PAYLOAD_TOO_LARGE => "too_large",
             StatusCode::UNSUPPORTED_MEDIA_TYPE => "media_type",
-            StatusCode::REQUEST_TIMEOUT => "too_slow",
+            _ if self.kind == ErrorKind::TooSlow => "too_slow",
             StatusCode::SERVICE_UNAVAILABLE => "unavailable",
             status if status.is_server_error() => "internal",
             _ => "bad_data",

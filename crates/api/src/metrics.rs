@@ -9,6 +9,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+use crate::rejections::Protocol;
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
     pub(crate) handler: Arc<str>,
@@ -25,6 +27,11 @@ pub(crate) struct ReasonLabel {
     pub(crate) reason: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct ProtocolLabel {
+    pub(crate) protocol: &'static str,
+}
+
 /// Handles of the HTTP interface's metrics.
 #[derive(Clone, Debug)]
 pub struct ApiMetrics {
@@ -36,6 +43,7 @@ pub struct ApiMetrics {
     pub(crate) write_samples: Counter,
     pub(crate) write_rejected: Family<ReasonLabel, Counter>,
     pub(crate) write_failures: Family<ReasonLabel, Counter>,
+    pub(crate) rejected_requests: Family<ProtocolLabel, Counter>,
     pub(crate) writes_held_bytes: Gauge,
     pub(crate) web_config: Gauge,
     pub(crate) otlp: OtlpMetrics,
@@ -57,6 +65,7 @@ impl ApiMetrics {
             write_samples: Counter::default(),
             write_rejected: Family::default(),
             write_failures: Family::default(),
+            rejected_requests: Family::default(),
             writes_held_bytes: Gauge::default(),
             web_config: Gauge::default(),
             otlp: OtlpMetrics::register(registry),
@@ -101,6 +110,15 @@ impl ApiMetrics {
             "isobar_remote_write_failures",
             "Requests of remote write that were refused as a whole",
             metrics.write_failures.clone(),
+        );
+        // They start at 0, so that `increase` sees the first rejection.
+        for protocol in [Protocol::RemoteWrite, Protocol::Otlp] {
+            metrics.rejected_requests.get_or_create(&ProtocolLabel { protocol: protocol.name() }).inc_by(0);
+        }
+        registry.register(
+            "isobar_rejected_write_requests",
+            "Write requests that were rejected in whole or in part and that the sender will not retry",
+            metrics.rejected_requests.clone(),
         );
         registry.register(
             "isobar_remote_write_held_bytes",

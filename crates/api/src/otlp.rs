@@ -15,11 +15,12 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use model::seam::WriteReport;
 use model::text::shortened;
 
-use crate::body::read_limited;
+use crate::body::read_write_request;
 use crate::error::{ApiError, ErrorKind};
-use crate::metrics::{OtlpMetrics, ReasonLabel};
+use crate::metrics::ReasonLabel;
 use crate::params::tenant;
-use crate::state::{ApiState, Shared};
+use crate::rejections::{Protocol, Sender};
+use crate::state::Shared;
 
 /// Above this many bytes a body is decoded on a thread of its own, so that it delays no other request.
 const DECODE_ASIDE_BYTES: usize = 256 << 10;
@@ -28,16 +29,18 @@ const GZIP_RATIO: u64 = 1032;
 
 pub(crate) async fn metrics(State(state): Shared, request: Request) -> Response {
     let metrics = &state.metrics.otlp;
-    let coding = match text(request.headers(), &header::CONTENT_TYPE)
+    let (parts, body) = request.into_parts();
+    let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
+    let coding = match text(&parts.headers, &header::CONTENT_TYPE)
         .and_then(|kind| coding_of(kind).map_err(|error| unsupported(error.to_string())))
     {
         Ok(coding) => coding,
         Err(refused) => {
-            count_failure(metrics, &refused);
+            count_failure(&sender, &refused);
             return refused.into_text();
         }
     };
-    match accept(&state, coding, request).await {
+    match accept(&sender, coding, body).await {
         Ok(taken) => {
             metrics.samples.inc_by(taken.samples);
             metrics.rejected.inc_by(taken.rejected);
@@ -45,7 +48,7 @@ pub(crate) async fn metrics(State(state): Shared, request: Request) -> Response 
             answer(StatusCode::OK.into_response(), coding, body)
         }
         Err(refused) => {
-            count_failure(metrics, &refused);
+            count_failure(&sender, &refused);
             let code = match refused.status() {
                 StatusCode::SERVICE_UNAVAILABLE => RpcCode::Unavailable,
                 StatusCode::PAYLOAD_TOO_LARGE => RpcCode::ResourceExhausted,
@@ -66,8 +69,9 @@ fn answer(response: Response, coding: Coding, body: Vec<u8>) -> Response {
     Response::from_parts(parts, axum::body::Body::from(body))
 }
 
-fn count_failure(metrics: &OtlpMetrics, refused: &ApiError) {
-    metrics.failures.get_or_create(&ReasonLabel { reason: refused.reason() }).inc();
+fn count_failure(sender: &Sender<'_>, refused: &ApiError) {
+    sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: refused.reason() }).inc();
+    sender.failed(refused);
 }
 
 /// What became of a request that was taken.
@@ -77,12 +81,12 @@ struct Taken {
     message: String,
 }
 
-async fn accept(state: &ApiState, coding: Coding, request: Request) -> Result<Taken, ApiError> {
+async fn accept(sender: &Sender<'_>, coding: Coding, body: axum::body::Body) -> Result<Taken, ApiError> {
+    let Sender { state, request: parts, .. } = *sender;
     let limits = &state.settings;
-    let (parts, body) = request.into_parts();
     let packed = is_gzip(&parts.headers)?;
-    let tenant = tenant(&parts, state)?;
-    let body = read_limited(body, limits.max_write_bytes, limits.body_timeout).await?;
+    let tenant = tenant(parts, state)?;
+    let body = read_write_request(body, limits).await?;
 
     // A body counts as what it says it becomes; one that becomes more is refused.
     let plain = body.len() as u64;
@@ -90,27 +94,27 @@ async fn accept(state: &ApiState, coding: Coding, request: Request) -> Result<Ta
         true => u64::from(gzip::declared_length(&body).unwrap_or(0)).min(plain.saturating_mul(GZIP_RATIO)),
         false => plain,
     };
-    let declared = declared.max(plain).min(limits.max_write_bytes as u64);
-    let _held = state.writes.take(declared, limits.max_writes_held_bytes, &state.metrics)?;
+    let declared = declared.max(plain).min(limits.write_limits.max_bytes as u64);
+    let mut held = state.writes.take(declared, limits.max_writes_held_bytes, &state.metrics)?;
     let work = Work {
         body,
         packed,
         coding,
         most: declared as usize,
-        limit: limits.max_write_bytes,
         context: Context { tenant, now_ms: state.clock.now_ms(), limits: limits.write_limits },
         settings: (state.otlp)(),
     };
     let translated = if declared as usize > DECODE_ASIDE_BYTES {
-        tokio::task::spawn_blocking(move || work.run())
-            .await
-            .map_err(|_| ApiError::new(ErrorKind::Internal, "decoding ended in a defect of ours"))??
+        state.writes.decode_aside(move || work.run()).await?
     } else {
         work.run()?
     };
-    let Translated { batch, points, rejected, reasons } = translated;
+    let Translated { batch, points, rejected, reasons, left_out, bytes } = translated;
+    held.grow(bytes as u64)?;
     let empty = batch.series.is_empty() && batch.metadata.is_empty();
     let report = if empty { WriteReport::default() } else { state.sink.write(batch).await? };
+    sender
+        .partly_rejected(&report, left_out.iter().map(|(reason, (count, text))| (*reason, *count, &**text)));
     Ok(taken(points, rejected, reasons, &report))
 }
 
@@ -121,22 +125,19 @@ struct Work {
     coding: Coding,
     /// What the body said it becomes.
     most: usize,
-    limit: usize,
     context: Context,
     settings: Arc<Settings>,
 }
 
 impl Work {
     fn run(self) -> Result<Translated, ApiError> {
-        let refused = |error: DecodeError| match error {
-            DecodeError::TooLarge { .. } => ApiError::new(ErrorKind::TooLarge, error.to_string()),
-            _ => ApiError::bad_data(error.to_string()),
-        };
+        let (limits, refused) = (self.context.limits, |error| ApiError::undecodable(&error));
         let body = match self.packed {
             true => match gzip::decompress(&self.body, self.most) {
-                Err(DecodeError::TooLarge { .. }) if self.most < self.limit => {
+                Err(DecodeError::TooLarge { .. }) if self.most < limits.max_bytes => {
                     return Err(ApiError::bad_data("gzip: the body holds more than its trailer says"));
                 }
+                Err(DecodeError::TooLarge { .. }) => return Err(ApiError::write_too_large(limits)),
                 other => other.map_err(refused)?.into(),
             },
             false => self.body,

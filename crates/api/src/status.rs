@@ -8,7 +8,7 @@ use model::seam::NamedCount;
 use model::text::without_passwords;
 use model::time;
 
-use crate::body::success;
+use crate::body::{success, success_with};
 use crate::encode::{push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::params::Params;
@@ -120,13 +120,8 @@ pub(crate) async fn tsdb(State(state): Shared, params: Params) -> Result<Respons
     if limit > MAX_TSDB_LIMIT {
         return Err(ApiError::bad_data(format!("limit must not exceed {MAX_TSDB_LIMIT}")));
     }
-    let storage = std::sync::Arc::clone(&state.storage);
-    let tenant = state.settings.tenancy.then(|| params.tenant());
-    let status =
-        tokio::task::spawn_blocking(move || storage.status(tenant.as_ref(), limit as usize)).await.map_err(
-            |_| ApiError::new(crate::error::ErrorKind::Internal, "storage status ended in a defect of ours"),
-        )?;
-    Ok(success(|out| {
+    let status = state.storage.status(&params.tenant(), limit as usize).await?;
+    Ok(success_with(&status.warnings, |out| {
         out.push_str(&format!(
             r#"{{"headStats":{{"numSeries":{},"numLabelPairs":{},"chunkCount":{},"minTime":{},"maxTime":{}}}"#,
             status.series, status.label_pairs, status.chunks, status.min_time, status.max_time

@@ -18,7 +18,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// The pages: path, and what it is. `app.js` has the same paths, with what draws them.
-pub(crate) const PAGES: [(&str, &str); 13] = [
+pub(crate) const PAGES: [(&str, &str); 14] = [
     ("/graph", "The page that runs queries"),
     ("/cluster", "The page of nodes, shards and copies"),
     ("/regions", "The page of regions"),
@@ -29,6 +29,7 @@ pub(crate) const PAGES: [(&str, &str); 13] = [
     ("/targets", "The page of targets"),
     ("/service-discovery", "The page of targets before relabelling"),
     ("/tsdb-status", "The page of what the storage holds"),
+    ("/rejections", "The page of rejected writes"),
     ("/config", "The page of the configuration"),
     ("/flags", "The page of flags"),
     ("/status", "The page of the process"),
@@ -42,7 +43,7 @@ macro_rules! script {
 }
 
 /// The files of the document: path, media type, text.
-const FILES: [(&str, &str, &str); 35] = [
+const FILES: [(&str, &str, &str); 36] = [
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../ui/app.css")),
     ("/favicon.svg", IMAGE, ICON),
     script!("alert.js"),
@@ -69,6 +70,7 @@ const FILES: [(&str, &str, &str); 35] = [
     script!("promql.js"),
     script!("query.js"),
     script!("regions.js"),
+    script!("rejections.js"),
     script!("relabel.js"),
     script!("rules.js"),
     script!("series.js"),

@@ -4,20 +4,23 @@
 //!
 //! Not here: protobuf and snappy (`formats`), limits on series and samples, routing (`model::seam::SampleSink`).
 
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use formats::negotiate::{WriteProtocol, write_protocol};
 use formats::remote_write::{self, Decoded};
-use formats::{DecodeError, snappy};
+use formats::{RequestLimits, snappy};
+use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use model::seam::{Counts, RejectReason, WriteBatch, WriteReport};
 use model::text::shortened;
 use model::{LabelsBuilder, TenantId};
 
-use crate::body::read_limited;
+use crate::body::read_write_request;
 use crate::error::{ApiError, ErrorKind};
 use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::tenant;
+use crate::rejections::{Protocol, Sender};
 use crate::state::{ApiState, Shared};
 
 /// Above this many decompressed bytes a body is decoded on a thread of its own, so that it delays no other request. Not
@@ -32,20 +35,26 @@ const WRITTEN: [&str; 3] = [
 ];
 
 pub(crate) async fn write(State(state): Shared, request: Request) -> Response {
-    let protocol = match check_headers(request.headers()) {
+    let (parts, body) = request.into_parts();
+    let sender = Sender { state: &state, request: &parts, protocol: Protocol::RemoteWrite };
+    let protocol = match check_headers(&parts.headers) {
         Ok(protocol) => protocol,
-        Err(refused) => return refuse(&state, None, refused),
+        Err(refused) => return refuse(&sender, None, refused),
     };
-    match accept(&state, protocol, request).await {
-        Ok(report) => answer(&state.metrics, protocol, &report),
-        Err(refused) => refuse(&state, Some(protocol), refused),
+    match accept(&state, protocol, &parts, body).await {
+        Ok(report) => {
+            sender.partly_rejected(&report, std::iter::empty());
+            answer(&state.metrics, protocol, &report)
+        }
+        Err(refused) => refuse(&sender, Some(protocol), refused),
     }
 }
 
 /// The answer to a request of which nothing is stored, or (5xx) of which it is not known what is.
-fn refuse(state: &ApiState, protocol: Option<WriteProtocol>, refused: ApiError) -> Response {
+fn refuse(sender: &Sender<'_>, protocol: Option<WriteProtocol>, refused: ApiError) -> Response {
     let (status, reason) = (refused.status(), refused.reason());
-    state.metrics.write_failures.get_or_create(&ReasonLabel { reason }).inc();
+    sender.state.metrics.write_failures.get_or_create(&ReasonLabel { reason }).inc();
+    sender.failed(&refused);
     let mut response = refused.into_text();
     if protocol == Some(WriteProtocol::V2) && status.is_client_error() {
         set_written(&mut response, Counts::default());
@@ -63,25 +72,26 @@ fn set_written(response: &mut Response, written: Counts) {
 async fn accept(
     state: &ApiState,
     protocol: WriteProtocol,
-    request: Request,
+    parts: &Parts,
+    body: Body,
 ) -> Result<WriteReport, ApiError> {
     let settings = &state.settings;
-    let (parts, body) = request.into_parts();
-    let tenant = tenant(&parts, state)?;
-    let packed = read_limited(body, settings.max_write_bytes, settings.body_timeout).await?;
+    let tenant = tenant(parts, state)?;
+    let packed = read_write_request(body, settings).await?;
 
-    let declared = snappy_length(&packed).unwrap_or(0).min(settings.max_write_bytes as u64);
-    let _held = state.writes.take(declared, settings.max_writes_held_bytes, &state.metrics)?;
     let (limits, typed) = (settings.write_limits, settings.type_and_unit_labels);
-    let max_bytes = settings.max_write_bytes;
-    let decode = move || decode(protocol, &packed, tenant, max_bytes, &limits, typed);
-    let (Decoded { batch, left_out }, empty) = if declared as usize > DECODE_ASIDE_BYTES {
-        tokio::task::spawn_blocking(decode)
-            .await
-            .map_err(|_| ApiError::new(ErrorKind::Internal, "decoding ended in a defect of ours"))??
+    let declared = snappy_length(&packed).unwrap_or(0);
+    if declared > limits.max_bytes as u64 {
+        return Err(ApiError::write_too_large(limits));
+    }
+    let mut held = state.writes.take(declared, settings.max_writes_held_bytes, &state.metrics)?;
+    let decode = move || decode(protocol, &packed, tenant, &limits, typed);
+    let (Decoded { batch, left_out, bytes }, empty) = if declared as usize > DECODE_ASIDE_BYTES {
+        state.writes.decode_aside(decode).await?
     } else {
         decode()?
     };
+    held.grow(bytes as u64)?;
     let is_empty = batch.series.is_empty() && batch.metadata.is_empty();
     let mut report = if is_empty { WriteReport::default() } else { state.sink.write(batch).await? };
     for (reason, count) in [
@@ -90,6 +100,9 @@ async fn accept(
     ] {
         if count > 0 {
             *report.rejected.entry(reason).or_default() += count;
+            if let Some(example) = left_out.first.first().or(empty.first.as_ref()) {
+                report.examples.entry(reason).or_insert_with(|| example.clone());
+            }
         }
     }
     report.first_reasons.extend(left_out.first);
@@ -134,18 +147,11 @@ fn decode(
     protocol: WriteProtocol,
     packed: &[u8],
     tenant: TenantId,
-    max_bytes: usize,
-    limits: &formats::RequestLimits,
+    limits: &RequestLimits,
     typed: bool,
 ) -> Result<(Decoded, EmptySeries), ApiError> {
-    let refused = |error: DecodeError| match error {
-        DecodeError::TooLarge { .. } => ApiError::new(ErrorKind::TooLarge, error.to_string()),
-        _ => ApiError::bad_data(error.to_string()),
-    };
-    if snappy_length(packed).is_some_and(|length| length > max_bytes as u64) {
-        return Err(ApiError::too_large(max_bytes));
-    }
-    let body = snappy::decompress(packed, max_bytes).map_err(refused)?;
+    let refused = |error| ApiError::undecodable(&error);
+    let body = snappy::decompress(packed, limits.max_bytes).map_err(refused)?;
     match protocol {
         WriteProtocol::V1 => {
             let decoded = remote_write::decode_v1_limited(body, tenant, limits).map_err(refused)?;
@@ -187,11 +193,7 @@ fn unsupported(message: String) -> ApiError {
 /// Whether a rejection makes the answer a 400. Exemplars are no reason in 1.0, as upstream has it: its senders repeat and
 /// reorder them in good faith, and would take the whole request for lost.
 fn is_told(protocol: WriteProtocol, reason: RejectReason) -> bool {
-    let of_exemplars = matches!(
-        reason,
-        RejectReason::OutOfOrderExemplar | RejectReason::ExemplarWithoutSeries | RejectReason::ExemplarLabels
-    );
-    protocol == WriteProtocol::V2 || !of_exemplars
+    protocol == WriteProtocol::V2 || !reason.is_of_exemplars()
 }
 
 fn answer(metrics: &ApiMetrics, protocol: WriteProtocol, report: &WriteReport) -> Response {

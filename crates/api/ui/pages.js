@@ -1,7 +1,7 @@
 // The pages that show what the API answers as it is: storage, configuration, flags, status.
 
 import { roughly } from "./alert.js";
-import { api, copy, el, errorNote, when } from "./base.js";
+import { api, copy, el, errorNote, note, when } from "./base.js";
 import { pageOf } from "./link.js";
 import { live } from "./live.js";
 import { card, code, empty, filter, list, number, pairs, table } from "./parts.js";
@@ -25,11 +25,11 @@ function matcherOf(pair) {
 }
 
 export async function storagePage(main) {
-  const { data } = await api("status/tsdb", { limit: 20 });
+  const { data, warnings = [] } = await api("status/tsdb", { limit: 20 });
   const head = data.headStats;
   const time = (ms) => (Math.abs(ms) > 8.64e15 ? "" : formatTime(ms));
-  const draw = () => main.replaceChildren(el("div", { class: "two" },
-    card("Storage head", pairs({ series: head.numSeries.toLocaleString(), "label pairs": head.numLabelPairs.toLocaleString(), chunks: head.chunkCount.toLocaleString(), "oldest sample": time(head.minTime), "newest sample": time(head.maxTime) })),
+  const draw = () => main.replaceChildren(...warnings.map((text) => note("warn", text)), el("div", { class: "two" },
+    card("Storage head", pairs({ series: head.numSeries.toLocaleString(), "label pairs": head.numLabelPairs.toLocaleString(), "chunks in memory": head.chunkCount.toLocaleString(), "oldest sample": time(head.minTime), "newest sample": time(head.maxTime) })),
     counts("Series by metric", data.seriesCountByMetricName, (name) => `sort_desc(count by (job, instance) (${selectorOf(name)}))`),
     counts("Values by label", data.labelValueCountByLabelName, ofLabel),
     counts("Series by label and value", data.seriesCountByLabelValuePair, (pair) => `sort_desc(count by (__name__) ({${matcherOf(pair)}}))`),

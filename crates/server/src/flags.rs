@@ -85,6 +85,9 @@ pub struct ServeFlags {
     /// Longest time to read a request's head, and to wait for the next request of an idle connection.
     #[arg(long = "web.read-timeout", value_name = "DURATION", default_value = "5m", value_parser = duration)]
     pub read_timeout: Millis,
+    /// Largest request of remote write or OTLP, compressed or not.
+    #[arg(long = "web.max-write-request-size", value_name = "SIZE", default_value = "32MiB", value_parser = request_size)]
+    pub max_write_size: Bytes,
     /// Feature names as upstream's, separated by commas; may be repeated.
     #[arg(long = "enable-feature", value_name = "NAMES", value_delimiter = ',')]
     pub features: Vec<String>,
@@ -174,6 +177,16 @@ fn byte_size(text: &str) -> Result<Bytes, String> {
     text.parse().or_else(|_| model::size::parse(text)).map(Bytes)
 }
 
+/// A size of a write request; its offsets have 32 bits.
+fn request_size(text: &str) -> Result<Bytes, String> {
+    let size = byte_size(text)?;
+    if (1 << 10..=1 << 30).contains(&size.0) {
+        Ok(size)
+    } else {
+        Err(format!("{text:?} is not between 1KiB and 1GiB"))
+    }
+}
+
 fn at_least_one(text: &str) -> Result<usize, String> {
     text.parse().ok().filter(|n| *n > 0).ok_or_else(|| format!("{text:?} is not a positive number"))
 }
@@ -252,6 +265,7 @@ mod tests {
         );
         assert!(parse(&["--storage.min-free=5X"]).unwrap_err().contains("unknown unit"));
         assert!(parse(&["--web.listen-address=nowhere"]).unwrap_err().contains("HOST:PORT"));
+        assert!(parse(&["--web.max-write-request-size=0"]).unwrap_err().contains("between 1KiB and 1GiB"));
         assert!(parse(&["--no.such.flag"]).is_err());
     }
 

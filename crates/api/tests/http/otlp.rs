@@ -64,6 +64,9 @@ async fn both_codings_and_both_paths() {
     assert_eq!(answer.status, 400, "a flag without a value: {}", answer.text());
     let binary = b"\x0a\x0d\x12\x0b\x12\x09\x0a\x01a\x2a\x04\x0a\x02\x40\x00".to_vec();
     let answer = send(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
+    assert!(answer.status == 200 && answer.text().contains("has no value"), "{}", answer.text());
+    let binary = b"\x0a\x14\x12\x12\x12\x10\x0a\x01a\x2a\x0b\x0a\x09\x21\0\0\0\0\0\0\0\0".to_vec();
+    let answer = send(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
     assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0));
     assert_eq!(answer.header("content-type"), "application/x-protobuf");
     assert_eq!(stored(&server), ["{\"__name__\": \"a\"} 0 0"]);

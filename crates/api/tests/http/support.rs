@@ -226,12 +226,16 @@ impl StorageView for Storage {
         Box::pin(async { Ok("20260102T030405Z-000000000000002a".to_owned()) })
     }
 
-    fn status(&self, tenant: Option<&TenantId>, limit: usize) -> StorageStatus {
-        if tenant.is_some_and(|tenant| *tenant != TenantId::anonymous()) {
-            return StorageStatus::default();
+    fn status<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
+        if *tenant != TenantId::anonymous() {
+            return Box::pin(async { Ok(StorageStatus::default()) });
         }
         let many = (0..20).map(|n| (format!("m{n}"), 20 - n)).take(limit).collect();
-        StorageStatus {
+        let status = StorageStatus {
             series: 3,
             label_pairs: 4,
             chunks: 5,
@@ -239,7 +243,8 @@ impl StorageView for Storage {
             max_time: NOW,
             series_by_metric: many,
             ..StorageStatus::default()
-        }
+        };
+        Box::pin(async { Ok(status) })
     }
 }
 
@@ -440,6 +445,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         notifications: Arc::clone(&notifications),
         reads: Arc::new(tokio::sync::Semaphore::new(2)),
         writes: WritePlaces::default(),
+        rejections: Arc::default(),
         otlp: Arc::new(Arc::default),
         runtime: Arc::new(|| RuntimeInfo {
             start_ms: NOW,

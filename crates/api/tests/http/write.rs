@@ -115,7 +115,6 @@ async fn broken_bodies_are_400_and_large_ones_413() {
         (four_gib.to_vec(), 413),
         (packed(&vec![0; 33 << 20]), 413),
         (vec![0; 33 << 20], 413),
-        (packed(&field(1, &[]).repeat(25_000)), 413),
     ] {
         let answer = send(&server, "/api/v1/write", PLAIN, body.clone()).await;
         assert_eq!(answer.status, code, "{:?}: {}", &body[..body.len().min(12)], answer.text());

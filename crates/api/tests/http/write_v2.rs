@@ -144,11 +144,11 @@ async fn a_small_body_does_not_become_a_large_one() {
     }
     let answer = send(&server, V2, &body).await;
     assert_eq!(answer.status, 413, "{}", answer.text());
-    assert!(answer.text().contains("bytes of labels after expansion"), "{}", answer.text());
+    assert!(answer.text().contains("bytes after expansion"), "{}", answer.text());
     assert_eq!(written(&answer), ["0", "0", "0"]);
-    // More symbols than anybody needs.
+    // Symbols that take many times their bytes in memory.
     let mut many = symbols(&[""]);
-    many.extend(field(4, b"x").repeat(3_000_000));
+    many.extend(field(4, b"x").repeat(9_000_000));
     assert_eq!(send(&server, V2, &many).await.status, 413);
     still_writes(&server).await;
 }

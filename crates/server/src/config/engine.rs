@@ -37,12 +37,14 @@ pub struct Storage {
     pub retention: Option<FileRetention>,
     /// Exemplars that a node keeps for queries; 0 = none.
     pub max_exemplars: usize,
+    /// `tsdb.out_of_order_time_window`, ms, where the file states it; 0 = no out-of-order samples.
+    pub out_of_order_window_ms: Option<i64>,
 }
 
 impl Default for Storage {
     fn default() -> Self {
         // Upstream's default.
-        Self { retention: None, max_exemplars: 100_000 }
+        Self { retention: None, max_exemplars: 100_000, out_of_order_window_ms: None }
     }
 }
 
@@ -51,10 +53,16 @@ pub(super) fn storage(top: &mut Section<'_>) -> Storage {
     let mut found = Storage::default();
     let Some(mut storage) = top.section("storage") else { return found };
     if let Some(mut tsdb) = storage.section("tsdb") {
-        for key in ["out_of_order_time_window", "stale_series_compaction_threshold", "chunk_encoding"] {
+        for key in ["stale_series_compaction_threshold", "chunk_encoding"] {
             tsdb.not_active(key);
         }
-        tsdb.duration_or("out_of_order_time_window", 0);
+        // Unlike in Prometheus, 0 is not the same as unset, so it is put out too.
+        let key = "out_of_order_time_window";
+        let window = tsdb.raw_duration(key).unwrap_or(0);
+        if tsdb.has(key) {
+            found.out_of_order_window_ms = Some(window);
+            tsdb.put(key, Out::Text(model::time::format_duration(window)));
+        }
         tsdb.float("stale_series_compaction_threshold");
         if let Some(mut encoding) = tsdb.section("chunk_encoding") {
             encoding.one_of("floats", &["xor", "xor2"]);
