@@ -222,7 +222,7 @@ fn run(series: usize) -> Result<()> {
         Ok(())
     })?;
     world.measure("status", || {
-        ensure!(world.store.status(None, 10).series as usize > series, "series");
+        ensure!(world.store.status(&TenantId::anonymous(), 10)?.series as usize > series, "series");
         Ok(())
     })?;
     world.measure("snapshot", || Ok(world.store.checkpoint(&folder.path().join("copy"))?))?;
@@ -265,7 +265,7 @@ fn run(series: usize) -> Result<()> {
         evict()?;
         world.shard.flush()?;
         world.background()?;
-        let left = world.store.status(None, 10).series as usize;
+        let left = world.store.status(&TenantId::anonymous(), 10)?.series as usize;
         ensure!(left == series - ended + 1, "{left} series are in memory");
         Ok(())
     })?;

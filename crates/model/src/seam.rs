@@ -36,7 +36,8 @@ pub use read::{
 };
 pub use shared::Shared;
 pub use views::{
-    ClusterTargets, NamedCount, StorageStatus, StorageView, TargetMetadata, TargetStatus, TargetsView,
+    ClusterTargets, NamedCount, OrderWarning, StorageStatus, StorageView, TargetMetadata, TargetStatus,
+    TargetsView,
 };
 pub use write::{
     BatchSeries, Counts, DecodeLabels, MAX_ENTRY_BYTES, MetSeries, RejectReason, SampleSink, ScrapeMark,

@@ -29,6 +29,10 @@ pub fn messages(data: &[u8]) {
     again(data, Member::decode, |member| member.encode());
     again(data, |data| Request::decode(data).ok(), |ask| ask.encode());
     again(data, Response::decode, |reply| reply.encode());
+    let mut status = storage::StatusSum::default();
+    if status.add(data).and_then(|()| status.add(data)).is_ok() {
+        assert!(status.finish(3).series_by_pair.len() <= 3);
+    }
 }
 
 /// Some messages, to begin with: their names and bytes.

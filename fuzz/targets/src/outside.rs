@@ -9,7 +9,7 @@ use model::seam::WriteBatch;
 use model::{Histogram, LabelsBuilder, TenantId};
 
 /// What the limits of a small request are, so that small inputs reach them.
-const LIMITS: RequestLimits = RequestLimits { max_series: 100, max_samples: 500, max_label_bytes: 64 << 10 };
+const LIMITS: RequestLimits = RequestLimits { max_bytes: 8 << 10 };
 /// The most bytes that compressed inputs may become.
 const MAX_DECOMPRESSED: usize = 1 << 20;
 
@@ -161,8 +161,9 @@ fn check_batch(batch: &WriteBatch) {
         let _ = batch.labels(series, &mut LabelsBuilder::new());
     }
     assert!(batch.starts.is_empty() || batch.starts.len() == batch.samples.len());
-    assert!(batch.series.len() <= LIMITS.max_samples * 4);
-    assert!(batch.samples.len() + batch.histograms.len() <= LIMITS.max_samples * 4);
+    assert!(
+        16 * (batch.series.len() + batch.samples.len() + batch.histograms.len()) <= LIMITS.decoded_bytes()
+    );
 }
 
 /// A histogram whose spans and counts fit each other.

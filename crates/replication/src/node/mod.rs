@@ -90,6 +90,7 @@ impl Parts {
         let local = LocalShards::new(&context)?;
         let time = Arc::new(AgreedClock::new(Arc::clone(&context.clock)));
         let duties = duties::State::new(Arc::clone(&context), Arc::clone(&time));
+        crate::shard::tsdb_status::serve(&local, &duties::Duties(Arc::downgrade(&duties)));
         let (of_time, of_duties) = (Arc::clone(&time), Arc::clone(&duties));
         let tasks = move |membership: &Arc<Membership>| {
             let Membership { context, local, .. } = &**membership;
@@ -315,6 +316,11 @@ impl Replication {
     /// Sets how many exemplars the shards of this node keep in memory.
     pub fn set_max_exemplars(&self, max: usize) {
         self.parts.context.store.set_max_exemplars(max);
+    }
+
+    /// Sets the out-of-order time window, ms, of the shards that this node leads; `None` = no limit.
+    pub fn set_out_of_order_window(&self, window_ms: Option<i64>) {
+        self.parts.context.store.set_out_of_order_window(window_ms);
     }
 
     /// Deletes the samples in `range` of series of `tenant` that match one of `selectors`, in all shards, wherever their

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use model::seam::{
-    BoxFuture, ReadLevel, SeriesSource, ShardBatch, ShardReader, ShardReport, ShardWriteError, ShardWriter,
-    StorageStatus, StorageView,
+    BoxFuture, OrderWarning, ReadLevel, SeriesSource, ShardBatch, ShardReader, ShardReport, ShardWriteError,
+    ShardWriter, StorageStatus, StorageView,
 };
 use model::{Epoch, Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
 use super::Replication;
+use crate::shard::tsdb_status;
 
 impl ShardWriter for Replication {
     fn write(
@@ -53,8 +54,16 @@ impl ShardReader for Replication {
 }
 
 impl StorageView for Replication {
-    fn status(&self, tenant: Option<&TenantId>, limit: usize) -> StorageStatus {
-        self.parts.context.store.status(tenant, limit)
+    fn status<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
+        Box::pin(async move { tsdb_status::gather(&self.parts.local, &self.duties(), tenant, limit).await })
+    }
+
+    fn order_warnings(&self) -> Vec<OrderWarning> {
+        self.parts.context.store.order_warnings()
     }
 
     fn delete_series<'a>(

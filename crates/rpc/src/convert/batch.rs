@@ -19,6 +19,7 @@ const UNTRACKED: u8 = 4;
 const STARTS: u8 = 8;
 const HISTOGRAM_STARTS: u8 = 16;
 const TOKEN: u8 = 32;
+const IGNORES_WINDOW: u8 = 64;
 
 /// The bytes of `batch`.
 pub fn encode(batch: &ShardBatch) -> Vec<u8> {
@@ -31,7 +32,8 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
             | flag(!batch.untracked.is_empty(), UNTRACKED)
             | flag(!batch.starts.is_empty(), STARTS)
             | flag(!batch.histogram_starts.is_empty(), HISTOGRAM_STARTS)
-            | flag(batch.token.is_some(), TOKEN),
+            | flag(batch.token.is_some(), TOKEN)
+            | flag(batch.ignores_window, IGNORES_WINDOW),
     );
     if let Some(tenant) = &batch.tenant {
         out.bytes(tenant.as_str().as_bytes());
@@ -125,10 +127,10 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     let mut bytes = In(bytes);
     bytes.version(VERSION)?;
     let flags = bytes.byte()?;
-    if flags & !(TENANT | SCRAPE | UNTRACKED | STARTS | HISTOGRAM_STARTS | TOKEN) != 0 {
+    if flags & !(TENANT | SCRAPE | UNTRACKED | STARTS | HISTOGRAM_STARTS | TOKEN | IGNORES_WINDOW) != 0 {
         return Err(Malformed("a batch has unknown flags"));
     }
-    let mut batch = ShardBatch::default();
+    let mut batch = ShardBatch { ignores_window: flags & IGNORES_WINDOW != 0, ..ShardBatch::default() };
     if flags & TENANT != 0 {
         batch.tenant = Some(tenant(bytes.text()?)?);
     }
