@@ -147,6 +147,8 @@ fn pages_show_what_they_are_for() -> Result<()> {
     )?;
     shows(node, "regions", &["isobar.federation"])?;
     shows(node, "tsdb-status", &["Series by metric", text])?;
+    node.client().request("POST", "/api/v1/write", &[("User-Agent", text)], b"not snappy")?;
+    shows(&nodes[1], "rejections", &["bad_data", "127.0.0.1", text])?;
     shows(node, "config", &["job_name", "<b>job"])?;
     shows(node, "flags", &["--cluster.bootstrap-expect", "--storage.tsdb.path"])?;
     shows(node, "status", &["3.16.0", "Not active yet", "scrape_failure_log_file"])?;

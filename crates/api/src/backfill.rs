@@ -92,7 +92,7 @@ async fn record(
     let Value::Matrix(matrix) = found.value else {
         return Err(ApiError::bad_data(format!("rule {:?} gives no series", rule.name)));
     };
-    let new = || WriteBatch::new(tenant.clone());
+    let new = || WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
     let mut batch = new();
     for series in matrix {
         let labels = rule.recorded(&series.labels).map_err(ApiError::bad_data)?;

@@ -42,7 +42,10 @@ impl Guard {
 pub(crate) async fn guard(State(guard): State<Guard>, mut request: Request, next: Next) -> Response {
     let web = guard.state.web.load_full();
     let mut response = match admit(&web, &guard, &mut request).await {
-        Err(refused) => refused,
+        Err(refused) => {
+            crate::rejections::not_admitted(&guard.state, request, refused.status());
+            refused
+        }
         Ok(()) => next.run(request).await,
     };
     for (name, value) in &web.headers {
@@ -53,6 +56,11 @@ pub(crate) async fn guard(State(guard): State<Guard>, mut request: Request, next
 
 async fn admit(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Response> {
     if web.rate.as_ref().is_some_and(|rate| rate.take().is_none()) {
+        // Prometheus drops samples that are answered with 429, unless it is configured otherwise.
+        if crate::rejections::Protocol::of_path(request.uri().path()).is_some() {
+            let text = "too many requests: rate_limit of the web configuration\n";
+            return Err((StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], text).into_response());
+        }
         return Err((StatusCode::TOO_MANY_REQUESTS, "Too Many Requests\n").into_response());
     }
     let client: Arc<str> = client(request).into();

@@ -1,7 +1,7 @@
 //! The HTTP interface: Prometheus's API, the remote-write receiver, the operating paths, and the pages.
 //!
 //! Reading order: [`ApiState`] (what the paths work on), [`router()`] (which path is which, by the table of
-//! `endpoints`), then one file for each family of paths: `query`, `read`, `region`, `federate`, `search`, `write`, `otlp`, `targets`, `rules`, `rule_files`, `alertmanager`,
+//! `endpoints`), then one file for each family of paths: `query`, `read`, `region`, `federate`, `search`, `write`, `otlp`, `rejections`, `targets`, `rules`, `rule_files`, `alertmanager`,
 //! `status`, `cluster`, `features`, `notifications`, `admin`, `operate`, `absent` (paths of features that are not there yet),
 //! `ui`. Around them: `params` (what clients send, and for which tenant), `error` (what they get when it fails),
 //! `encode` (JSON of results), `body` (streaming, gzip, reading with limits), `aside` (on which threads), `layers` (what happens to every
@@ -45,6 +45,7 @@ mod query;
 mod raw_urls;
 mod read;
 mod region;
+mod rejections;
 mod router;
 mod rule_files;
 mod rules;
@@ -64,6 +65,8 @@ pub use formats::otlp::{Promote as OtlpPromote, Settings as OtlpSettings, Strate
 pub use listen::{ClientAddress, ListenLimits, serve};
 pub use metrics::ApiMetrics;
 pub use operate::own_metrics;
+pub use rejections::Rejections;
+pub use rejections::list::{NodeRejections, RejectionPeers};
 pub use router::{endpoints, router};
 pub use state::{
     ApiState, BuildInfo, Holder, Namespaces, PoolConfigFn, Readiness, ReadyState, ReloadFn, RuleStore, Rules,

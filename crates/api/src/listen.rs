@@ -1,6 +1,6 @@
 //! Connections: accepting them up to a limit, TLS, HTTP/1 and HTTP/2, closing them in order at shutdown.
 //!
-//! A client that is slow to send the head of a request is closed after a time; one that is slow with a body gets 408
+//! A client that is slow to send the head of a request is closed after a time; one that is slow with a body gets 408 (503 for a write)
 //! from the reader of the body; one that does not take its answer is closed; idle connections end with the head's timeout,
 //! and before that when others want to connect and there are as many as may be (`open`).
 

@@ -212,7 +212,7 @@ pub(crate) fn tenant(request: &http::request::Parts, state: &ApiState) -> Result
     }
 }
 
-fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
+pub(crate) fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
     let mut named: Option<TenantId> = None;
     for header in TENANT_HEADERS {
         for value in headers.get_all(header) {

@@ -479,6 +479,14 @@ fn states(table: Table) -> Table {
             get(status::tsdb),
         )
         .add(
+            "/api/v1/status/rejections",
+            GET,
+            const { &[optional("all_tenants", "true")] },
+            Media::Json,
+            "Rejected writes and interleaved samples, of all nodes",
+            get(crate::rejections::list::list),
+        )
+        .add(
             "/api/v1/status/tsdb/blocks",
             GET,
             NONE,

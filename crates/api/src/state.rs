@@ -81,6 +81,8 @@ pub struct ApiState {
     pub reads: Arc<Semaphore>,
     /// Memory for write requests.
     pub writes: WritePlaces,
+    /// Write requests that were rejected.
+    pub rejections: Arc<crate::Rejections>,
     /// How OTLP is translated, as now configured.
     pub otlp: Arc<dyn Fn() -> Arc<formats::otlp::Settings> + Send + Sync>,
     /// Figures of the process.
@@ -119,9 +121,9 @@ pub struct Settings {
     pub max_read_samples: u64,
     /// Bytes that a frame of a streamed remote read aims at. Default 1 MiB.
     pub max_read_frame_bytes: usize,
-    /// Largest write request, bytes, before and after decompression. Default 32 MiB.
+    /// Largest body of a request to the Alertmanager API, bytes. Default 32 MiB.
     pub max_write_bytes: usize,
-    /// Decompressed write requests held in memory at a time, bytes; more are refused with 503. Default 512 MiB.
+    /// Decompressed and decoded write requests held in memory at a time, bytes; more are refused with 503. Default 512 MiB.
     pub max_writes_held_bytes: u64,
     /// Largest form body, bytes. Default 1 MiB.
     pub max_form_bytes: usize,
@@ -129,7 +131,7 @@ pub struct Settings {
     pub body_timeout: Duration,
     /// Series of remote write 2.0 get the labels `__type__` and `__unit__` of their metadata.
     pub type_and_unit_labels: bool,
-    /// What a write request may hold.
+    /// How large a request of remote write or OTLP may be.
     pub write_limits: formats::RequestLimits,
 }
 

@@ -9,6 +9,7 @@ import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
 import { loading } from "./parts.js";
 import { graphPage } from "./query.js";
 import { regionsPage } from "./regions.js";
+import { rejectionsPage } from "./rejections.js";
 import { rulesPage } from "./rules.js";
 import { silencesPage } from "./silences.js";
 import { discoveryPage, targetsPage } from "./targets.js";
@@ -26,6 +27,7 @@ const PAGES = [
   ["targets", "Targets", targetsPage],
   ["service-discovery", "Discovery", discoveryPage],
   ["tsdb-status", "Storage", storagePage],
+  ["rejections", "Rejections", rejectionsPage],
   ["config", "Configuration", configPage],
   ["flags", "Flags", flagsPage],
   ["status", "Status", statusPage],

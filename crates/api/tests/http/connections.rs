@@ -60,7 +60,7 @@ async fn one_connection_serves_many_requests_until_shutdown() {
 }
 
 #[tokio::test]
-async fn slow_heads_are_closed_and_slow_bodies_get_408() {
+async fn slow_heads_are_closed_and_slow_writes_are_to_be_sent_again() {
     let server =
         listen(ListenLimits { head_timeout: Duration::from_millis(200), ..ListenLimits::default() }).await;
     let mut head = TcpStream::connect(server.address).await.unwrap();
@@ -69,7 +69,7 @@ async fn slow_heads_are_closed_and_slow_bodies_get_408() {
     body.write_all(b"POST /api/v1/write HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\nabc")
         .await
         .unwrap();
-    assert!(read_until(&mut body, "limit of 0 s\n").await.starts_with("HTTP/1.1 408 "));
+    assert!(read_until(&mut body, "limit of 0 s\n").await.starts_with("HTTP/1.1 503 "));
     let closed = read_until(&mut head, "never").await;
     assert!(closed.is_empty() || closed.starts_with("HTTP/1.1 408"), "{closed}");
 }

@@ -10,6 +10,7 @@ mod otlp;
 mod paths;
 mod query;
 mod read;
+mod rejections;
 mod search;
 mod support;
 mod tls;

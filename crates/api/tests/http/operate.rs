@@ -190,6 +190,7 @@ async fn the_page_comes_with_its_files_and_a_strict_policy() {
         "/targets",
         "/service-discovery",
         "/tsdb-status",
+        "/rejections",
         "/config",
         "/flags",
         "/status",

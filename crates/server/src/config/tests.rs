@@ -396,13 +396,15 @@ scrape_configs:
             "runtime.log_level",
             "scrape_configs[job_name=\"a\"].oauth2.iss",
             "scrape_configs[job_name=\"a\"].rds_sd_configs",
-            "storage.tsdb.out_of_order_time_window",
             "tracing",
         ]
     );
     assert_eq!(loaded.global.external_labels["zone"], "z1");
     let retention = FileRetention { time_ms: 86_400_000, size_bytes: 1 << 30, percentage: 0.0 };
-    assert_eq!(loaded.storage, Storage { retention: Some(retention), max_exemplars: 5 });
+    assert_eq!(
+        loaded.storage,
+        Storage { retention: Some(retention), max_exemplars: 5, out_of_order_window_ms: Some(1_800_000) }
+    );
     assert_eq!((loaded.isobar.tenancy_enabled, loaded.isobar.region.as_deref()), (Some(true), Some("eu")));
     assert_eq!(loaded.isobar.default_tenant.unwrap().as_str(), "team-a");
     assert_eq!(loaded.rule_files, ["/etc/p/r.yml"]);

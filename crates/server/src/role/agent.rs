@@ -175,6 +175,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
         notifications: Arc::clone(&agent.notifications),
         reads: Arc::new(tokio::sync::Semaphore::new(1)),
         writes: WritePlaces::default(),
+        rejections: Arc::default(),
         otlp: {
             let typed = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());

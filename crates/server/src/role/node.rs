@@ -37,6 +37,7 @@ use crate::config::{self, Loaded};
 use crate::flags::{Millis, ServeFlags};
 
 mod interface;
+mod rejections;
 mod retention;
 
 /// The configuration in force, and how another takes its place.
@@ -110,6 +111,7 @@ impl Configuration {
         // It takes effect, here too, once the cluster's settings say so.
         self.replication.ask_settings(retention::asked(&self.flags, &loaded));
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
+        self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
         self.operator.want(loaded.isobar.operator.as_ref());
         self.current.store(Arc::new(loaded));
         Ok(())
@@ -399,6 +401,8 @@ pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &Loaded)
         default_tenant: default_tenant.unwrap_or_else(TenantId::anonymous),
         max_read_samples: flags.read_samples,
         max_read_frame_bytes: flags.read_frame_bytes,
+        write_limits: formats::RequestLimits { max_bytes: usize::try_from(flags.max_write_size.0)? },
+        max_writes_held_bytes: Settings::default().max_writes_held_bytes.max(16 * flags.max_write_size.0),
         ..Settings::default()
     })
 }
@@ -469,6 +473,8 @@ fn replication_config(
         ..replication::ReplicationConfig::default()
     };
     config.store.max_exemplars = loaded.storage.max_exemplars;
+    config.store.out_of_order_window_ms = loaded.storage.out_of_order_window_ms;
+    config.store.lookback_ms = flags.lookback.0;
     #[cfg(feature = "seeded_bugs")]
     {
         config.log.seeded_bug = super::seeded_bug();
@@ -535,6 +541,7 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("web.enable-admin-api", flags.enable_admin_api.to_string()),
         ("web.cors.origin", flags.cors_origin.clone()),
         ("web.max-connections", flags.max_connections.to_string()),
+        ("web.max-write-request-size", model::size::format(flags.max_write_size.0)),
         ("web.read-timeout", duration(flags.read_timeout)),
         ("enable-feature", flags.features.join(",")),
         ("query.timeout", duration(flags.query_timeout)),

@@ -29,8 +29,10 @@ impl ShardReader for Storeless {
 }
 
 impl StorageView for Storeless {
-    fn status(&self, _: Option<&TenantId>, _: usize) -> StorageStatus {
-        StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() }
+    fn status<'a>(&'a self, _: &'a TenantId, _: usize) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
+        Box::pin(async {
+            Ok(StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() })
+        })
     }
 
     fn delete_series<'a>(

@@ -90,6 +90,7 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: Parts) -> ApiStat
             most => most.min(tokio::sync::Semaphore::MAX_PERMITS),
         })),
         writes: WritePlaces::default(),
+        rejections: super::rejections::of_cluster(&replication),
         otlp: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             from_config(configuration, move |loaded| {
