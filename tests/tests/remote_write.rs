@@ -552,9 +552,13 @@ fn what_is_not_remote_write_is_refused_by_its_headers() -> Result<()> {
 /// Sends again for as long as the response asks for it, as senders do.
 fn deliver(node: &Node, version: Version, series: &[Series]) -> Result<Answer> {
     let body = if version == Version::V2 { body_v2(series) } else { body_v1(series) };
-    node.eventually(Duration::from_secs(120), "a response other than 503", |node| {
-        Ok(Some(send(&mut node.client(), version, None, &body)?).filter(|answer| answer.status != 503))
-    })
+    for _ in 0..20 {
+        let answer = send(&mut node.client(), version, None, &body)?;
+        if answer.status != 503 {
+            return Ok(answer);
+        }
+    }
+    anyhow::bail!("every attempt got 503")
 }
 
 #[test]
