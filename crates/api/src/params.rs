@@ -238,7 +238,7 @@ fn reject_tenancy_conflict(
     Err(ApiError::busy(reason.clone(), Duration::from_secs(1)))
 }
 
-fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
+pub(crate) fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
     let mut named: Option<TenantId> = None;
     for header in TENANT_HEADERS {
         for value in headers.get_all(header) {
