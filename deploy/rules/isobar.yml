@@ -84,6 +84,19 @@ groups:
     annotations:
       summary: "{{ $labels.instance }} refuses writes since too much waits"
       runbook_url: docs/runbooks.md#isobarrefuseswrites
+  - alert: IsobarWritesRejected
+    expr: increase(isobar_rejected_write_requests_total[10m]) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} rejects samples sent by {{ $labels.protocol }}, and the sender drops them
+      runbook_url: docs/runbooks.md#isobarwritesrejected
+  - alert: IsobarSamplesInterleaved
+    expr: increase(isobar_storage_interleaved_samples_total[10m]) > 0
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: Two senders seem to write the same series, seen on {{ $labels.instance }}
+      runbook_url: docs/runbooks.md#isobarsamplesinterleaved
   - alert: IsobarScrapesNotStored
     expr: rate(isobar_scrape_write_failures_total[5m]) > 0
     for: 5m

@@ -172,7 +172,8 @@ impl Agreement {
 
     /// Takes this node's settings from the configuration in force.
     pub(super) fn update(&self, loaded: &Loaded, rules: &Rules) {
-        let Roles { scrape, rule, alert, .. } = self.roles;
+        let Roles { store, scrape, rule, alert, .. } = self.roles;
+        let window = loaded.storage.out_of_order_window_ms.map(model::time::format_duration);
         let (summary, none) = (rules.summary(), || "none".to_owned());
         let labels = loaded.global.external_labels.iter().map(|(name, value)| format!("{name}={value:?}"));
         let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>());
@@ -185,6 +186,7 @@ impl Agreement {
                 rule || alert,
                 url.map_or_else(none, |url| if url.contains('@') { digest(url) } else { url.clone() }),
             ),
+            ("out-of-order-time-window", store, window.unwrap_or_else(none)),
             ("rule-files", rule, summary.rule_files.unwrap_or_else(none)),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
