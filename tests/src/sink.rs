@@ -209,3 +209,32 @@ fn varint(rest: &mut &[u8]) -> Result<u64> {
     }
     anyhow::bail!("a varint without an end")
 }
+
+/// Starts a server that responds to each request with what `respond` makes of its head and body; gives its address.
+///
+/// # Errors
+/// No port is free.
+pub fn mock(respond: impl Fn(&str, &[u8]) -> (u16, String) + Send + Sync + 'static) -> Result<String> {
+    let (listener, respond) = (TcpListener::bind("127.0.0.1:0")?, Arc::new(respond));
+    let address = listener.local_addr()?.to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let respond = Arc::clone(&respond);
+            // A client that goes away ends the connection.
+            std::thread::spawn(move || -> Result<()> {
+                let mut reader = BufReader::new(stream.try_clone()?);
+                let mut head = String::new();
+                while reader.read_line(&mut head)? > 2 {}
+                let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+                let mut body = vec![0; length.map_or(Ok(0), str::parse)?];
+                reader.read_exact(&mut body)?;
+                let (status, text) = respond(&head, &body);
+                let length = text.len();
+                let headers =
+                    format!("connection: close\r\ncontent-type: text/plain\r\ncontent-length: {length}");
+                Ok(write!(stream, "HTTP/1.1 {status} Said\r\n{headers}\r\n\r\n{text}")?)
+            });
+        }
+    });
+    Ok(address)
+}

@@ -7,8 +7,9 @@ use std::borrow::Cow;
 use std::fmt;
 use std::path::PathBuf;
 
-use model::text::without_passwords;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::redact::redact_urls;
 
 /// What stands for a secret wherever one would be shown; upstream's word.
 pub const REDACTED: &str = "<secret>";
@@ -17,7 +18,7 @@ pub const REDACTED: &str = "<secret>";
 pub(crate) fn redacted_address(address: &str) -> Cow<'_, str> {
     match address.rsplit_once('@') {
         Some((_, host)) if !address.contains("://") => Cow::Owned(format!("xxxxx@{host}")),
-        _ => without_passwords(address),
+        _ => redact_urls(address),
     }
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use formats::protobuf::Histograms;
 use model::relabel::relabel;
-use model::text::without_passwords;
 use model::time::{format_duration, parse_duration};
 use model::{Labels, LabelsBuilder};
 use parking_lot::Mutex;
@@ -16,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{JobConfig, TargetGroup};
 use crate::discovery::GroupLabels;
+use crate::redact::{MASK, Redactor, is_secret_label, is_secret_parameter, redact_url, redact_urls};
 use crate::secret::redacted_address;
 
 const ADDRESS: &str = "__address__";
@@ -231,12 +231,15 @@ fn is_set(labels: &Labels, name: &str) -> bool {
     labels.get(name).is_some_and(|text| matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True"))
 }
 
-/// Labels for the page: URLs and addresses in them without passwords.
+/// Labels for the page: URLs, parameters and addresses in them without secrets.
 pub(crate) fn shown_labels(labels: &Labels) -> Labels {
-    let shown = labels.iter().map(|(name, value)| {
-        (name, if name == ADDRESS { redacted_address(value) } else { without_passwords(value) })
+    let shown = labels.iter().map(|(name, value)| match name {
+        ADDRESS => (name, redacted_address(value)),
+        "__meta_url" => (name, redact_url(value).into()),
+        _ if is_secret_label(name) => (name, MASK.into()),
+        _ => (name, redact_urls(value)),
     });
-    match labels.iter().any(|(_, value)| value.contains('@') || value.contains('%')) {
+    match labels.iter().any(|(name, value)| is_secret_label(name) || value.contains(['@', '%', '?'])) {
         true => Labels::from_pairs(shown).unwrap_or_else(|_| Labels::empty()),
         false => labels.clone(),
     }
@@ -245,7 +248,15 @@ pub(crate) fn shown_labels(labels: &Labels) -> Labels {
 impl Target {
     /// Its URL as it may be shown.
     pub(crate) fn shown_url(&self) -> String {
-        without_passwords(&self.url).into_owned()
+        redact_urls(&self.url).into_owned()
+    }
+
+    /// An error without the secrets of the URL. One of the parser quotes the body, which may repeat them.
+    pub(crate) fn redact(&self, error: &str, job: &JobConfig) -> String {
+        let mut redactor = Redactor::new([], &job.http);
+        let pairs = self.url.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
+        pairs.filter(|(name, _)| is_secret_parameter(name)).for_each(|(_, value)| redactor.add(value));
+        redactor.redact(&redact_urls(error))
     }
 
     fn new(labels: &Labels, discovered: Labels, job: &JobConfig) -> Result<Self, String> {

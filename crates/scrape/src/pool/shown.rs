@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use model::relabel::Rule;
+use model::relabel::{NameScheme, RelabelConfig, Rule};
 use model::seam::TargetStatus;
 use model::{Labels, MetricMetadata, NodeId};
 
 use super::{Active, Known, Pool};
+use crate::redact::redact_replacement;
 use crate::share::Whose;
 use crate::target::{Target, shown_labels};
 use crate::target_loop::Health;
@@ -124,9 +125,17 @@ impl Pool {
         list
     }
 
-    /// The rules for its targets.
+    /// The rules for its targets, without secrets.
     pub(crate) fn relabel_rules(&self) -> Vec<Rule> {
-        self.common.runtime.load().job.relabel.clone()
+        let shown = |rule: &Rule| {
+            let config = rule.config();
+            let replacement = redact_replacement(&config.target_label, &config.replacement).into_owned();
+            if replacement == config.replacement {
+                return Some(rule.clone());
+            }
+            Rule::new(RelabelConfig { replacement, ..config.clone() }, NameScheme::Utf8).ok()
+        };
+        self.job().relabel.iter().filter_map(shown).collect()
     }
 
     /// The dropped targets that were kept, and how many there are.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use scrape::{HttpConfig, Secret};
+use scrape::{HttpConfig, Secret, redact_url};
 
 use super::discovery::ms;
 use super::http;
+use super::out::Out;
 use super::section::Section;
 
 /// Of a region that names no timeout, or zero.
@@ -91,13 +92,14 @@ pub(super) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
         }
         let kind = region.one_of("kind", &StoreKind::NAMES.map(|(name, _)| name));
         let kind = StoreKind::NAMES.into_iter().find(|(name, _)| kind.as_deref() == Some(name));
-        let endpoints = region.texts("endpoints");
+        let endpoints = region.raw_texts("endpoints");
+        region.put("endpoints", Out::texts(endpoints.iter().map(|url| redact_url(url))));
         if endpoints.is_empty() {
             region.problem("endpoints", "a region needs endpoints");
         }
         for endpoint in &endpoints {
             if !["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme)) {
-                let shown = model::text::without_passwords(endpoint);
+                let shown = redact_url(endpoint);
                 region.problem(
                     "endpoints",
                     format!("{shown:?} is no URL: it begins with neither http:// nor https://"),
@@ -120,7 +122,7 @@ pub(super) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
         let label = original(&mut region, kind, &all).unwrap_or_else(|| name.clone());
         let label = (kind != StoreKind::Federation && !region_label.is_empty()).then_some(label);
         let http = http::client(&mut region, true);
-        let endpoints = endpoints.iter().map(|url| Secret::new(url.trim_end_matches('/'))).collect();
+        let endpoints = endpoints.iter().map(|url| Secret::new(url.as_str())).collect();
         all.push(RegionConfig {
             name,
             kind,

@@ -78,7 +78,7 @@ pub(super) fn remote_write(top: &mut Section<'_>, global: &Global) -> Vec<Remote
         metadata(&mut item, &mut settings);
         let (sigv4, http, is_known) = signer(&mut item, http);
         if let Some(url) = url.filter(|_| is_known) {
-            settings.url = model::text::without_passwords(url.expose()).into_owned();
+            settings.url = scrape::redact_url(url.expose());
             if settings.name.is_empty() {
                 settings.name = unnamed(url.expose(), &all);
             }

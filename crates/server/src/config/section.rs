@@ -12,9 +12,8 @@ use std::path::{Path, PathBuf};
 use golang::yaml::{self, Kind, Node};
 use model::number::{parse_float, parse_int_auto};
 use model::size;
-use model::text::without_passwords;
 use model::time::{format_duration, parse_duration};
-use scrape::{REDACTED, Secret};
+use scrape::{REDACTED, Secret, redact_url};
 
 use super::Env;
 use super::out::Out;
@@ -284,10 +283,10 @@ impl<'a> Section<'a> {
         Some(Secret::new(text))
     }
 
-    /// A URL; put out without its password.
+    /// A URL; put out without its password and the values of its query.
     pub(super) fn url(&mut self, key: &str) -> Option<Secret> {
         let text = self.raw(key).filter(|text| !text.is_empty())?;
-        self.put(key, Out::Text(without_passwords(&text).into_owned()));
+        self.put(key, Out::Text(redact_url(&text)));
         Some(Secret::new(text))
     }
 
@@ -533,7 +532,7 @@ fn masked(node: &Node, key: &str) -> Out {
         _ if is_secret_key(key) => Out::Text(REDACTED.into()),
         Kind::Bool(value, _) => Out::Bool(*value),
         Kind::Number(text) => text.parse().map_or_else(|_| Out::Text(text.clone()), Out::Number),
-        Kind::Text(text) => Out::Text(without_passwords(text).into_owned()),
+        Kind::Text(text) => Out::Text(text.clone()),
     }
 }
 
