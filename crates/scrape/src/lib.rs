@@ -2,13 +2,14 @@
 //! complete batch.
 //!
 //! The way of a scrape: `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) →
-//! `client` (fetch) → `append` over `cache` (text to batch) → `report` (`up` and the like) → the sink. `manager`
+//! `client` (fetch) → `append` over `cache` (text to batch) → `report` (`up` and the like) → `buffer` → the sink. `manager`
 //! owns the pools and applies configurations. Where several nodes have the same jobs, `share` says which of their targets
 //! are this one's, and `everywhere` puts together what all of them scrape.
 //!
 //! Not here: where samples go, staleness markers (the shard's leader makes them from the batch's mark), YAML.
 
 mod append;
+mod buffer;
 mod cache;
 mod client;
 mod config;
@@ -19,6 +20,7 @@ mod manager;
 mod metrics;
 mod own;
 mod pool;
+mod redact;
 mod report;
 mod schedule;
 mod secret;
@@ -39,6 +41,9 @@ pub use error::{ClientError, ScrapeError};
 pub use formats::negotiate::ScrapeProtocol;
 pub use manager::{ExternalUrl, Manager, Options};
 pub use own::{OwnAnswer, OwnMetrics};
+pub use redact::{
+    MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,
+};
 pub use secret::{REDACTED, Secret, Source};
 pub use share::Board;
 pub use target::{check_address, populate_labels};

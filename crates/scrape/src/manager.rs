@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::buffer::{self, Buffer};
 use crate::client::{self, BodyBudget};
 use crate::config::Config;
 use crate::error::ScrapeError;
@@ -28,10 +29,13 @@ use crate::target::is_loopback;
 const BODY_BUDGET: usize = 512 << 20;
 
 /// How long a stop waits for scrapes that are being stored.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Memory for scrapes that wait for storage: about 15 million samples.
+const BUFFER_BYTES: usize = 256 << 20;
 
 /// What does not change with a reload.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Options {
     /// Whose series the scraped ones are.
     pub tenant: TenantId,
@@ -46,6 +50,10 @@ pub struct Options {
     pub type_and_unit_labels: bool,
     /// This node's metrics, for jobs that are [`crate::JobConfig::own`].
     pub own: Option<OwnMetrics>,
+    /// Gets each scrape once, whether storage is available or not: the queue of remote write.
+    pub forward: Option<Arc<dyn SampleSink>>,
+    /// Memory for scrapes that wait for storage, bytes.
+    pub buffer_bytes: usize,
 }
 
 /// How a node is reached from outside.
@@ -69,6 +77,8 @@ impl Default for Options {
             user_agent: concat!("isobar/", env!("CARGO_PKG_VERSION")).into(),
             type_and_unit_labels: false,
             own: None,
+            forward: None,
+            buffer_bytes: BUFFER_BYTES,
         }
     }
 }
@@ -112,6 +122,7 @@ pub(crate) struct Shared {
     tasks: TaskTracker,
     /// Scrapes that wait to be stored together, or are being stored.
     pub(crate) storing: TaskTracker,
+    pub(crate) buffer: Buffer,
     /// Cancelled before a stop: nothing waits any more.
     pub(crate) hurry: CancellationToken,
     /// Which targets are this node's.
@@ -196,6 +207,7 @@ impl Manager {
             shutdown: CancellationToken::new(),
             tasks: TaskTracker::new(),
             storing: TaskTracker::new(),
+            buffer: Buffer::default(),
             hurry: CancellationToken::new(),
             share: Share::default(),
             active: Mutex::default(),
@@ -304,16 +316,17 @@ impl Manager {
         Arc::clone(&self.shared)
     }
 
-    /// Stops everything and waits for it. What is scraped by then is stored, if that takes no longer than a second. Writes no
+    /// Stops everything and waits for it. What is scraped by then is stored, if that takes no longer than two seconds. Writes no
     /// staleness markers: another node or a restart goes on.
     pub async fn shutdown(&self) {
         self.shared.hurry.cancel();
         self.shared.storing.close();
-        // What takes longer is lost with the process.
+        // What takes longer is counted below.
         let _ = tokio::time::timeout(PATIENCE, self.shared.storing.wait()).await;
         self.shared.shutdown.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
+        buffer::abandon(&self.shared);
     }
 }
 

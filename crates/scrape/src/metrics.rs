@@ -1,5 +1,6 @@
 //! The scraper's own figures; names are upstream's where dashboards use them.
 
+use model::seam::{RejectReason, WriteReport};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -17,6 +18,25 @@ pub(crate) struct JobLabel {
     pub(crate) scrape_job: String,
 }
 
+/// Why a scrape is never stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum DropReason {
+    BufferFull,
+    /// Storage failed it with an error that a retry does not cure.
+    Rejected,
+    Shutdown,
+}
+
+impl DropReason {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::BufferFull => "buffer_full",
+            Self::Rejected => "rejected",
+            Self::Shutdown => "shutdown",
+        }
+    }
+}
+
 /// Handles of all figures of this crate; cloning shares them.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
@@ -25,6 +45,8 @@ pub(crate) struct Metrics {
     pub(crate) failures: Counter,
     pub(crate) write_failures: Counter,
     pub(crate) fenced: Counter,
+    pub(crate) buffer_bytes: Gauge,
+    dropped: Family<[(&'static str, &'static str); 1], Counter>,
     pub(crate) buckets: Gauge,
     pub(crate) rejected: Counter,
     pub(crate) duration: Histogram,
@@ -53,6 +75,8 @@ impl Metrics {
             failures: Counter::default(),
             write_failures: Counter::default(),
             fenced: Counter::default(),
+            buffer_bytes: Gauge::default(),
+            dropped: Family::default(),
             buckets: Gauge::default(),
             rejected: Counter::default(),
             duration: Histogram::new(exponential_buckets(0.001, 4.0, 8)),
@@ -73,6 +97,9 @@ impl Metrics {
             discovery: discovery::Metrics::new(registry),
         };
         metrics.register(registry);
+        for reason in [DropReason::BufferFull, DropReason::Rejected, DropReason::Shutdown] {
+            metrics.dropped(reason);
+        }
         metrics
     }
 
@@ -80,11 +107,7 @@ impl Metrics {
         let counters = [
             ("isobar_scrapes", "Scrapes done", &self.scrapes),
             ("isobar_scrape_failures", "Scrapes that failed (up is 0)", &self.failures),
-            (
-                "isobar_scrape_write_failures",
-                "Scrapes whose samples could not be stored",
-                &self.write_failures,
-            ),
+            ("isobar_scrape_write_failures", "Failed attempts to store a scrape", &self.write_failures),
             (
                 "isobar_scrape_fenced",
                 "Scrapes that were not stored since another node had the target by then",
@@ -147,6 +170,16 @@ impl Metrics {
             registry.register(name, help, counter.clone());
         }
         registry.register(
+            "isobar_scrape_buffer_bytes",
+            "Memory of scrapes that are not stored yet",
+            self.buffer_bytes.clone(),
+        );
+        registry.register(
+            "isobar_scrapes_dropped",
+            "Scrapes that were never stored, by reason",
+            self.dropped.clone(),
+        );
+        registry.register(
             "isobar_scrape_buckets",
             "Buckets of scrape targets, of 4096, that this node has among those of its cluster",
             self.buckets.clone(),
@@ -171,6 +204,23 @@ impl Metrics {
             "Total number of target sync failures",
             self.sync_failures.clone(),
         );
+    }
+
+    pub(crate) fn dropped(&self, reason: DropReason) -> Counter {
+        self.dropped.get_or_create(&[("reason", reason.as_str())]).clone()
+    }
+
+    /// Counts the samples of a scrape that storage rejected.
+    pub(crate) fn count_rejections(&self, written: &WriteReport) {
+        for (reason, count) in &written.rejected {
+            self.rejected.inc_by(*count);
+            match reason {
+                RejectReason::DuplicateTimestamp => self.duplicates.inc_by(*count),
+                RejectReason::OutOfOrder => self.out_of_order.inc_by(*count),
+                RejectReason::TooOld | RejectReason::TooFarAhead => self.out_of_bounds.inc_by(*count),
+                _ => 0,
+            };
+        }
     }
 
     /// Counts a scrape that was not stored, where a limit was the reason.

@@ -243,6 +243,7 @@ async fn put_up(shared: &Arc<Shared>, board: &Arc<dyn Board>, fence: &Fence) {
 pub(crate) async fn leave(shared: &Shared, board: &dyn Board) {
     let me = board.me();
     let others = board.peers().into_iter().any(|node| node != me);
+    let deadline = tokio::time::Instant::now() + FAREWELL;
     board.leave().await;
     if !others {
         return;
@@ -257,7 +258,7 @@ pub(crate) async fn leave(shared: &Shared, board: &dyn Board) {
             tokio::time::sleep(Duration::from_millis(left.unsigned_abs())).await;
         }
     };
-    if tokio::time::timeout(FAREWELL, gone).await.is_err() {
+    if tokio::time::timeout_at(deadline, gone).await.is_err() {
         tracing::info!("other nodes take the scrape targets over once they miss this one");
     }
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::append::{Appended, Scraped, append};
+use crate::buffer::{Delivery, deliver};
 use crate::cache::SeriesCache;
 use crate::client::{Answer, Fetch, FetchError, Url};
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
@@ -191,7 +192,8 @@ impl TargetLoop {
             }
             let now = clock.now_ms();
             let due = schedule.due(now);
-            if self.tenure.has_ended(due) {
+            // A stop waits for scrapes that are being stored; new ones would only be cut off.
+            if self.tenure.has_ended(due) || self.shared.storing.is_closed() {
                 return;
             }
             let (timestamp, token) = (schedule.timestamp(now), self.tenure.token(due));
@@ -217,7 +219,7 @@ async fn sleep_until(shared: &Shared, at: i64) {
 
 /// Writes the mark of an ended target of `job`, as upstream a little more than two intervals later: until then it may come
 /// back. Where it is in a `bucket` of the cluster's, only the node does so that has this by then.
-pub(crate) async fn end(shared: &Shared, job: &str, target: &Target, bucket: Option<u16>) {
+pub(crate) async fn end(shared: &Arc<Shared>, job: &str, target: &Target, bucket: Option<u16>) {
     let interval = target.interval;
     let schedule = Schedule::new(interval, target.key, shared.seed(bucket));
     sleep_until(shared, schedule.first(schedule.due(shared.clock.now_ms()) + 1)).await;
@@ -234,11 +236,7 @@ pub(crate) async fn end(shared: &Shared, job: &str, target: &Target, bucket: Opt
         Some((_, Whose::Unsettled | Whose::Other(_))) => return,
     };
     let mark = ScrapeMark { target: target.id, timestamp };
-    let written = shared.sink.write(ended_batch(&shared.options.tenant, mark, token)).await;
-    if let Err(error) = written {
-        shared.metrics.write_failures.inc();
-        tracing::warn!(%job, url = %target.shown_url(), %error, "cannot mark an ended target");
-    }
+    deliver(shared, target.id, ended_batch(&shared.options.tenant, mark, token), interval).await;
 }
 
 /// What one target needs for a scrape, kept from scrape to scrape.
@@ -315,7 +313,8 @@ impl Scraper {
                 body_bytes: outcome.body_bytes,
             }),
         };
-        if let Some(error) = &outcome.error {
+        if let Some(error) = &mut outcome.error {
+            *error = self.target.redact(error, job);
             shared.metrics.failures.inc();
             tracing::debug!(job = %self.pool.name, url = %self.target.shown_url(), %error, "scrape failed");
             outcome.appended = Appended::default();
@@ -353,21 +352,16 @@ impl Scraper {
         let sent = (batch.samples.len() + batch.histograms.len()) as u64;
         let _storing = shared.storing.token();
         self.gather().await;
-        let warning = match shared.sink.write(batch).await {
-            Ok(written) if written.rejected.contains_key(&RejectReason::Fenced) => {
-                shared.metrics.fenced.inc();
+        let warning = match deliver(&shared, self.target.id, batch, self.target.interval).await {
+            Delivery::Stored(written) => self.lost_samples(written, sent, left_out),
+            Delivery::Held(why) => format!("the scrape is held until it can be stored: {why}"),
+            Delivery::Fenced => {
                 self.cache.resend_metadata();
                 "nothing of the scrape was stored: another node has the target now".to_owned()
             }
-            Ok(written) => {
-                self.count_rejections(&written);
-                self.lost_samples(written, sent, left_out)
-            }
-            Err(error) => {
+            Delivery::Dropped(why) => {
                 self.cache.resend_metadata();
-                shared.metrics.write_failures.inc();
-                tracing::warn!(job = %self.pool.name, url = %self.target.shown_url(), %error, "a scrape was not stored");
-                format!("nothing of the scrape was stored: {error}")
+                format!("nothing of the scrape was stored: {why}")
             }
         };
         self.health.lock().warning = warning;
@@ -517,19 +511,6 @@ impl Scraper {
         };
         self.cache = cache;
         outcome
-    }
-
-    fn count_rejections(&self, written: &WriteReport) {
-        let metrics = &self.shared.metrics;
-        for (reason, count) in &written.rejected {
-            metrics.rejected.inc_by(*count);
-            match reason {
-                RejectReason::DuplicateTimestamp => metrics.duplicates.inc_by(*count),
-                RejectReason::OutOfOrder => metrics.out_of_order.inc_by(*count),
-                RejectReason::TooOld | RejectReason::TooFarAhead => metrics.out_of_bounds.inc_by(*count),
-                _ => 0,
-            };
-        }
     }
 
     /// What the targets page says of samples that were not stored, `sent` of them to the sink and others `left_out` before
