@@ -1,5 +1,10 @@
 //! Samples that are sent on: by an agent, and by a node that stores them too.
 
+#[path = "agent/cluster.rs"]
+mod cluster;
+#[path = "agent/secrets.rs"]
+mod secrets;
+
 use std::path::Path;
 use std::time::Duration;
 

@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::segment::Position;
@@ -65,7 +66,11 @@ pub(crate) fn store(path: &Path, mark: Mark) -> io::Result<()> {
 
 /// Which requests are not answered yet: what comes before the first of them has arrived.
 #[derive(Debug, Default)]
-pub(crate) struct Progress(Mutex<State>);
+pub(crate) struct Progress {
+    state: Mutex<State>,
+    /// The cursor may have moved.
+    pub(crate) advanced: Notify,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -81,12 +86,12 @@ pub(crate) struct Open(Mark, u64);
 impl Progress {
     /// Everything before `mark` has been put into requests.
     pub(crate) fn read(&self, mark: Mark) {
-        self.0.lock().read = mark;
+        self.state.lock().read = mark;
     }
 
     /// A request begins with something of the record at `mark`.
     pub(crate) fn begin(&self, mark: Mark) -> Open {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.requests += 1;
         let open = Open(mark, state.requests);
         state.open.insert((open.0, open.1));
@@ -95,12 +100,13 @@ impl Progress {
 
     /// It is answered, and not to be sent again.
     pub(crate) fn end(&self, open: Open) {
-        self.0.lock().open.remove(&(open.0, open.1));
+        self.state.lock().open.remove(&(open.0, open.1));
+        self.advanced.notify_one();
     }
 
     /// From where on a restart has to go on.
     pub(crate) fn cursor(&self) -> Mark {
-        let state = self.0.lock();
+        let state = self.state.lock();
         state.open.first().map_or(state.read, |(mark, _)| *mark)
     }
 }

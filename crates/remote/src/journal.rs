@@ -12,7 +12,7 @@ use model::seam::{Clock, ScrapeMark, WriteBatch, WriteReport};
 
 use crate::last;
 use crate::put::put;
-use crate::record::Writer;
+use crate::record::{Item, Writer};
 use crate::segment::{self, FRAME, HEADER, Position};
 use crate::table::Table;
 
@@ -137,8 +137,10 @@ impl Journal {
         let missing = self.missing(now);
         for batch in batches.iter().chain(&missing) {
             let mut writer = Writer::behind(FRAME);
+            writer.put(&Item::Received(now));
+            let empty = writer.out.len();
             let taken = put(batch, &mut self.table, end.position.segment, &mut writer);
-            if writer.out.len() > FRAME {
+            if writer.out.len() > empty {
                 segment::seal(&mut writer.out, end.samples, taken.samples);
                 records.extend_from_slice(&writer.out);
             }

@@ -57,7 +57,7 @@ fn take(mut items: Items<'_>, series: &mut HashMap<u32, Labels>, targets: &mut H
             }
             Item::Float { series, sample, .. } if !is_stale(sample.value) => has.push(series),
             Item::Histogram { series, .. } => has.push(series),
-            Item::Float { .. } | Item::Exemplar { .. } | Item::Metadata(_) => {}
+            Item::Float { .. } | Item::Exemplar { .. } | Item::Metadata(_) | Item::Received(_) => {}
             Item::Scrape { target, timestamp, untracked } => {
                 let tracked = has.drain(..).filter(|number| !untracked.contains(number));
                 let found: Vec<Labels> = tracked.filter_map(|number| series.get(&number).cloned()).collect();

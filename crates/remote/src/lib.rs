@@ -2,18 +2,22 @@
 //! several nodes each sample is sent by one.
 //!
 //! The way of a sample: [`Tap`] (beside the own store, or instead of one) → `intake` → `put` over `table` (a batch as a
-//! `record`) → `journal` (on the disk, in `segment`s) → for each receiver a `queue` over a `reader` (its rules, its requests) →
-//! `sender` (until it is answered) → `cursor`. What was accepted is sent at least once; samples of a series keep their order.
+//! `record`) → `journal` (on the disk, in `segment`s) → for each receiver `lookahead` over a `reader` → `order` (what has
+//! to wait for other nodes) → `queue` (its rules, its requests) → `sender` (until it is answered) → `checkpoint` of the `cursor`. What
+//! was accepted is sent at least once; samples of a series keep their order, also across nodes.
 //!
 //! Not here: HTTP clients and their credentials (see [`Transport`]), YAML.
 
+mod checkpoint;
 mod classic;
 mod config;
 mod cursor;
 mod intake;
 mod journal;
 mod last;
+mod lookahead;
 mod metrics;
+mod order;
 mod put;
 mod queue;
 mod reader;
@@ -31,6 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use model::Failure;
 use model::seam::Clock;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
@@ -40,17 +45,19 @@ use tokio_util::sync::CancellationToken;
 pub use config::{Destination, Reply, Request, Settings, Transport};
 pub use formats::remote_write::encode::Version;
 pub use journal::Limits;
-pub use tap::Tap;
+pub use order::{Peers, fuzz};
+pub use tap::{Forwarder, Tap};
 
-use cursor::{Mark, Progress};
+use cursor::Mark;
 use intake::{Intake, Readers};
 use journal::{End, Journal};
 use metrics::{Figures, Metrics};
+use order::{Outstanding, StatusRequest};
 use queue::Queue;
 use sender::Sender;
 
-/// How long requests under way have when a queue stops; what is not answered by then is sent again later.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How often [`Remote::flush`] looks at what is left.
+const FLUSH_POLL: Duration = Duration::from_millis(20);
 
 /// Sends samples on, to whatever receivers the configuration names. Must be used inside a tokio runtime.
 pub struct Remote {
@@ -61,6 +68,9 @@ pub struct Remote {
     intake: ArcSwapOption<Intake>,
     running: tokio::sync::Mutex<Running>,
     readers: Readers,
+    peers: Option<Arc<dyn Peers>>,
+    /// By receiver; `None` before the first configuration. An entry outlives its queue until another takes its place.
+    outstanding: ArcSwapOption<BTreeMap<String, Arc<Outstanding>>>,
 }
 
 #[derive(Default)]
@@ -72,6 +82,7 @@ struct Running {
 struct Active {
     to: Destination,
     figures: Figures,
+    outstanding: Arc<Outstanding>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -85,8 +96,13 @@ impl Active {
 }
 
 impl Remote {
-    /// Without receivers so far.
-    pub fn new(limits: Limits, clock: Arc<dyn Clock>, registry: &mut Registry) -> Arc<Self> {
+    /// Without receivers so far. An agent has no `peers`.
+    pub fn new(
+        limits: Limits,
+        peers: Option<Arc<dyn Peers>>,
+        clock: Arc<dyn Clock>,
+        registry: &mut Registry,
+    ) -> Arc<Self> {
         let metrics = Metrics::new(registry);
         Arc::new(Self {
             limits,
@@ -95,6 +111,8 @@ impl Remote {
             intake: ArcSwapOption::empty(),
             running: tokio::sync::Mutex::default(),
             readers: Readers::default(),
+            peers,
+            outstanding: ArcSwapOption::empty(),
         })
     }
 
@@ -122,6 +140,7 @@ impl Remote {
         if destinations.is_empty() {
             self.intake.store(None);
             running.end = None;
+            self.outstanding.store(Some(Arc::default()));
             return self.forget();
         }
         std::fs::create_dir_all(&self.limits.dir)?;
@@ -158,24 +177,57 @@ impl Remote {
             let active = self.start(to, from, end.clone());
             running.queues.insert(name, active);
         }
+        let all = running.queues.iter().map(|(name, active)| (name.clone(), Arc::clone(&active.outstanding)));
+        self.outstanding.store(Some(Arc::new(all.collect())));
         Ok(())
     }
 
+    fn outstanding(&self) -> Result<Arc<BTreeMap<String, Arc<Outstanding>>>, Failure> {
+        let starting =
+            || Failure::unavailable("the remote write queue is not open yet", Duration::from_secs(1));
+        self.outstanding.load_full().ok_or_else(starting)
+    }
+
+    /// Responds to what another node sends with [`Peers::ask`].
+    pub fn respond(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
+        // A node of another version takes an empty response for one that it cannot use.
+        let Some(request) = StatusRequest::decode(request) else { return Ok(Vec::new()) };
+        let status = self.outstanding()?.get(&request.receiver).map(|queue| queue.status(&request));
+        Ok(status.unwrap_or_default().encode())
+    }
+
+    /// Sends what was accepted so far without delay, and waits up to `limit` for that. Gives the receivers that have not confirmed
+    /// all of it by then, each with the number of samples.
+    pub async fn flush(&self, limit: Duration) -> Result<Vec<(String, u64)>, Failure> {
+        let (all, deadline) = (self.outstanding()?, tokio::time::Instant::now() + limit);
+        let accepted = all.values().next().map_or(0, |queue| queue.end.borrow().samples);
+        loop {
+            all.values().for_each(|queue| queue.urge());
+            let left = |queue: &Outstanding| accepted.saturating_sub(queue.progress.cursor().samples);
+            let unsent = all.iter().map(|(name, queue)| (name.clone(), left(queue)));
+            let unsent: Vec<_> = unsent.filter(|(_, samples)| *samples > 0).collect();
+            if unsent.is_empty() || tokio::time::Instant::now() >= deadline {
+                return Ok(unsent);
+            }
+            tokio::time::sleep(FLUSH_POLL).await;
+        }
+    }
+
     fn start(&self, to: Destination, from: Mark, end: watch::Receiver<End>) -> Active {
-        let progress = Arc::new(Progress::default());
+        let outstanding = Arc::new(Outstanding::new(end, Arc::clone(&self.clock), to.settings.deadline));
         let figures = self.metrics.of(&to.settings.name, &to.settings.url);
         let stop = CancellationToken::new();
         let sender = Arc::new(Sender {
             to: to.clone(),
-            progress: Arc::clone(&progress),
+            outstanding: Arc::clone(&outstanding),
             figures: figures.clone(),
             clock: Arc::clone(&self.clock),
             pace: parking_lot::Mutex::default(),
             stop: stop.clone(),
         });
-        let queue = Queue::new(self.limits.dir.clone(), sender, end, from);
-        self.readers.lock().push(Arc::downgrade(&progress));
-        Active { to, figures, stop, task: tokio::spawn(queue.run(PATIENCE)) }
+        let queue = Queue::new(self.limits.dir.clone(), sender, self.peers.clone(), from);
+        self.readers.lock().push(Arc::downgrade(&outstanding.progress));
+        Active { to, figures, outstanding, stop, task: tokio::spawn(queue.run()) }
     }
 
     /// Nobody wants any of it: frees the space.
@@ -193,7 +245,12 @@ impl Remote {
         let queues = std::mem::take(&mut running.queues);
         queues.values().for_each(|active| active.stop.cancel());
         for active in queues.into_values() {
+            let (name, queue) = (active.to.settings.name.clone(), Arc::clone(&active.outstanding));
             active.stop().await;
+            let samples = queue.end.borrow().samples.saturating_sub(queue.progress.cursor().samples);
+            if samples > 0 {
+                tracing::warn!(remote = %name, samples, "samples stay in the remote write queue until the next start");
+            }
         }
     }
 }

@@ -60,6 +60,7 @@ pub(crate) struct Metrics {
     shards: [Family<To, Gauge>; 5],
     desired: Family<To, Float>,
     waiting: Family<To, Gauge>,
+    unordered: Family<Dropped, Counter>,
 }
 
 impl Metrics {
@@ -83,6 +84,7 @@ impl Metrics {
             shards: Default::default(),
             desired: Family::default(),
             waiting: Family::default(),
+            unordered: Family::default(),
         };
         metrics.register(registry);
         metrics
@@ -103,6 +105,11 @@ impl Metrics {
             "isobar_remote_queue_samples",
             "Samples and histograms that a receiver has not confirmed, on the disk and in memory",
             self.waiting.clone(),
+        );
+        all.register(
+            "isobar_remote_queue_order_lost",
+            "Times that samples were sent without waiting for older ones on another node, by reason",
+            self.unordered.clone(),
         );
         let registry = all.sub_registry_with_prefix("prometheus_remote_storage");
         for (at, kind) in KINDS.iter().enumerate() {
@@ -195,6 +202,9 @@ impl Metrics {
         for family in figures.all.sent.iter().chain(&figures.all.failed).chain(&figures.all.retried) {
             drop(family.get_or_create(&figures.to));
         }
+        for reason in crate::order::REASONS {
+            drop(self.unordered.get_or_create(&figures.with(reason)));
+        }
         figures
     }
 }
@@ -207,6 +217,16 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
+    fn with(&self, reason: &'static str) -> Dropped {
+        let To { remote_name, url } = self.to.clone();
+        Dropped { remote_name, url, reason }
+    }
+
+    /// Another node was not waited for.
+    pub(crate) fn unordered(&self, reason: &'static str) {
+        self.all.unordered.get_or_create(&self.with(reason)).inc();
+    }
+
     fn count(&self, families: &[Family<To, Counter>], counts: CountsByKind) {
         for (family, count) in families.iter().zip(counts).filter(|(_, count)| *count > 0) {
             family.get_or_create(&self.to).inc_by(count);
@@ -238,8 +258,7 @@ impl Figures {
 
     /// `kind` is the place in [`CountsByKind`].
     pub(crate) fn dropped(&self, kind: usize, reason: &'static str, count: u64) {
-        let To { remote_name, url } = self.to.clone();
-        self.all.dropped[kind].get_or_create(&Dropped { remote_name, url, reason }).inc_by(count);
+        self.all.dropped[kind].get_or_create(&self.with(reason)).inc_by(count);
     }
 
     pub(crate) fn pending(&self, counts: CountsByKind, sign: i64) {
@@ -284,9 +303,11 @@ impl Figures {
         all.duration.remove(&self.to);
         for family in &all.dropped {
             for reason in crate::sender::REASONS {
-                let To { remote_name, url } = self.to.clone();
-                family.remove(&Dropped { remote_name, url, reason });
+                family.remove(&self.with(reason));
             }
+        }
+        for reason in crate::order::REASONS {
+            all.unordered.remove(&self.with(reason));
         }
     }
 }

@@ -3,10 +3,10 @@
 //! A series always goes by the same shard, which has one request under way at a time: so its samples arrive in order. What
 //! waits in memory is bounded; while the receiver is away, everything else stays on the disk.
 
-use std::collections::HashMap;
-use std::convert::Infallible;
+use std::collections::{HashMap, VecDeque};
+use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use formats::remote_write::encode::{RequestBuilder, SentSeries, Version, metadata_of, read_histogram};
@@ -15,20 +15,29 @@ use model::{Labels, LabelsBuilder, MetricMetadata, is_stale};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
 
+use crate::checkpoint;
 use crate::classic::Classic;
-use crate::cursor::{self, Mark, Open};
+use crate::cursor::{Mark, Open};
 use crate::journal::End;
+use crate::lookahead::{Lookahead, Waiting};
 use crate::metrics::CountsByKind;
-use crate::reader::Reader;
-use crate::record::{Item, Items};
-use crate::segment::Chunk;
+use crate::order::{Order, Peers};
+use crate::record::Item;
+use crate::segment::Position;
 use crate::sender::{BY_RULE, Outgoing, QUEUE, Sender, TOO_OLD};
 
 /// How often it is looked at how many shards are needed.
 const RESHARD: Duration = Duration::from_secs(10);
-/// How often the cursor is written down: what was sent since is sent again after a crash.
-const CURSOR: Duration = Duration::from_secs(1);
+/// Bytes of records that are read ahead of what may be sent: about 100,000 samples.
+const LOOKAHEAD: usize = 1 << 20;
+/// Between two requests to other nodes while the queue keeps up, and at most while it waits for them.
+const ROUND: Duration = Duration::from_millis(100);
+/// The first pause while it waits for them.
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+/// For how long after a stop further records are sent, and when requests under way are given up. They are sent after the next start.
+const STOP: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 /// How much a number of shards may be off.
 const TOLERANCE: f64 = 0.3;
 /// How much of what waits is to be caught up with in a second.
@@ -69,11 +78,20 @@ pub(crate) struct Queue {
     pub(crate) dir: PathBuf,
     pub(crate) sender: Arc<Sender>,
     pub(crate) end: watch::Receiver<End>,
-    /// What has been read.
+    /// What has been put into requests.
     read: Mark,
     /// Up to here a restart reads what series there are, and sends nothing.
     from: Mark,
-    stored: Mark,
+    /// Taken while it reads.
+    lookahead: Option<Lookahead>,
+    /// How far it has read, and the same with the count of samples when that is the end of the queue.
+    scanned: (Position, Option<Mark>),
+    waiting: VecDeque<Waiting>,
+    waiting_bytes: usize,
+    /// `None` in an agent.
+    order: Option<Order>,
+    /// When the stop was noticed.
+    stopped: OnceLock<Instant>,
     series: Vec<Option<Known>>,
     metadata: HashMap<String, Arc<MetricMetadata>>,
     /// How often `metadata` changed.
@@ -88,16 +106,22 @@ struct Stopped;
 
 impl Queue {
     /// A queue that goes on at `from`.
-    pub(crate) fn new(dir: PathBuf, sender: Arc<Sender>, end: watch::Receiver<End>, from: Mark) -> Self {
+    pub(crate) fn new(dir: PathBuf, sender: Arc<Sender>, peers: Option<Arc<dyn Peers>>, from: Mark) -> Self {
+        let end = sender.outstanding.end.clone();
         let before = (Instant::now(), *end.borrow());
-        sender.progress.read(from);
+        sender.outstanding.progress.read(from);
         let mut queue = Self {
             dir,
+            order: peers.map(|peers| Order::new(peers, Arc::clone(&sender))),
             sender,
             end,
             read: from,
             from,
-            stored: from,
+            lookahead: None,
+            scanned: (Position { segment: from.at.segment, offset: 0 }, None),
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            stopped: OnceLock::new(),
             series: Vec::new(),
             metadata: HashMap::new(),
             version: 0,
@@ -108,133 +132,200 @@ impl Queue {
         queue
     }
 
-    /// Sends until it is stopped; then what is under way has until `patience` is over.
-    pub(crate) async fn run(mut self, patience: Duration) {
-        let Stopped = self.follow().await;
-        for at in 0..self.shards.len() {
-            // What finds no place stays on the disk.
-            if let Some(request) = self.take(at) {
-                let _ = self.shards[at].requests.try_send(request);
+    /// Sends until it is stopped, and for a few seconds more.
+    pub(crate) async fn run(mut self) {
+        let done = CancellationToken::new();
+        let cursor = checkpoint::run(self.dir.clone(), Arc::clone(&self.sender), self.from, done.clone());
+        let send = async {
+            if self.follow().await.is_ok() {
+                // What finds no place stays on the disk.
+                let _ = self.finish().await;
             }
-        }
-        // Without its channel a sender ends once it has sent what it was given.
-        let senders: Vec<_> = std::mem::take(&mut self.shards).into_iter().map(|shard| shard.task).collect();
-        let until = Instant::now() + patience;
-        for mut sender in senders {
-            if tokio::time::timeout_at(until, &mut sender).await.is_err() {
-                sender.abort();
-            }
-        }
-        self.store_cursor().await;
+            self.close_shards().await;
+            done.cancel();
+        };
+        tokio::join!(cursor, send);
     }
 
-    async fn follow(&mut self) -> Stopped {
-        match self.try_follow().await {
-            Ok(never) => match never {},
-            Err(stopped) => stopped,
-        }
+    /// Whether it was stopped long enough ago not to begin another record.
+    fn is_closed(&self) -> bool {
+        self.sender.stop.is_cancelled() && self.stopped.get_or_init(Instant::now).elapsed() >= STOP.0
     }
 
-    async fn try_follow(&mut self) -> Result<Infallible, Stopped> {
-        let stop = self.sender.stop.clone();
-        let mut reader = Reader::new(self.dir.clone(), self.from.at.segment);
+    async fn out_of_time(&self) {
+        self.sender.stop.cancelled().await;
+        tokio::time::sleep_until(*self.stopped.get_or_init(Instant::now) + STOP.1).await;
+    }
+
+    /// Sends until the stop; `Ok` when that comes between two records.
+    async fn follow(&mut self) -> Result<(), Stopped> {
+        let (stop, outstanding) = (self.sender.stop.clone(), Arc::clone(&self.sender.outstanding));
         let mut reshard = tokio::time::interval_at(Instant::now() + RESHARD, RESHARD);
         reshard.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut cursor = tokio::time::interval(CURSOR);
         let metadata =
             self.sender.to.settings.metadata.filter(|_| self.sender.to.settings.version == Version::V1);
         let interval = metadata.map_or(Duration::MAX / 4, |(interval, _)| interval);
         let mut metadata_due = Instant::now().checked_add(interval);
+        let (mut read_due, mut round_due, mut pause) = (Some(Instant::now()), Instant::now(), Duration::ZERO);
         loop {
-            let end = *self.end.borrow_and_update();
-            let work = tokio::task::spawn_blocking(move || {
-                let chunk = reader.next(end.position);
-                (reader, chunk)
-            });
-            let chunk = match work.await {
-                Ok((own, chunk)) => {
-                    reader = own;
-                    chunk
+            let due = self.shards.iter().filter(|shard| shard.open.is_some()).map(|shard| shard.due).min();
+            let has_room = self.has_room();
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                _ = reshard.tick() => self.reshard().await?,
+                () = until(metadata_due) => {
+                    metadata_due = Instant::now().checked_add(interval);
+                    self.send_metadata().await?;
                 }
-                // A defect, or the process ends. What was read last is sent again.
-                Err(error) => {
-                    self.from = self.read;
-                    reader = Reader::new(self.dir.clone(), self.read.at.segment);
-                    Err(error.into())
-                }
-            };
-            let mut idle_until = None;
-            match chunk {
-                Ok(Some(chunk)) => {
-                    self.chunk(&chunk).await?;
-                    idle_until = Some(Instant::now());
-                }
-                Ok(None) => {
-                    let read = Mark { at: end.position, samples: end.samples };
-                    self.read = read;
-                    self.sender.progress.read(read);
-                }
-                Err(error) => {
-                    tracing::error!(dir = %self.dir.display(), %error, "cannot read what waits for remote storage");
-                    idle_until = Some(Instant::now() + AGAIN);
-                }
-            }
-            loop {
-                let due =
-                    self.shards.iter().filter(|shard| shard.open.is_some()).map(|shard| shard.due).min();
-                tokio::select! {
-                    biased;
-                    () = stop.cancelled() => return Err(Stopped),
-                    _ = reshard.tick() => self.reshard().await?,
-                    _ = cursor.tick() => self.store_cursor().await,
-                    () = until(metadata_due) => {
-                        metadata_due = Instant::now().checked_add(interval);
-                        self.send_metadata().await?;
+                () = until(due) => self.flush(Some(Instant::now())).await?,
+                () = until(Some(round_due)), if !self.waiting.is_empty() => {
+                    let is_behind = !has_room || self.scanned.1.is_none();
+                    let count = self.release().await?;
+                    pause = if count > 0 { Duration::ZERO } else { (pause * 3 / 2).clamp(FIRST_PAUSE, ROUND) };
+                    let gathers = self.waiting.is_empty() && !is_behind && self.has_peers() && !outstanding.is_urgent();
+                    round_due = Instant::now() + if gathers { ROUND.min(self.sender.to.settings.deadline) } else { pause };
+                    // Others may wait to see more of this queue.
+                    if read_due.is_some_and(|due| due <= Instant::now()) {
+                        read_due = self.read_ahead().await;
                     }
-                    () = until(due) => self.flush(Instant::now()).await?,
-                    () = until(idle_until) => break,
-                    changed = self.end.changed(), if idle_until.is_none() => match changed {
-                        Ok(()) => break,
-                        // Nothing will be written any more; what is there is sent until the stop.
-                        Err(_) => idle_until = Some(Instant::now() + AGAIN),
-                    },
+                }
+                () = outstanding.urged.notified() => {
+                    round_due = round_due.min(Instant::now() + pause);
+                    self.flush(None).await?;
+                }
+                () = until(read_due), if has_room => read_due = self.read_ahead().await,
+                changed = self.end.changed(), if read_due.is_none() => {
+                    // Without a writer, what is there is sent until the stop.
+                    read_due = Some(Instant::now() + changed.map_or(AGAIN, |()| Duration::ZERO));
                 }
             }
         }
     }
 
-    /// Puts what was read into requests.
-    async fn chunk(&mut self, chunk: &Chunk) -> Result<(), Stopped> {
-        for record in &chunk.records {
-            let is_new = record.at >= self.from.at;
-            let mark = Mark { at: record.at, samples: record.before };
-            if is_new {
-                let gone = record.before.saturating_sub(self.read.samples);
-                if gone > 0 {
-                    let to = &self.sender.to.settings;
-                    tracing::error!(remote = %to.name, url = %to.url, samples = gone, "samples went before the receiver had them: it was away for too long");
-                    self.sender.figures.dropped(0, QUEUE, gone);
+    /// After the stop: sends the last records, so that other nodes do not overtake them.
+    async fn finish(&mut self) -> Result<(), Stopped> {
+        while !self.is_closed() {
+            self.sender.outstanding.urge();
+            self.read_ahead().await;
+            if self.waiting.is_empty() {
+                break;
+            }
+            if self.release().await? == 0 {
+                tokio::time::sleep(FIRST_PAUSE * 5).await;
+            }
+        }
+        self.flush(None).await
+    }
+
+    fn has_peers(&self) -> bool {
+        self.order.as_ref().is_some_and(|order| !order.is_alone())
+    }
+
+    fn has_room(&self) -> bool {
+        self.waiting_bytes < LOOKAHEAD
+    }
+
+    /// Reads as far as there is room; gives when to go on, if not only once the queue has grown.
+    async fn read_ahead(&mut self) -> Option<Instant> {
+        let end = *self.end.borrow_and_update();
+        self.scanned.1 = None;
+        while self.scanned.0 < end.position {
+            if !self.has_room() {
+                return Some(Instant::now());
+            }
+            let mut records = match self.read_chunk(end.position).await {
+                Ok(records) => records,
+                Err(error) => {
+                    tracing::error!(dir = %self.dir.display(), %error, "cannot read what waits for remote storage");
+                    return Some(Instant::now() + AGAIN);
                 }
-                self.sender.progress.read(mark);
+            };
+            let known = self.scanned.0;
+            self.scanned.0 = records.last().map_or(end.position, |last| last.record.end()).max(known);
+            records.retain(|waiting| waiting.record.at >= known);
+            let unsent = records.iter().filter(|waiting| waiting.record.at >= self.from.at);
+            self.sender
+                .outstanding
+                .extend(unsent.map(|waiting| Arc::clone(&waiting.summary)), self.scanned.0);
+            self.waiting_bytes += records.iter().map(|waiting| waiting.record.payload.len()).sum::<usize>();
+            self.waiting.extend(records);
+        }
+        self.scanned.1 = Some(Mark { at: end.position, samples: end.samples });
+        self.note_end();
+        None
+    }
+
+    async fn read_chunk(&mut self, end: Position) -> io::Result<Vec<Waiting>> {
+        // At the start, and after a panic.
+        let fresh = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
+        let (mut lookahead, with_keys) = (self.lookahead.take().unwrap_or_else(fresh), self.has_peers());
+        let read = tokio::task::spawn_blocking(move || (lookahead.next(end, with_keys), lookahead));
+        let (records, lookahead) = read.await?;
+        self.lookahead = Some(lookahead);
+        records
+    }
+
+    /// Moves the cursor to the end of the queue, if everything is in requests.
+    fn note_end(&mut self) {
+        if let Some(end) = self.scanned.1.filter(|_| self.waiting.is_empty()) {
+            self.read = end;
+            self.sender.outstanding.progress.read(end);
+        }
+    }
+
+    /// Puts the records that need not wait for other nodes into requests; gives how many these were.
+    async fn release(&mut self) -> Result<usize, Stopped> {
+        let mut count = self.waiting.len();
+        if let Some(order) = &mut self.order {
+            let unsent = self.waiting.iter().filter(|waiting| waiting.record.at >= self.from.at);
+            let unsent: Vec<_> = unsent.map(|waiting| Arc::clone(&waiting.summary)).collect();
+            if !unsent.is_empty() {
+                count = count - unsent.len() + order.sendable(&unsent).await;
             }
-            let mut items = Items::new(&chunk.bytes[record.payload.clone()]);
-            loop {
-                match items.next() {
-                    Ok(Some(item)) => self.item(&item, is_new.then_some(mark)).await?,
-                    Ok(None) => break,
-                    Err(_) => {
-                        tracing::error!(
-                            segment = record.at.segment,
-                            offset = record.at.offset,
-                            "a record for remote storage cannot be read on"
-                        );
-                        break;
-                    }
+        }
+        for _ in 0..count {
+            // Ending between two records leaves nothing to be sent twice.
+            let is_open = !self.is_closed();
+            let Some(waiting) = self.waiting.pop_front_if(|_| is_open) else { break };
+            self.waiting_bytes -= waiting.record.payload.len();
+            self.record(&waiting).await?;
+        }
+        self.note_end();
+        if self.sender.outstanding.is_urgent() {
+            self.flush(None).await?;
+        }
+        Ok(count)
+    }
+
+    async fn record(&mut self, waiting: &Waiting) -> Result<(), Stopped> {
+        let record = &waiting.record;
+        let mark =
+            Some(Mark { at: record.at, samples: record.before }).filter(|mark| mark.at >= self.from.at);
+        if let Some(mark) = mark {
+            let gone = record.before.saturating_sub(self.read.samples);
+            if gone > 0 {
+                let to = &self.sender.to.settings;
+                tracing::error!(remote = %to.name, url = %to.url, samples = gone, "samples went before the receiver had them: it was away for too long");
+                self.sender.figures.dropped(0, QUEUE, gone);
+            }
+            self.sender.outstanding.progress.read(mark);
+        }
+        let mut items = waiting.items();
+        loop {
+            match items.next() {
+                Ok(Some(item)) => self.item(&item, mark).await?,
+                Ok(None) => break,
+                Err(_) => {
+                    let Position { segment, offset } = record.at;
+                    tracing::error!(segment, offset, "a record for remote storage cannot be read on");
+                    break;
                 }
             }
-            if is_new {
-                self.read = Mark { at: record.at, samples: record.before + u64::from(record.samples) };
-            }
+        }
+        if mark.is_some() {
+            self.read = Mark { at: record.end(), samples: record.before + u64::from(record.samples) };
+            self.sender.outstanding.progress.read(self.read);
         }
         Ok(())
     }
@@ -250,7 +341,7 @@ impl Queue {
                 self.note(metadata);
                 return Ok(());
             }
-            Item::Scrape { .. } => return Ok(()),
+            Item::Scrape { .. } | Item::Received(_) => return Ok(()),
             Item::Float { series, sample, .. } => (*series, 0, sample.timestamp),
             Item::Histogram { series, timestamp, .. } => (*series, 1, *timestamp),
             Item::Exemplar { series, exemplar } => (*series, 2, exemplar.timestamp),
@@ -287,7 +378,7 @@ impl Queue {
         let at = (known.hash % self.shards.len() as u64) as usize;
         let shard = &mut self.shards[at];
         if shard.open.is_none() {
-            shard.open = Some(self.sender.progress.begin(mark));
+            shard.open = Some(self.sender.outstanding.progress.begin(mark));
             shard.due = Instant::now() + settings.deadline;
         }
         for (series, sample) in classic.iter().flatten() {
@@ -304,7 +395,7 @@ impl Queue {
             Item::Float { sample, start, .. } => shard.builder.sample(sent, *sample, *start, about),
             Item::Histogram { encoded, start, .. } => shard.builder.histogram(sent, encoded, *start, about),
             Item::Exemplar { exemplar, .. } => shard.builder.exemplar(sent, exemplar, about),
-            Item::Series { .. } | Item::Metadata(_) | Item::Scrape { .. } => {}
+            Item::Series { .. } | Item::Metadata(_) | Item::Scrape { .. } | Item::Received(_) => {}
         }
         shard.counts[kind] += u64::from(!is_done);
         shard.newest = shard.newest.max(timestamp);
@@ -373,14 +464,14 @@ impl Queue {
         tokio::select! {
             biased;
             given = self.shards[at].requests.send(request) => given.map_err(|_| Stopped),
-            () = self.sender.stop.cancelled() => Err(Stopped),
+            () = self.out_of_time() => Err(Stopped),
         }
     }
 
-    /// Sends what has waited long enough at `now`.
-    async fn flush(&mut self, now: Instant) -> Result<(), Stopped> {
+    /// Sends what has waited long enough at `now`; without a time, everything.
+    async fn flush(&mut self, now: Option<Instant>) -> Result<(), Stopped> {
         for at in 0..self.shards.len() {
-            if self.shards[at].open.is_some() && self.shards[at].due <= now {
+            if self.shards[at].open.is_some() && now.is_none_or(|now| self.shards[at].due <= now) {
                 self.send(at).await?;
             }
         }
@@ -427,7 +518,7 @@ impl Queue {
     /// Changes the number of shards to what keeps up. Nothing may be under way then, or a series' samples could overtake each
     /// other.
     async fn reshard(&mut self) -> Result<(), Stopped> {
-        let (end, sent) = (*self.end.borrow(), self.sender.progress.cursor());
+        let (end, sent) = (*self.end.borrow(), self.sender.outstanding.progress.cursor());
         let (since, before) = std::mem::replace(&mut self.before, (Instant::now(), end));
         let incoming = (end.samples - before.samples) as f64 / since.elapsed().as_secs_f64().max(1.0);
         let pace = std::mem::take(&mut *self.sender.pace.lock());
@@ -448,11 +539,7 @@ impl Queue {
         for at in 0..now {
             self.send(at).await?;
         }
-        for shard in std::mem::take(&mut self.shards) {
-            drop(shard.requests);
-            // Fails only when it panicked; its request is sent again after a restart.
-            let _ = shard.task.await;
-        }
+        self.close_shards().await;
         if self.sender.stop.is_cancelled() {
             return Err(Stopped);
         }
@@ -460,20 +547,16 @@ impl Queue {
         Ok(())
     }
 
-    async fn store_cursor(&mut self) {
-        let mark = self.sender.progress.cursor();
-        self.sender.figures.waiting(self.end.borrow().samples.saturating_sub(mark.samples));
-        if mark == self.stored {
-            return;
-        }
-        let path = cursor::path(&self.dir, &self.sender.to.settings.name);
-        let stored = tokio::task::spawn_blocking(move || cursor::store(&path, mark)).await;
-        match stored {
-            Ok(Ok(())) => self.stored = mark,
-            Ok(Err(error)) => {
-                tracing::error!(dir = %self.dir.display(), %error, "cannot note what was sent to remote storage");
+    /// Waits until the senders have sent what they were given.
+    async fn close_shards(&mut self) {
+        // Without its channel a sender ends then.
+        let senders: Vec<_> = self.shards.drain(..).map(|shard| shard.task).collect();
+        for mut sender in senders {
+            tokio::select! {
+                // Fails only when it panicked; its request is sent again after a restart.
+                _ = &mut sender => {}
+                () = self.out_of_time() => sender.abort(),
             }
-            Err(_) => {}
         }
     }
 }
@@ -481,6 +564,8 @@ impl Queue {
 /// Ends at `time`, or never.
 async fn until(time: Option<Instant>) {
     match time {
+        // A timer would round up to the next millisecond.
+        Some(time) if time <= Instant::now() => tokio::task::coop::consume_budget().await,
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,
     }

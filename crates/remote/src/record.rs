@@ -24,6 +24,8 @@ pub(crate) enum Item<'a> {
     Metadata(MetricMetadata),
     /// What stands before it in the record is all that this target had at that time; the numbers in `untracked` do not end with it.
     Scrape { target: u64, timestamp: i64, untracked: Vec<u32> },
+    /// When the record was written, ms; its first item. It is coded as an empty scrape of target 0, which earlier versions pass over.
+    Received(i64),
 }
 
 const SERIES: u8 = 1;
@@ -84,6 +86,9 @@ impl Writer {
                 for text in [&metadata.family, &metadata.help, &metadata.unit] {
                     self.bytes(text.as_bytes());
                 }
+            }
+            Item::Received(time) => {
+                self.put(&Item::Scrape { target: 0, timestamp: *time, untracked: Vec::new() })
             }
             Item::Scrape { target, timestamp, untracked } => {
                 self.out.push(SCRAPE);
@@ -167,6 +172,9 @@ impl<'a> Items<'a> {
                 self.rest = rest;
                 let (target, timestamp, count) =
                     (u64::from_le_bytes(*target), self.signed()?, self.varint()?);
+                if (target, count) == (0, 0) {
+                    return Ok(Some(Item::Received(timestamp)));
+                }
                 let number = |_| u32::try_from(self.varint()?).map_err(|_| Damaged);
                 Item::Scrape {
                     target,
@@ -234,6 +242,7 @@ mod tests {
         let labels = Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         let sample = |timestamp, value| Sample { timestamp, value };
         let items = [
+            Item::Received(1_700_000_000_001),
             Item::Series { number: 7, labels: labels.as_bytes() },
             Item::Float { series: 7, sample: sample(1_700_000_000_000, 1.5), start: 0 },
             Item::Float { series: 3, sample: sample(1_700_000_000_000, -0.0), start: 1_600_000_000_000 },

@@ -94,6 +94,13 @@ pub(crate) struct Record {
     pub(crate) payload: Range<usize>,
 }
 
+impl Record {
+    /// Where the next one begins.
+    pub(crate) fn end(&self) -> Position {
+        Position { offset: self.at.offset + (FRAME + self.payload.len()) as u64, ..self.at }
+    }
+}
+
 /// Records that were read together.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use formats::remote_write::encode::Version;
+use formats::remote_write::encode::{RequestBuilder, Version};
 use formats::remote_write::{decode_v1, decode_v2};
 use formats::{RequestLimits, snappy};
 use model::seam::Clock;
@@ -18,8 +18,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Destination, Reply, Request};
-use crate::cursor::{Open, Progress};
+use crate::cursor::Open;
 use crate::metrics::{CountsByKind, Figures};
+use crate::order::Outstanding;
 
 /// Relabelling left the series out.
 pub(crate) const BY_RULE: &str = "dropped_series";
@@ -49,7 +50,7 @@ pub(crate) struct Outgoing {
 /// What all senders to one receiver share.
 pub(crate) struct Sender {
     pub(crate) to: Destination,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) outstanding: Arc<Outstanding>,
     pub(crate) figures: Figures,
     pub(crate) clock: Arc<dyn Clock>,
     /// Samples and time spent on them, ms, since it was last asked; whether a request had to be sent again.
@@ -80,9 +81,22 @@ impl Sender {
             let is_done = self.send(&request).await;
             self.figures.pending(request.counts, -1);
             match (is_done, request.open) {
-                (true, Some(open)) => self.progress.end(open),
+                (true, Some(open)) => self.outstanding.progress.end(open),
                 (true, None) => {}
                 (false, _) => return,
+            }
+        }
+    }
+
+    /// Whether the receiver takes requests, going by an empty one.
+    pub(crate) async fn probe(&self) -> bool {
+        let version = self.to.settings.version;
+        let body = snappy::compress(&RequestBuilder::new(version).take()).unwrap_or_default().into();
+        tokio::select! {
+            biased;
+            () = self.stop.cancelled() => false,
+            answer = self.to.transport.send(Request { body, version, attempt: 0 }) => {
+                matches!(self.judge(answer, [0; 4]), Outcome::Final { .. })
             }
         }
     }
@@ -108,7 +122,10 @@ impl Sender {
             let answer = self.to.transport.send(message).await;
             let seconds = (self.clock.monotonic() - began).as_secs_f64();
             self.figures.tried(seconds);
-            let (reason, after) = match self.judge(answer, request.counts) {
+            let has_response = answer.is_ok();
+            let outcome = self.judge(answer, request.counts);
+            self.outstanding.attempted(has_response, matches!(outcome, Outcome::Final { .. }));
+            let (reason, after) = match outcome {
                 Outcome::Final { failed, reason } => {
                     if let Some(reason) = reason {
                         self.show(request, &reason);
@@ -126,7 +143,7 @@ impl Sender {
             self.show(request, &reason);
             self.pace.lock().retried = true;
             self.figures.retried(request.counts);
-            let wait = after.unwrap_or(pause).min(LONGEST_PAUSE);
+            let wait = after.unwrap_or_default().min(LONGEST_PAUSE).max(pause);
             if attempt == 0 {
                 tracing::warn!(remote = %settings.name, url = %settings.url, %reason, "not sent yet: trying again");
             }
@@ -254,7 +271,7 @@ mod tests {
     fn a_request_that_failed_can_be_read() {
         let labels = model::Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         for version in [Version::V1, Version::V2] {
-            let mut builder = formats::remote_write::encode::RequestBuilder::new(version);
+            let mut builder = RequestBuilder::new(version);
             let series = formats::remote_write::encode::SentSeries::new(labels.clone(), version);
             builder.sample(&series, Sample { timestamp: 7, value: 1.5 }, 0, None);
             let text = shown(&builder.take(), version);

@@ -6,6 +6,7 @@ use model::seam::{BoxFuture, RejectReason, SampleSink, WriteBatch, WriteReport};
 use model::{Failure, TenantId};
 
 use crate::Remote;
+use crate::intake::Intake;
 
 /// Gives what is written to the own store, if there is one, and once that has answered to the receivers: also those samples that
 /// the store knew already or refused.
@@ -40,12 +41,31 @@ impl SampleSink for Tap {
                 if report.rejected.contains_key(&RejectReason::Fenced) {
                     return Ok(report);
                 }
-                if let Err(error) = intake.put(copy).await {
-                    self.remote.metrics.lost_writes.inc();
-                    tracing::error!(%error, "what was stored is not sent to remote storage");
-                }
+                forward(&self.remote, &intake, copy).await;
                 Ok(report)
             }),
         }
+    }
+}
+
+/// Gives what is written to the receivers alone, if there are any: for scrapes, which reach the store on a way of their own.
+pub struct Forwarder(pub Arc<Remote>);
+
+impl SampleSink for Forwarder {
+    /// Never fails: what the disk does not take is counted and logged here.
+    fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
+        Box::pin(async move {
+            if let Some(intake) = self.0.intake.load_full() {
+                forward(&self.0, &intake, batch).await;
+            }
+            Ok(WriteReport::default())
+        })
+    }
+}
+
+async fn forward(remote: &Remote, intake: &Intake, batch: WriteBatch) {
+    if let Err(error) = intake.put(batch).await {
+        remote.metrics.lost_writes.inc();
+        tracing::error!(%error, "what was stored is not sent to remote storage");
     }
 }

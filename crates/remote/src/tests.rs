@@ -1,5 +1,7 @@
 //! The whole way of samples to receivers that answer as each test wants.
 
+mod order;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use formats::remote_write::{decode_v1, decode_v2};
@@ -23,6 +25,7 @@ struct Receiver {
     /// By series, in the order of arrival.
     taken: Mutex<BTreeMap<String, Vec<(i64, f64)>>>,
     attempts: Mutex<Vec<u32>>,
+    retry_after: String,
 }
 
 impl Transport for Receiver {
@@ -48,7 +51,12 @@ impl Transport for Receiver {
         Box::pin(async move {
             match status {
                 0 => Err("connection refused".into()),
-                status => Ok(Reply { status, written: Some(written), ..Reply::default() }),
+                status => Ok(Reply {
+                    status,
+                    written: Some(written),
+                    retry_after: self.retry_after.clone(),
+                    ..Reply::default()
+                }),
             }
         })
     }
@@ -93,6 +101,7 @@ struct World {
     dir: tempfile::TempDir,
     clock: Arc<ManualClock>,
     max_bytes: u64,
+    peers: Option<Arc<dyn Peers>>,
     remote: Arc<Remote>,
     tap: Tap,
     registry: Registry,
@@ -102,25 +111,28 @@ impl World {
     fn new(max_bytes: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(ManualClock::new(NOW));
-        let (remote, tap, registry) = Self::open(&dir, &clock, max_bytes);
-        Self { dir, clock, max_bytes, remote, tap, registry }
+        let (remote, tap, registry) = Self::open(&dir, &clock, max_bytes, None);
+        Self { dir, clock, max_bytes, peers: None, remote, tap, registry }
     }
 
     fn open(
         dir: &tempfile::TempDir,
         clock: &Arc<ManualClock>,
         max_bytes: u64,
+        peers: Option<Arc<dyn Peers>>,
     ) -> (Arc<Remote>, Tap, Registry) {
-        let limits = Limits { dir: dir.path().join("queue"), max_bytes, max_age: 1 << 40, alone: true };
+        let limits =
+            Limits { dir: dir.path().join("queue"), max_bytes, max_age: 1 << 40, alone: peers.is_none() };
         let mut registry = Registry::default();
-        let remote = Remote::new(limits, Arc::clone(clock) as _, &mut registry);
+        let remote = Remote::new(limits, peers, Arc::clone(clock) as _, &mut registry);
         let tap = Tap::new(Arc::clone(&remote), None, TenantId::anonymous());
         (remote, tap, registry)
     }
 
     /// As after a crash or a stop: another process with the same folder.
     fn restart(&mut self) {
-        (self.remote, self.tap, self.registry) = Self::open(&self.dir, &self.clock, self.max_bytes);
+        (self.remote, self.tap, self.registry) =
+            Self::open(&self.dir, &self.clock, self.max_bytes, self.peers.clone());
     }
 
     async fn apply(&self, all: &[(&Arc<Receiver>, Settings)]) {
@@ -321,4 +333,34 @@ async fn what_vanishes_while_nobody_looks_ends_after_the_restart() {
     assert_eq!(ended("goes"), [false, false, true]);
     assert_eq!(ended("stays"), [false, false, false]);
     assert_eq!(ended("of_another"), [false, false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_after_lengthens_the_backoff_and_never_shortens_it() {
+    // Attempts at 0, 8 and 24 s by the backoff alone, and at 0 and 30 s by the header.
+    for (header, attempts) in [("1", 3), ("0", 3), ("30", 2)] {
+        let world = World::new(LOTS);
+        let receiver =
+            Receiver { always: Some(503).into(), retry_after: header.into(), ..Receiver::default() };
+        let receiver = Arc::new(receiver);
+        let backoff = (Duration::from_secs(8), Duration::from_secs(60));
+        world.apply(&[(&receiver, Settings { backoff, ..settings("one") })]).await;
+        world.write(&["a"], 0).await;
+        tokio::time::sleep(Duration::from_secs(40)).await;
+        assert_eq!(receiver.attempts.lock().len(), attempts, "Retry-After: {header}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flush_and_a_stop_do_not_wait_for_the_batch_deadline() {
+    let world = World::new(LOTS);
+    let receiver = Arc::new(Receiver { always: Some(503).into(), ..Receiver::default() });
+    world.apply(&[(&receiver, Settings { deadline: Duration::from_secs(3600), ..settings("one") })]).await;
+    world.write(&["a", "b"], 0).await;
+    assert_eq!(world.remote.flush(Duration::from_secs(3)).await.unwrap(), [("one".to_owned(), 2)]);
+    *receiver.always.lock() = None;
+    assert_eq!(world.remote.flush(Duration::from_secs(10)).await.unwrap(), []);
+    world.write(&["a"], 1).await;
+    world.remote.shutdown().await;
+    assert_eq!(receiver.stamps("a"), [0, 1]);
 }

@@ -15,11 +15,35 @@ use crate::upkeep::retention::notes;
 /// How often a change is tried again that others got ahead of, and the pause before that.
 const TRIES: (usize, Duration) = (10, Duration::from_millis(200));
 
+/// How long a node has to say what its remote write queue holds.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(6);
+
 /// What the HTTP interface shows and changes of the cluster.
 #[derive(Debug)]
 pub struct Operator(pub Arc<Replication>);
 
 impl Operator {
+    /// The name under which a node tells, in words, what its remote write queue still holds; with nothing when it is empty.
+    pub const UNSENT: &str = "remote-write-unsent";
+
+    /// Fails while `node` has samples that no other node would send. One that does not respond cannot be waited for.
+    async fn check_queue(&self, node: &str, advice: &str) -> Result<(), Failure> {
+        let (id, duties) = (self.0.parts.context.cluster()?.named(node)?, self.0.duties());
+        let late = |_| Err(Failure::unavailable("no response in time", RETRY));
+        let asked = tokio::time::timeout(QUEUE_TIMEOUT, duties.ask_node(id, Self::UNSENT, Vec::new()));
+        match asked.await.unwrap_or_else(late) {
+            Ok(unsent) if unsent.is_empty() => Ok(()),
+            Ok(unsent) => {
+                let unsent = String::from_utf8_lossy(&unsent);
+                Err(Failure::unavailable(format!("node {node} still has {unsent}; {advice}"), RETRY))
+            }
+            Err(error) => {
+                tracing::warn!(%node, %error, "cannot tell whether the node's remote write queue is empty");
+                Ok(())
+            }
+        }
+    }
+
     async fn change(&self, changes: &[(String, String)]) -> Result<(), Failure> {
         let context = &self.0.parts.context;
         let (tries, pause) = TRIES;
@@ -53,7 +77,11 @@ impl ClusterView for Operator {
     }
 
     fn remove_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
-        self.0.remove_node(node)
+        Box::pin(async move {
+            self.check_queue(&node, "try again when they are sent, or stop the node first to give them up")
+                .await?;
+            self.0.remove_node(node).await
+        })
     }
 
     fn notes(&self) -> Vec<String> {
@@ -71,7 +99,14 @@ impl ClusterView for Operator {
     }
 
     fn drain(&self, node: String, drained: bool, fewer_zones: bool) -> BoxFuture<'_, Result<(), Failure>> {
-        self.0.drain(node, drained, fewer_zones)
+        Box::pin(async move {
+            self.0.drain(node.clone(), drained, fewer_zones).await?;
+            if drained {
+                self.check_queue(&node, "its replicas are being moved; repeat this until the queue is empty")
+                    .await?;
+            }
+            Ok(())
+        })
     }
 
     fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {

@@ -108,7 +108,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let _lock = lock(&flags)?;
 
     let mut registry = Registry::default();
-    let sending = Sending::new(&flags, (flags.agent_dir.join("queue"), true), &clock, &mut registry);
+    let sending = Sending::new(&flags, (flags.agent_dir.join("queue"), None), &clock, &mut registry);
     let sink = sending.tap(None, settings.default_tenant.clone());
     let complete: Arc<OnceLock<Arc<Registry>>> = Arc::default();
     let options = scrape::Options {

@@ -2,6 +2,8 @@
 //!
 //! `crates/remote` decides who is sent what, and when again. Here it meets the HTTP client.
 
+mod peers;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +14,9 @@ use model::TenantId;
 use model::seam::{BoxFuture, Clock, SampleSink};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use remote::{Destination, Limits, Remote, Reply, Request, Tap};
-use scrape::{Call, Caller, Secret};
+use remote::{Destination, Forwarder, Limits, Remote, Reply, Request, Tap};
+use replication::Replication;
+use scrape::{Call, Caller, Redactor, Secret};
 
 use crate::config::RemoteWrite;
 use crate::flags::ServeFlags;
@@ -35,21 +38,33 @@ pub(super) struct Sending {
 pub(super) struct Prepared(Vec<(RemoteWrite, Arc<Way>)>);
 
 impl Sending {
-    /// Nobody gets anything yet. What waits is kept in `dir`. Who is `alone` shares targets with no other node.
+    /// Nobody gets anything yet. What waits is kept in `dir`. An agent has no `cluster`.
     pub(super) fn new(
         flags: &ServeFlags,
-        (dir, alone): (PathBuf, bool),
+        (dir, cluster): (PathBuf, Option<&Arc<Replication>>),
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
+        let alone = cluster.is_none();
         let limits = Limits { dir, max_bytes: flags.queue_size.0, max_age: flags.queue_age.0, alone };
-        let remote = Remote::new(limits, Arc::clone(clock), registry);
+        let others = cluster.map(|cluster| Arc::new(peers::Cluster::new(cluster)) as _);
+        // Nodes compare the times at which they received samples.
+        let time = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.agreed_clock());
+        let remote = Remote::new(limits, others, time, registry);
+        if let Some(cluster) = cluster {
+            peers::serve(&cluster.duties(), &remote);
+        }
         Self { remote, clock: Arc::clone(clock), ways: Mutex::default() }
     }
 
     /// Has everything that is written to `store` sent on, as far as it is of `tenant`. Without a store it is only sent.
     pub(super) fn tap(&self, store: Option<Arc<dyn SampleSink>>, tenant: TenantId) -> Arc<dyn SampleSink> {
         Arc::new(Tap::new(Arc::clone(&self.remote), store, tenant))
+    }
+
+    /// Has what is written to it sent on, and not stored.
+    pub(super) fn forwarder(&self) -> Arc<dyn SampleSink> {
+        Arc::new(Forwarder(Arc::clone(&self.remote)))
     }
 
     /// Makes the ways to receivers. Fails on headers that cannot be sent. Blocks.
@@ -93,6 +108,7 @@ impl Sending {
 struct Way {
     caller: Caller,
     url: Secret,
+    redactor: Redactor,
     headers: Vec<(HeaderName, HeaderValue)>,
     sigv4: Option<alert::Sigv4>,
     timeout: Duration,
@@ -106,10 +122,13 @@ impl Way {
         if let Err(error) = caller.check() {
             tracing::error!(url = %to.settings.url, %error, "nothing gets to this receiver until that is mended");
         }
+        let mut redactor = Redactor::new([to.url.expose()], &to.http);
+        to.headers.iter().for_each(|(_, value)| redactor.add(value.expose()));
         let header = |(name, value): &(String, Secret)| secret_header(name, value.expose());
         Ok(Self {
             caller,
             url: to.url.clone(),
+            redactor,
             headers: to.headers.iter().map(header).collect::<Result<_, _>>()?,
             sigv4: to.sigv4.clone(),
             timeout: to.timeout,
@@ -162,13 +181,14 @@ impl remote::Transport for Way {
                 answer_limit: ANSWER_LIMIT,
                 timeout: self.timeout,
             };
-            let reply = self.caller.call(call).await.map_err(|error| error.to_string())?;
+            let reply =
+                self.caller.call(call).await.map_err(|error| self.redactor.redact(&error.to_string()))?;
             let retry_after = reply.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             Ok(Reply {
                 status: reply.status,
                 retry_after: retry_after.unwrap_or_default().to_owned(),
                 written: written(&reply.headers),
-                text: String::from_utf8_lossy(&reply.body).into_owned(),
+                text: self.redactor.redact(&String::from_utf8_lossy(&reply.body)),
             })
         })
     }

@@ -16,6 +16,9 @@ const LOOK: Duration = Duration::from_secs(1);
 /// How long nothing may change before that is said.
 const STANDS: Duration = Duration::from_secs(60);
 
+/// How long a remote write queue may make no progress before `drain` fails.
+const QUEUE_STANDS: Duration = Duration::from_secs(15);
+
 /// Moves a copy.
 pub(super) async fn move_copy(at: &At, shard: u32, from: &str, to: &str) -> Result<String, String> {
     let form = format!("shard={shard}&from={}&to={}", escape(from), escape(to));
@@ -28,18 +31,66 @@ pub(super) async fn move_copy(at: &At, shard: u32, from: &str, to: &str) -> Resu
     Ok(format!("{to} has the copy of shard {shard} that {from} had\n"))
 }
 
-/// Empties a node.
+/// Empties a node of its copies and its remote write queue.
 pub(super) async fn drain(at: &At, node: &str, fewer_zones: bool) -> Result<String, String> {
     let form = format!("node={}&fewer_zones={fewer_zones}", escape(node));
-    call(at, &Method::POST, "cluster/drain", &form).await?;
+    unsent(at, &form).await?;
     let left = |status: &Value| {
         copies_on(status, node).into_iter().map(|(shard, _)| format!("shard {shard}")).collect()
     };
     wait(at, node, left).await?;
+    let clock = SystemClock::new();
+    let (mut before, mut progressed) = (u64::MAX, clock.monotonic());
+    while let Some((samples, message)) = unsent(at, &form).await? {
+        if samples < before {
+            say(&format!("{node}: {samples} samples left to send to remote write\n"));
+            progressed = clock.monotonic();
+        } else if clock.monotonic().saturating_sub(progressed) >= QUEUE_STANDS {
+            let state = message.split("; ").next().unwrap_or_default();
+            return Err(format!(
+                "{state}, and the queue is not shrinking. Its replicas have moved. Check the receiver, then run drain again"
+            ));
+        }
+        before = samples;
+    }
+    let caveat = unchecked_queue(at, node).await?;
     Ok(format!(
         "{node} has no copies any more, and gets none. To take it out: isobar cluster remove {node}; to use it again: isobar cluster \
-         undrain {node}\n"
+         undrain {node}\n{caveat}"
     ))
+}
+
+/// Asks for a drain. While the node's queue is not empty the server waits a few seconds, and this gives its samples and the message.
+async fn unsent(at: &At, form: &str) -> Result<Option<(u64, String)>, String> {
+    let Err(message) = call(at, &Method::POST, "cluster/drain", form).await else { return Ok(None) };
+    let before = message.split_once(" samples to send to remote write").map(|(before, _)| before);
+    match before.and_then(|before| before.rsplit(' ').next()?.parse().ok()) {
+        Some(samples) => Ok(Some((samples, message))),
+        None => Err(message),
+    }
+}
+
+/// Takes a node out of the cluster.
+pub(super) async fn remove(at: &At, node: &str) -> Result<String, String> {
+    let caveat = unchecked_queue(at, node).await?;
+    call(at, &Method::POST, "cluster/remove", &format!("node={}", escape(node))).await?;
+    Ok(format!("{node} is removed for good\n{caveat}"))
+}
+
+/// A warning where the node cannot be asked for its queue.
+async fn unchecked_queue(at: &At, node: &str) -> Result<String, String> {
+    let status = call(at, &Method::GET, "cluster/status", "").await?;
+    Ok(match member(&status, node).is_some_and(|member| member["answers"] == false) {
+        true => format!(
+            "{node} does not respond: samples in its remote write queue, if it has any, have not been sent\n"
+        ),
+        false => String::new(),
+    })
+}
+
+/// A member, given by name or id.
+fn member<'s>(status: &'s Value, node: &str) -> Option<&'s Value> {
+    list(status, "members").iter().find(|m| text(m, "name") == node || text(m, "node") == node)
 }
 
 /// Has load made even, or says what would move for that.
@@ -70,8 +121,7 @@ fn moves(shard: &Value) -> bool {
 
 /// The shards with a copy on a node, given by name or id, and whether it leaves.
 fn copies_on(status: &Value, node: &str) -> Vec<(u64, bool)> {
-    let member = list(status, "members").iter().find(|m| text(m, "name") == node || text(m, "node") == node);
-    let id = member.map_or("", |member| text(member, "node"));
+    let id = member(status, node).map_or("", |member| text(member, "node"));
     let shards = list(status, "shards").iter().filter_map(|shard| {
         let here = list(shard, "replicas").iter().find(|replica| text(replica, "node") == id)?;
         Some((shard["shard"].as_u64()?, here["leaving"] == true))
