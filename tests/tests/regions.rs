@@ -1,8 +1,12 @@
 //! Three regions behind one frontend: what it answers has the bits of a store that holds everything, and a region that is
 //! away is named (I9 to I11).
 
+#[path = "regions/foreign.rs"]
+mod foreign;
 #[path = "regions/links.rs"]
 mod links;
+#[path = "regions/mistakes.rs"]
+mod mistakes;
 #[path = "regions/shapes.rs"]
 mod shapes;
 

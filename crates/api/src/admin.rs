@@ -4,6 +4,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use model::text::shortened;
+use query::{LocalRegion, REGION_LABEL};
 
 use crate::body::success;
 use crate::encode::push_string;
@@ -16,7 +17,7 @@ fn check(state: &ApiState) -> Result<(), ApiError> {
     if state.settings.admin { Ok(()) } else { Err(ApiError::switched_off("admin APIs disabled")) }
 }
 
-/// Deletes samples of the request's tenant. 204 once every shard has committed it.
+/// Deletes samples of the request's tenant in this cluster, never in other regions. 204 once every shard has committed it.
 pub(crate) async fn delete_series(State(state): Shared, params: Params) -> Result<Response, ApiError> {
     check(&state)?;
     if params.all("match[]").next().is_none() {
@@ -26,11 +27,27 @@ pub(crate) async fn delete_series(State(state): Shared, params: Params) -> Resul
     if range.until < range.after.saturating_add(1) && range.after != i64::MIN {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
-    let sets = selectors(&state, &params)?;
-    let tenant = params.tenant();
-    tracing::info!(%tenant, selectors = params.selectors()?.join(" "), start = range.after.saturating_add(1), end = range.until, "deleting series");
+    let mut sets = selectors(&state, &params)?;
+    let (tenant, regions) = (params.tenant(), state.federation.regions());
+    if sets.iter().flatten().any(|matcher| matcher.name() == REGION_LABEL) {
+        if state.federation.local_region() == LocalRegion::Unknown {
+            // Its endpoints tell which of them is this cluster.
+            futures::future::join_all(regions.iter().map(|region| region.link.status(&tenant))).await;
+        }
+        let local = match state.federation.local_region() {
+            // A frontend elsewhere may know it by the very name that the selector excludes.
+            LocalRegion::Unnamed => LocalRegion::Unknown,
+            local => local,
+        };
+        for matchers in &mut sets {
+            local.resolve(matchers).map_err(|why| ApiError::parameter("match[]", why))?;
+        }
+    }
+    tracing::info!(%tenant, selectors = params.selectors()?.join(" "), start = range.after.saturating_add(1), end = range.until, "deleting series in this cluster");
     state.storage.delete_series(&tenant, &sets, range).await?;
-    Ok(StatusCode::NO_CONTENT.into_response())
+    let scope = (!regions.is_empty())
+        .then_some([(query::headers::WARNING, "series of other regions were not deleted")]);
+    Ok((StatusCode::NO_CONTENT, scope, ()).into_response())
 }
 
 /// Frees the space of deleted samples on this node. 204 once it is done.

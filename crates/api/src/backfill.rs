@@ -87,8 +87,9 @@ async fn record(
     if first > end {
         return Ok(());
     }
-    let found =
-        state.frontend.range(&rule.expr, first, end, group.interval, &Options::of(tenant.clone())).await?;
+    // As the rule itself is evaluated: over this cluster alone.
+    let frontend = state.own.for_rules(std::sync::Arc::clone(&state.federation));
+    let found = frontend.range(&rule.expr, first, end, group.interval, &Options::of(tenant.clone())).await?;
     let Value::Matrix(matrix) = found.value else {
         return Err(ApiError::bad_data(format!("rule {:?} gives no series", rule.name)));
     };

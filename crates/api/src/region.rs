@@ -1,14 +1,16 @@
 //! Regions: what a frontend over several asks this one, how they do, and how an answer says that it lacks some.
 
+mod handshake;
 pub(crate) mod lists;
 
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::{AppendHeaders, IntoResponse, Response};
 use http::{HeaderValue, header};
 use model::text::query_escape;
-use query::{Frontend, Lacks, LinkStatus, Region};
+use query::{Frontend, Lacks, LinkStatus, Region, Warnings, headers};
 use serde_json::json;
 
+pub(crate) use self::handshake::handshake;
 use crate::body::{read_limited, success, success_with};
 use crate::encode::push_missing;
 use crate::error::{ApiError, ErrorKind};
@@ -53,15 +55,19 @@ pub(crate) fn for_frontend<'s>(
 
 /// Answers with bytes that are as dense as they get; failures are text.
 pub(crate) async fn region(State(state): Shared, request: Request) -> Response {
+    let warnings = Warnings::default();
     let answered = async {
         let (parts, body) = request.into_parts();
         let tenant = tenant(&parts, &state)?;
         let frontend = for_frontend(&state, &Params::of_url(&parts.uri)?)?.unwrap_or(&state.own);
         let body = read_limited(body, MAX_REQUEST_BYTES, state.settings.body_timeout).await?;
-        Ok::<_, ApiError>(frontend.region(tenant, &body).await?)
+        Ok::<_, ApiError>(frontend.region(tenant, &body, &warnings).await?)
     };
     match answered.await {
-        Ok(bytes) => ([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response(),
+        Ok(bytes) => {
+            let warnings = AppendHeaders(warnings.list().into_iter().map(|text| (headers::WARNING, text)));
+            ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response()
+        }
         Err(error) => error.into_text(),
     }
 }

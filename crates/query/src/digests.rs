@@ -13,6 +13,7 @@ use model::{Epoch, Failure, Matcher, TenantId, TimeRange};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::lacks::Warnings;
 use crate::lookup::{Lookup, LookupRequest, LookupResponse};
 use crate::transport::{REGION_LABEL, RegionTransport};
 
@@ -120,7 +121,7 @@ impl Digests {
             limit: 0,
             label: None,
         };
-        let answer = self.transport.ask(tenant, lookup.encode()?).await?;
+        let answer = self.transport.ask(tenant, lookup.encode()?, &Warnings::default()).await?;
         let LookupResponse::Digest(changes) = LookupResponse::decode(&answer)? else {
             return Err(Failure::internal("the answer is no digest"));
         };
@@ -140,7 +141,12 @@ mod tests {
     struct Growing(Mutex<u32>);
 
     impl RegionTransport for Growing {
-        fn ask<'a>(&'a self, _: &'a TenantId, _: Vec<u8>) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
+        fn ask<'a>(
+            &'a self,
+            _: &'a TenantId,
+            _: Vec<u8>,
+            _: &'a Warnings,
+        ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
             Box::pin(async {
                 let jobs = *self.0.lock();
                 tokio::time::sleep(Duration::from_secs(u64::from(jobs % 7))).await;

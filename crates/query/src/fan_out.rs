@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use self::rounds::Rounds;
 use crate::error::QueryError;
 use crate::labelled::Labelled;
-use crate::lacks::Lacks;
+use crate::lacks::{Lacks, Warnings};
 use crate::leaf::{Place, Pool};
 use crate::lookup::{Lookup, LookupRequest, LookupResponse};
 use crate::metrics::Metrics;
@@ -53,6 +53,8 @@ pub(crate) struct FanOut<'f> {
     pub(crate) label: Option<(String, String)>,
     /// Who is told what an answer lacks, where it may lack something.
     pub(crate) lacks: Option<&'f Lacks>,
+    /// Who is told what regions warn of.
+    pub(crate) warnings: Option<&'f Warnings>,
 }
 
 /// Whether all shards are answered on this node.
@@ -252,7 +254,12 @@ impl FanOut<'_> {
         };
         let sent = bytes.len() as u64;
         let outcome = match tokio::time::timeout_at(self.deadline, self.reader.fragment(node, bytes)).await {
-            Ok(Ok(bytes)) => {
+            Ok(Ok(mut bytes)) => {
+                if let Some(region) = region_of(self.reader, &shards)
+                    && let (Some(lines), Some(warnings)) = (Warnings::split_off(&mut bytes), self.warnings)
+                {
+                    lines.lines().for_each(|line| warnings.add(&format!("region {region}: {line}")));
+                }
                 Ok(Outcome::Given(Given::Bytes(bytes, shards.first().copied().unwrap_or(ShardId(0)))))
             }
             Ok(Err(failure)) if snapshot::is_passing(&failure) => {

@@ -16,6 +16,8 @@ use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, Shard
 
 use crate::digests::Digests;
 use crate::labelled::Labelled;
+use crate::lacks::Warnings;
+use crate::local::LocalRegion;
 use crate::lookup::{LOOKUP, Lookup};
 use crate::transport::{REGION_LABEL, RegionLink, RegionTransport};
 
@@ -56,9 +58,19 @@ impl Region {
     }
 }
 
+/// Who this cluster is.
+#[derive(Clone)]
+pub struct LocalCluster {
+    /// Its region name, if it was given one.
+    pub name: Option<String>,
+    /// Its id, once it has one.
+    pub id: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
+}
+
 /// The regions as they are now; without any, this cluster alone.
 pub struct Federation {
     own: Arc<dyn ShardReader>,
+    local: LocalCluster,
     /// With how often they were changed.
     regions: ArcSwap<(u64, Vec<Region>)>,
 }
@@ -66,7 +78,31 @@ pub struct Federation {
 impl Federation {
     /// Only this cluster, which `own` reads.
     pub fn new(own: Arc<dyn ShardReader>) -> Self {
-        Self { own, regions: ArcSwap::default() }
+        Self::of(own, LocalCluster { name: None, id: Arc::new(|| None) })
+    }
+
+    /// The same for a cluster that may be a region.
+    pub fn of(own: Arc<dyn ShardReader>, local: LocalCluster) -> Self {
+        Self { own, local, regions: ArcSwap::default() }
+    }
+
+    /// The id of this cluster.
+    pub fn cluster(&self) -> Option<u64> {
+        (self.local.id)()
+    }
+
+    /// The region label that queries show on the series of this cluster.
+    pub fn local_region(&self) -> LocalRegion {
+        let (regions, id) = (self.regions.load(), self.cluster());
+        let is_local = |region: &&Region| match &self.local.name {
+            Some(name) => *name == region.name,
+            None => !region.is_federation && id.is_some() && region.link.cluster() == id,
+        };
+        match (regions.1.iter().find(is_local), &self.local.name) {
+            (Some(Region { label: Some(name), .. }), _) | (_, Some(name)) => LocalRegion::Named(name.clone()),
+            (None, None) if !regions.1.is_empty() => LocalRegion::Unknown,
+            (_, None) => LocalRegion::Unnamed,
+        }
     }
 
     /// From now on queries are about `regions`, in this order; about this cluster alone when there is none.
@@ -225,7 +261,10 @@ impl ShardReader for Federation {
                 return Err(Failure::new(Code::WrongOwner, "the regions have changed"));
             };
             let (tenant, request) = labelled(&fragment, region.label_pair())?;
-            region.transport.ask(&tenant, request).await
+            let warnings = Warnings::default();
+            let mut response = region.transport.ask(&tenant, request, &warnings).await?;
+            warnings.append_to(&mut response);
+            Ok(response)
         })
     }
 }

@@ -19,6 +19,7 @@ use crate::config::Config;
 use crate::error::QueryError;
 use crate::explain;
 use crate::fan_out::{FanOut, Group, has_left, is_here};
+use crate::federation::Federation;
 use crate::lacks::Lacks;
 use crate::leaf::{Place, Pool};
 use crate::log::{Logged, Origin, QueryLog};
@@ -85,6 +86,8 @@ pub struct Outcome {
 pub struct Frontend {
     reader: Arc<dyn ShardReader>,
     inner: Arc<Inner>,
+    /// Set where matchers on the region are decided by the name that this cluster has there.
+    local_to: Option<Arc<Federation>>,
 }
 
 pub(crate) struct Inner {
@@ -141,12 +144,18 @@ impl Frontend {
             metrics,
             config,
         };
-        Self { reader, inner: Arc::new(inner) }
+        Self { reader, inner: Arc::new(inner), local_to: None }
     }
 
     /// The same frontend, with its limits, places and tables, over other data.
     pub fn over(&self, reader: Arc<dyn ShardReader>) -> Self {
-        Self { reader, inner: Arc::clone(&self.inner) }
+        Self { reader, inner: Arc::clone(&self.inner), local_to: None }
+    }
+
+    /// The same frontend of this cluster for rules: an expression may select this region of `federation` by its label, and fails
+    /// where it selects only others. Results do not have the label, since they may be stored.
+    pub fn for_rules(&self, federation: Arc<Federation>) -> Self {
+        Self { local_to: Some(federation), ..self.clone() }
     }
 
     pub(crate) fn reader(&self) -> &dyn ShardReader {
@@ -248,7 +257,12 @@ impl Frontend {
 
     /// The expression of `text`, under the parser's limits.
     pub(crate) fn parse(&self, text: &str) -> Result<Expr, QueryError> {
-        promql::parse(text, &self.inner.config.parser).map_err(|e| QueryError::Parse(e.to_string()))
+        let mut expr =
+            promql::parse(text, &self.inner.config.parser).map_err(|e| QueryError::Parse(e.to_string()))?;
+        if let Some(federation) = &self.local_to {
+            federation.local_region().resolve_all(&mut expr)?;
+        }
+        Ok(expr)
     }
 
     /// The matchers of a selector such as `up{job="a"}`.
@@ -483,6 +497,7 @@ impl Frontend {
             memory_bytes: inner.config.max_memory_bytes,
             label: None,
             lacks: call.lacks.as_ref(),
+            warnings: call.lacks.as_ref().map(|lacks| &lacks.warnings),
         }
     }
 

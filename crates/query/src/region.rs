@@ -12,6 +12,7 @@ use model::{Failure, TenantId, TimeRange};
 use crate::error::QueryError;
 use crate::fan_out::{FanOut, Group, Question, joined};
 use crate::frontend::{Call, Frontend, Options, until_stopped};
+use crate::lacks::Warnings;
 use crate::lookup::{LOOKUP, Lookup, LookupRequest, LookupResponse};
 
 impl Frontend {
@@ -19,17 +20,27 @@ impl Frontend {
     ///
     /// # Errors
     /// As a query of its own; a request of another version is refused.
-    pub async fn region(&self, tenant: TenantId, request: &[u8]) -> Result<Vec<u8>, QueryError> {
+    pub async fn region(
+        &self,
+        tenant: TenantId,
+        request: &[u8],
+        warnings: &Warnings,
+    ) -> Result<Vec<u8>, QueryError> {
         let run = async {
             match request.split_first() {
-                Some((&LOOKUP, rest)) => self.region_lookup(tenant, Lookup::decode(rest)?).await,
-                _ => self.region_fragment(tenant, Fragment::decode(request)?).await,
+                Some((&LOOKUP, rest)) => self.region_lookup(tenant, Lookup::decode(rest)?, warnings).await,
+                _ => self.region_fragment(tenant, Fragment::decode(request)?, warnings).await,
             }
         };
         self.counted("region", run).await
     }
 
-    async fn region_fragment(&self, tenant: TenantId, fragment: Fragment) -> Result<Vec<u8>, QueryError> {
+    async fn region_fragment(
+        &self,
+        tenant: TenantId,
+        fragment: Fragment,
+        warnings: &Warnings,
+    ) -> Result<Vec<u8>, QueryError> {
         let options = Options {
             timeout: Some(fragment.deadline),
             read_level: fragment.read_level,
@@ -44,7 +55,7 @@ impl Frontend {
         let run = async {
             let question = Question::Parts { parts: Arc::clone(&parts), context: context.clone() };
             let given = loop {
-                let (groups, fan) = self.everywhere(&call, &label)?;
+                let (groups, fan) = self.everywhere(&call, &label, warnings)?;
                 if let Some(given) = fan.gather(&question, groups, &mut Default::default()).await? {
                     break given;
                 }
@@ -63,13 +74,18 @@ impl Frontend {
         until_stopped(&call.active, run).await
     }
 
-    async fn region_lookup(&self, tenant: TenantId, lookup: Lookup) -> Result<Vec<u8>, QueryError> {
+    async fn region_lookup(
+        &self,
+        tenant: TenantId,
+        lookup: Lookup,
+        warnings: &Warnings,
+    ) -> Result<Vec<u8>, QueryError> {
         let Lookup { ask, read_level, deadline, selectors, range, limit, label, .. } = lookup;
         let options = Options { timeout: Some(deadline), read_level, ..Options::of(tenant) };
         let call = self.admit("region", crate::frontend::selectors_text(&selectors), &options);
         let run = async {
             loop {
-                let (groups, fan) = self.everywhere(&call, &label)?;
+                let (groups, fan) = self.everywhere(&call, &label, warnings)?;
                 let found = fan.lookup(ask.clone(), selectors.clone(), range, limit, groups).await?;
                 match (found, &ask) {
                     (Some(LookupResponse::Digest(all)), LookupRequest::Digest(known)) => {
@@ -88,13 +104,15 @@ impl Frontend {
         &'f self,
         call: &'f Call,
         label: &Option<(String, String)>,
+        warnings: &'f Warnings,
     ) -> Result<(Vec<Group>, FanOut<'f>), QueryError> {
         let reader = self.reader();
         if reader.overlapping(TimeRange::ALL) {
             let why = "the shards of this region have been cut anew, and it cannot answer for all of them as one yet";
             return Err(Failure::new(model::Code::Unimplemented, why).into());
         }
-        let fan = FanOut { label: label.clone(), ..self.fan_out(call, reader.epoch()) };
+        let fan =
+            FanOut { label: label.clone(), warnings: Some(warnings), ..self.fan_out(call, reader.epoch()) };
         let groups = reader.placement(&reader.shards(&call.tenant, &[], TimeRange::ALL));
         Ok((groups, fan))
     }

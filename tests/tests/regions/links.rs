@@ -68,9 +68,12 @@ fn random_queries_over_bad_links_have_the_answers_of_one_store() -> Result<()> {
 fn a_silent_endpoint_is_hedged_and_a_silent_region_is_waited_for_only_at_first() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (node, proxy) = (alone(folder.path(), "store")?, Proxy::new(2)?);
-    write(&node, &body(REGIONS[0], false, SystemClock::new().now_ms(), 1.0))?;
+    let other = alone(folder.path(), "other")?;
+    for store in [&node, &other] {
+        write(store, &body(REGIONS[0], false, SystemClock::new().now_ms(), 1.0))?;
+    }
     let (first, second, far) =
-        (behind(&proxy, 0, &node)?, behind(&proxy, 1, &node)?, behind(&proxy, 2, &node)?);
+        (behind(&proxy, 0, &node)?, behind(&proxy, 1, &node)?, behind(&proxy, 2, &other)?);
     let twice = format!("{{name: eu, endpoints: ['http://{first}', 'http://{second}'], timeout: 1h}}");
     let mut frontend = frontend(folder.path(), "frontend", &[twice, listed("us", &far, "timeout: 3s")])?;
     let counted = |node: &Node, name: &str| -> Result<u64> {

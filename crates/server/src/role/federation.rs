@@ -1,20 +1,26 @@
 //! Queries over several regions (`isobar.federation`): what is built for each region.
 
+mod external;
 mod foreign;
+mod identity;
 mod link;
 mod metrics;
+mod tenancy;
 
 use std::sync::Arc;
 
-use model::TenantId;
-use model::seam::{Clock, ShardReader};
+use model::seam::Clock;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use query::{Digests, Federation, Frontend, Region, RegionTransport};
+use query::{Digests, Federation, Frontend, LocalCluster, Region, RegionTransport};
+use replication::Replication;
+use replication::folder::Standing;
 
 use self::foreign::{Foreign, Store};
-use self::link::Link;
+use self::identity::{Identities, Identity};
+use self::link::{Common, Link};
 use self::metrics::Metrics;
+use self::tenancy::Tenancy;
 use crate::config::{RegionConfig, StoreKind};
 
 /// Bytes of an answer, where queries have no limit of memory.
@@ -25,12 +31,9 @@ pub(super) struct Regions {
     reader: Arc<Federation>,
     /// With what they were made from: a reload that changes nothing keeps connections.
     made: Mutex<Vec<(RegionConfig, Region)>>,
-    max_answer: usize,
-    clock: Arc<dyn Clock>,
+    common: Common,
     /// How series of other stores are evaluated here.
     queries: query::Config,
-    /// Whose queries are about stores without tenants.
-    default_tenant: TenantId,
     metrics: Metrics,
 }
 
@@ -38,21 +41,31 @@ impl Regions {
     /// None so far: queries are about this cluster, which `own` reads. An answer has at most the memory that one of `queries` may
     /// use.
     pub(super) fn new(
-        own: Arc<dyn ShardReader>,
+        own: &Arc<Replication>,
         queries: &query::Config,
-        default_tenant: TenantId,
+        settings: &api::Settings,
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
         let most = usize::try_from(queries.max_memory_bytes).unwrap_or(usize::MAX);
+        let replication = Arc::downgrade(own);
+        let id = Arc::new(move || match replication.upgrade()?.identity().standing {
+            Standing::Member { cluster_id, .. } => Some(cluster_id),
+            Standing::Empty | Standing::Forming(_) => None,
+        });
+        let local = LocalCluster { name: settings.region.clone(), id };
         Self {
-            reader: Arc::new(Federation::new(own)),
+            reader: Arc::new(Federation::of(Arc::clone(own) as _, local.clone())),
             made: Mutex::default(),
-            max_answer: if most == 0 { MAX_ANSWER } else { most.min(MAX_ANSWER) },
-            clock: Arc::clone(clock),
+            common: Common {
+                local,
+                tenancy: Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() },
+                identities: Identities::default(),
+                max_answer: if most == 0 { MAX_ANSWER } else { most.min(MAX_ANSWER) },
+                clock: Arc::clone(clock),
+            },
             // Only the asking frontend's own file names queries after a crash.
             queries: query::Config { active_file: None, ..queries.clone() },
-            default_tenant,
             metrics: Metrics::register(registry),
         }
     }
@@ -70,6 +83,7 @@ impl Regions {
         }
         for (gone, _) in made.iter().filter(|(config, _)| !all.contains(config)) {
             self.metrics.forget(&gone.name);
+            Identity::forget(&self.common.identities, &gone.name);
         }
         let region = |config: &RegionConfig| {
             let known = made.iter().find(|(known, _)| known == config);
@@ -84,7 +98,7 @@ impl Regions {
 
     fn region(&self, config: &RegionConfig) -> Region {
         let figures = self.metrics.of(&config.name);
-        let link = Link::new(config, self.default_tenant.clone(), self.max_answer, figures, &self.clock);
+        let link = Link::new(config, &self.common, figures);
         let store = Arc::new(Store::new(Arc::clone(&link), config.kind));
         let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
             true => Arc::clone(&link) as _,
@@ -96,7 +110,7 @@ impl Regions {
             label: config.label.clone(),
             has_copies: false,
             is_federation: config.kind == StoreKind::Federation,
-            digests: age.map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.clock))),
+            digests: age.map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.common.clock))),
             required: config.required,
             link,
             transport,
@@ -105,13 +119,12 @@ impl Regions {
     }
 
     fn foreign(&self, store: Arc<Store>) -> Foreign {
-        let reader = Arc::new(foreign::Reader { store });
+        let reader = Arc::new(foreign::Reader { store: Arc::clone(&store) });
         // The figures of the asking frontend count the query.
-        Foreign(Frontend::new(
-            reader,
-            self.queries.clone(),
-            Arc::clone(&self.clock),
-            &mut Registry::default(),
-        ))
+        let clock = Arc::clone(&self.common.clock);
+        Foreign {
+            frontend: Frontend::new(reader, self.queries.clone(), clock, &mut Registry::default()),
+            store,
+        }
     }
 }

@@ -14,23 +14,42 @@ use model::{
     Code, Exemplar, Failure, Labels, LabelsBuilder, Matcher, MetricKind, MetricMetadata, ShardId, TenantId,
     TimeRange,
 };
-use query::{Frontend, RegionTransport};
+use parking_lot::Mutex;
+use query::{Frontend, RegionTransport, Warnings};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
+use super::external::{ExternalLabels, matches};
 use super::link::{Link, Question};
 use crate::config::StoreKind;
 
 /// The form that all stores take.
 const FORM: &str = "application/x-www-form-urlencoded";
+/// For how long the external labels of a Prometheus are used before they are read again.
+const EXTERNAL_LABELS_AGE: Duration = Duration::from_secs(10);
+/// Between two log lines with warnings that no response has a place for.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A region whose series are evaluated here.
-pub(super) struct Foreign(pub(super) Frontend);
+pub(super) struct Foreign {
+    pub(super) frontend: Frontend,
+    pub(super) store: Arc<Store>,
+}
 
 impl RegionTransport for Foreign {
-    fn ask<'a>(&'a self, tenant: &'a TenantId, request: Vec<u8>) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
-        Box::pin(async move { self.0.region(tenant.clone(), &request).await.map_err(Failure::from) })
+    fn ask<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        request: Vec<u8>,
+        warnings: &'a Warnings,
+    ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
+        let store = Arc::new(Store { warnings: Some(warnings.clone()), ..Store::clone(&self.store) });
+        let frontend = self.frontend.over(Arc::new(Reader { store }));
+        Box::pin(
+            async move { frontend.region(tenant.clone(), &request, warnings).await.map_err(Failure::from) },
+        )
     }
 }
 
@@ -40,10 +59,16 @@ pub(super) struct Reader {
 }
 
 /// A store that is asked over HTTP. Reading blocks: queries compute on threads of their own.
+#[derive(Clone)]
 pub(super) struct Store {
     link: Arc<Link>,
     kind: StoreKind,
     runtime: Handle,
+    /// Gets the store's warnings; without it they are logged.
+    warnings: Option<Warnings>,
+    logged: Arc<Mutex<Option<Instant>>>,
+    /// With when they were read.
+    external: Arc<Mutex<Option<(Instant, ExternalLabels)>>>,
 }
 
 impl ShardReader for Reader {
@@ -75,6 +100,12 @@ struct Answer<T> {
     /// VictoriaMetrics: some of its parts did not answer.
     #[serde(default, rename = "isPartial")]
     is_partial: bool,
+    warnings: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+struct Configuration {
+    yaml: String,
 }
 
 #[derive(Deserialize)]
@@ -143,7 +174,49 @@ fn seconds(ms: i64) -> String {
 impl Store {
     /// Must be called inside a runtime.
     pub(super) fn new(link: Arc<Link>, kind: StoreKind) -> Self {
-        Self { link, kind, runtime: Handle::current() }
+        Self {
+            link,
+            kind,
+            runtime: Handle::current(),
+            warnings: None,
+            logged: Arc::default(),
+            external: Arc::default(),
+        }
+    }
+
+    fn external_labels(&self, tenant: &TenantId) -> Result<ExternalLabels, Failure> {
+        if self.kind != StoreKind::Prometheus {
+            return Ok(ExternalLabels::none());
+        }
+        if let Some((_, known)) =
+            self.external.lock().clone().filter(|(read, _)| read.elapsed() < EXTERNAL_LABELS_AGE)
+        {
+            return Ok(known);
+        }
+        let question = Question { path: "/api/v1/status/config", optional: true, ..Question::default() };
+        let labels = match self.ask(tenant, &question) {
+            Ok(body) => serde_json::from_slice::<Answer<Configuration>>(&body)
+                .map_or(ExternalLabels(None), |answer| ExternalLabels::of_config(&answer.data.yaml)),
+            // It does not respond at all.
+            Err(failure) if failure.code == Code::Unavailable && !failure.message.contains("HTTP status") => {
+                return Err(failure);
+            }
+            Err(_) => ExternalLabels(None),
+        };
+        *self.external.lock() = Some((Instant::now(), labels.clone()));
+        Ok(labels)
+    }
+
+    fn warn(&self, text: &str) {
+        let text = self.link.redactor.redact(text);
+        if let Some(warnings) = &self.warnings {
+            return warnings.add(&text);
+        }
+        let mut logged = self.logged.lock();
+        if logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            tracing::warn!(region = %self.link.name(), warning = model::text::beginning(&text, 500), "a region warns about a response");
+        }
     }
 
     fn ask(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
@@ -170,43 +243,63 @@ impl Store {
         } else {
             (path.to_owned(), body)
         };
-        let answer =
-            self.ask(tenant, &Question { method, path: &path, headers, body: body.into(), optional: false })?;
+        let answer = self.ask(
+            tenant,
+            &Question { method, path: &path, headers, body: body.into(), ..Question::default() },
+        )?;
         let answer: Answer<T> = serde_json::from_slice(&answer).map_err(broken)?;
         if answer.is_partial {
             return Err(Failure::new(Code::Unavailable, "some parts of the store do not answer"));
         }
+        answer.warnings.iter().flatten().for_each(|text| self.warn(text));
         Ok(answer.data)
     }
 
-    /// `match[]`, `start` and `end` of a request, as far as they say something.
-    fn about(request: &SelectRequest) -> Vec<(&'static str, String)> {
-        let mut fields = Vec::new();
-        if !request.matchers.is_empty() {
-            fields.push(("match[]", selector(&request.matchers)));
+    /// The fields that ask about the series of `selectors` in `range`.
+    fn about(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Vec<(&'static str, String)> {
+        let mut fields: Vec<_> = selectors.iter().map(|matchers| ("match[]", selector(matchers))).collect();
+        let start = range.after.saturating_add(1);
+        if self.kind == StoreKind::VictoriaMetrics {
+            // Without a start after 1970 it looks at the last five minutes only.
+            fields.push(("start", seconds(start.max(1_000))));
+        } else if range.after > TimeRange::ALL.after {
+            fields.push(("start", seconds(start)));
         }
-        if request.range != TimeRange::ALL {
-            fields.push(("start", seconds(request.range.after.saturating_add(1))));
-            fields.push(("end", seconds(request.range.until)));
+        if range.until < TimeRange::ALL.until {
+            fields.push(("end", seconds(range.until)));
         }
         fields
     }
 
+    /// The label names that the series of `selectors` are stored with.
+    fn stored_names(
+        &self,
+        request: &SelectRequest,
+        selectors: &[Vec<Matcher>],
+    ) -> Result<Vec<String>, Failure> {
+        self.api(&request.tenant, (Method::POST, "/api/v1/labels"), &self.about(selectors, request.range))
+    }
+
     /// By remote read: with staleness markers and native histograms.
     fn read(&self, request: &SelectRequest) -> Result<Vec<SeriesData>, Failure> {
-        let body = formats::remote_read::request(request.range, &request.matchers).map_err(broken)?;
+        let matchers = self.external_labels(&request.tenant)?.widened(&request.matchers);
+        let body = formats::remote_read::request(request.range, &matchers).map_err(broken)?;
         let headers = vec![
             (CONTENT_TYPE, HeaderValue::from_static(formats::remote_read::SAMPLES_CONTENT_TYPE)),
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
         ];
         let path = "/api/v1/read";
-        let question = Question { method: Method::POST, path, headers, body: body.into(), optional: false };
+        let question =
+            Question { method: Method::POST, path, headers, body: body.into(), ..Question::default() };
         let answer = self.ask(&request.tenant, &question)?;
-        let batch = formats::remote_read::series(&answer, self.link.max_answer).map_err(broken)?.batch;
+        let batch = formats::remote_read::series(&answer, self.link.common.max_answer).map_err(broken)?.batch;
         let mut builder = LabelsBuilder::new();
         let mut all = Vec::with_capacity(batch.series.len());
         for series in batch.series.iter() {
             let labels = batch.labels(series, &mut builder).map_err(broken)?;
+            if !matches(&request.matchers, &labels) {
+                continue;
+            }
             let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
             let histograms =
                 &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
@@ -225,7 +318,7 @@ impl Store {
         Ok(all)
     }
 
-    /// By the samples of a range selector. The store leaves out where series end.
+    /// By the samples of a range selector. Thanos leaves out where series end.
     fn query(&self, request: &SelectRequest) -> Result<Vec<SeriesData>, Failure> {
         let TimeRange { after, until } = request.range;
         let text = format!("{}[{}ms]", selector(&request.matchers), until.saturating_sub(after));
@@ -245,7 +338,10 @@ impl Store {
                 // Older versions give the sample at the very beginning too.
                 if request.range.contains(stamp) {
                     data.stamps.push(stamp);
-                    data.values.push(model::number::parse_float(&value).map_err(broken)?);
+                    let value = model::number::parse_float(&value).map_err(broken)?;
+                    // It stores no other NaN.
+                    let is_marker = self.kind == StoreKind::VictoriaMetrics && value.is_nan();
+                    data.values.push(if is_marker { model::stale_nan() } else { value });
                 }
             }
             Ok(data)
@@ -284,16 +380,23 @@ impl SeriesSource for Store {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
+        let external = self.external_labels(&request.tenant)?;
+        let fields = self.about(&external.exact(&request.matchers), request.range);
         let found: Vec<BTreeMap<String, String>> =
-            self.api(&request.tenant, (Method::POST, "/api/v1/series"), &Self::about(request))?;
-        let labels = found.iter().map(|labels| Labels::from_pairs(labels).map_err(broken));
+            self.api(&request.tenant, (Method::POST, "/api/v1/series"), &fields)?;
+        let labels =
+            found.iter().map(|labels| Ok(external.added_to(Labels::from_pairs(labels).map_err(broken)?)));
         labels.take(if limit == 0 { usize::MAX } else { limit }).collect()
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let mut names: Vec<String> =
-            self.api(&request.tenant, (Method::POST, "/api/v1/labels"), &Self::about(request))?;
+        let external = self.external_labels(&request.tenant)?;
+        let mut names = self.stored_names(request, &external.exact(&request.matchers))?;
+        if !names.is_empty() {
+            names.extend(external.iter().map(|(name, _)| name.to_owned()));
+        }
         names.sort_unstable();
+        names.dedup();
         names.truncate(if limit == 0 { usize::MAX } else { limit });
         Ok(names)
     }
@@ -306,7 +409,17 @@ impl SeriesSource for Store {
     ) -> Result<Vec<String>, Failure> {
         let mut values: Vec<String> = if is_plain(name) {
             let path = format!("/api/v1/label/{name}/values");
-            self.api(&request.tenant, (Method::GET, &path), &Self::about(request))?
+            let external = self.external_labels(&request.tenant)?;
+            let mut selectors = external.exact(&request.matchers);
+            let mut values: Vec<String> =
+                self.api(&request.tenant, (Method::GET, &path), &self.about(&selectors, request.range))?;
+            if let Some((_, value)) = external.iter().find(|(external, _)| *external == name) {
+                selectors.iter_mut().for_each(|selector| selector.push(Matcher::equal(name, "")));
+                if !self.stored_names(request, &selectors)?.is_empty() {
+                    values.push(value.to_owned());
+                }
+            }
+            values
         } else {
             // Such a name cannot stand in a path in a way that all stores know.
             let found = self.series(request, 0)?;
@@ -319,8 +432,9 @@ impl SeriesSource for Store {
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let mut fields = vec![("query", selector(&request.matchers))];
-        fields.extend(Self::about(request).into_iter().filter(|(name, _)| *name != "match[]"));
+        let external = self.external_labels(&request.tenant)?;
+        let mut fields = self.about(&[], request.range);
+        fields.push(("query", selector(&external.widened(&request.matchers))));
         // VictoriaMetrics has none, and says null.
         let found: Option<Vec<WithExemplars>> =
             self.api(&request.tenant, (Method::POST, "/api/v1/query_exemplars"), &fields)?;
@@ -331,9 +445,13 @@ impl SeriesSource for Store {
         };
         let series = found.into_iter().flatten().map(|WithExemplars { series, exemplars }| {
             let exemplars = exemplars.into_iter().map(one).collect::<Result<_, _>>()?;
-            Ok(SeriesExemplars { labels: Labels::from_pairs(&series).map_err(broken)?, exemplars })
+            Ok(SeriesExemplars {
+                labels: external.added_to(Labels::from_pairs(&series).map_err(broken)?),
+                exemplars,
+            })
         });
-        series.collect()
+        let series: Vec<SeriesExemplars> = series.collect::<Result<_, Failure>>()?;
+        Ok(series.into_iter().filter(|one| matches(&request.matchers, &one.labels)).collect())
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {

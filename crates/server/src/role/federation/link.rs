@@ -13,11 +13,14 @@ use http::{HeaderName, HeaderValue, Method};
 use model::seam::{BoxFuture, Clock};
 use model::{Code, Failure, TenantId};
 use parking_lot::Mutex;
-use query::{LinkStatus, RegionLink, RegionTransport};
-use scrape::{Call, Caller, Secret};
+use query::{LinkStatus, LocalCluster, RegionLink, RegionTransport, Warnings, headers};
+use scrape::{Call, Caller, Redactor, Reply, Secret};
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::identity::{Identities, Identity};
 use super::metrics::Figures;
+use super::tenancy::Tenancy;
 use crate::config::{RegionConfig, StoreKind};
 
 /// The `User-Agent` of requests.
@@ -28,15 +31,29 @@ const PATH: &str = "/api/v1/region";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two probes while the breaker is open.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
+/// Between two checks of which cluster the endpoints belong to: at first, and at most.
+const IDENTIFY_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+
+/// What the links of a frontend share.
+#[derive(Clone)]
+pub(super) struct Common {
+    pub(super) local: LocalCluster,
+    pub(super) tenancy: Tenancy,
+    pub(super) identities: Identities,
+    pub(super) max_answer: usize,
+    pub(super) clock: Arc<dyn Clock>,
+}
 
 /// The way to one region.
 pub(super) struct Link {
     this: Weak<Self>,
     config: RegionConfig,
     caller: Caller,
-    /// Who probes; and the only tenant whose questions are about a store that has none.
-    default_tenant: TenantId,
-    pub(super) max_answer: usize,
+    pub(super) common: Common,
+    pub(super) redactor: Redactor,
+    identity: Arc<Identity>,
+    /// Set once the first request has checked the endpoints that were still unknown.
+    identified: OnceCell<()>,
     figures: Figures,
     /// Which endpoint answered last.
     last: AtomicUsize,
@@ -56,6 +73,8 @@ pub(super) struct Question<'a> {
     pub(super) body: bytes::Bytes,
     /// Whether a store may lack the path: then 404 is [`Code::NotFound`], and no sign that the region is away.
     pub(super) optional: bool,
+    /// Gets those that a federation passes on.
+    pub(super) warnings: Option<&'a Warnings>,
 }
 
 fn unavailable(why: impl Into<String>) -> Failure {
@@ -69,55 +88,94 @@ fn silent_for(time: Duration) -> String {
     )
 }
 
-/// What an answer that is no success says.
-fn refusal(status: u16, body: &[u8]) -> Failure {
-    let text = String::from_utf8_lossy(body);
-    let text = model::text::beginning(text.trim(), 500).to_owned();
-    match status {
-        400 => Failure::new(Code::Invalid, text),
-        422 => Failure::new(Code::Execution, text),
-        _ => unavailable(format!("HTTP status {status}: {text}")),
-    }
-}
-
 impl Link {
-    pub(super) fn new(
-        config: &RegionConfig,
-        default_tenant: TenantId,
-        max_answer: usize,
-        figures: Figures,
-        clock: &Arc<dyn Clock>,
-    ) -> Arc<Self> {
-        let caller = Caller::new(&config.http, USER_AGENT, Arc::clone(clock));
+    /// Must be called inside a runtime.
+    pub(super) fn new(config: &RegionConfig, common: &Common, figures: Figures) -> Arc<Self> {
+        let caller = Caller::new(&config.http, USER_AGENT, Arc::clone(&common.clock));
         if let Err(error) = caller.check() {
             tracing::error!(region = %config.name, %error, "this region cannot be asked until that is mended");
         }
-        Arc::new_cyclic(|this| Self {
+        let link = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             config: config.clone(),
             caller,
-            default_tenant,
-            max_answer,
+            common: common.clone(),
+            redactor: Redactor::new(config.endpoints.iter().map(Secret::expose), &config.http),
+            identity: Identity::new(config, &common.identities),
+            identified: OnceCell::new(),
             figures,
             last: AtomicUsize::new(0),
             watched: AtomicBool::new(false),
             open: Mutex::new(None),
-        })
+        });
+        if config.kind.is_isobar() {
+            tokio::spawn(Self::keep_identifying(Arc::downgrade(&link)));
+        }
+        link
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.config.name
+    }
+
+    /// What an answer that is no success says.
+    fn refusal(&self, Reply { status, body, .. }: &Reply) -> Failure {
+        let text = String::from_utf8_lossy(body);
+        let text = self.redactor.redact(model::text::beginning(text.trim(), 500));
+        match status {
+            400 => Failure::new(Code::Invalid, text),
+            422 => Failure::new(Code::Execution, text),
+            _ => unavailable(format!("HTTP status {status}: {text}")),
+        }
+    }
+
+    /// Probes `endpoints` for their cluster. One that fails stays as it was known.
+    async fn identify(&self, endpoints: impl IntoIterator<Item = usize>) {
+        futures::future::join_all(
+            endpoints.into_iter().map(|at| self.probe(at, &self.common.tenancy.default)),
+        )
+        .await;
+    }
+
+    /// Checks all endpoints from time to time: requests go to only one until that fails.
+    async fn keep_identifying(this: Weak<Self>) {
+        let (mut pause, mut logged) = (IDENTIFY_PAUSE.0, None);
+        while let Some(link) = this.upgrade() {
+            link.identify(0..link.config.endpoints.len()).await;
+            let error = link.identity.check().err();
+            if let Some(error) = error.as_ref().filter(|_| error != logged) {
+                tracing::error!(region = %link.config.name, %error, "a region is misconfigured: queries about it fail");
+            }
+            logged = error;
+            drop(link);
+            sleep(pause).await;
+            pause = (pause * 2).min(IDENTIFY_PAUSE.1);
+        }
+    }
+
+    /// The response of [`Link::hedged`], if the endpoints are what the configuration says.
+    async fn checked(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+        let first = self.identified.get_or_init(async || {
+            if self.config.kind.is_isobar() && self.config.endpoints.len() > 1 {
+                // A slower endpoint is checked when it responds.
+                let limit = self.config.hedge_after.min(self.config.timeout / 2);
+                let _ = timeout(limit, self.identify(self.identity.unknown())).await;
+            }
+        });
+        let (answer, &()) = tokio::join!(self.hedged(tenant, question), first);
+        self.identity.check().map_err(unavailable)?;
+        answer
     }
 
     /// The first answer of any endpoint, within the region's timeout.
     pub(super) async fn ask(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
-        let RegionConfig { kind, timeout: limit, .. } = self.config;
-        if !kind.is_isobar() && kind != StoreKind::Mimir && *tenant != self.default_tenant {
-            return Err(unavailable(format!(
-                "the store there has no tenants, and {tenant} is not the one whose it is"
-            )));
-        }
+        let limit = self.config.timeout;
+        self.common.tenancy.check(&self.config, tenant).map_err(unavailable)?;
         self.figures.requests.inc();
         let open = self.open.lock().clone();
         let answer = match open {
             Some(why) => Err(unavailable(why)),
-            None => timeout(limit, self.hedged(tenant, question))
+            None => timeout(limit, self.checked(tenant, question))
                 .await
                 .unwrap_or_else(|_| Err(unavailable(silent_for(limit)))),
         };
@@ -190,13 +248,13 @@ impl Link {
 
     /// Whether an endpoint answers at all: what it refuses to one tenant it may give to another.
     async fn lives(&self, at: usize) -> Result<(), Failure> {
-        match self.probe(at, &self.default_tenant).await? {
-            (status @ 502..=504, body) => Err(refusal(status, &body)),
+        match self.probe(at, &self.common.tenancy.default).await? {
+            reply @ Reply { status: 502..=504, .. } => Err(self.refusal(&reply)),
             _ => Ok(()),
         }
     }
 
-    async fn probe(&self, at: usize, tenant: &TenantId) -> Result<(u16, Vec<u8>), Failure> {
+    async fn probe(&self, at: usize, tenant: &TenantId) -> Result<Reply, Failure> {
         let path = if self.config.kind.is_isobar() { PATH } else { "/api/v1/status/buildinfo" };
         let (question, limit) =
             (Question { path, ..Question::default() }, self.config.timeout.min(PROBE_TIMEOUT));
@@ -205,57 +263,69 @@ impl Link {
 
     async fn call(&self, at: usize, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
         self.figures.sent.inc_by(question.body.len() as u64);
-        let (status, body) = self.send(at, tenant, question).await?;
-        self.figures.received.inc_by(body.len() as u64);
-        match status {
-            200 if body.len() < self.max_answer => Ok(body),
-            200 => {
-                Err(Failure::new(Code::TooMany, format!("an answer of more than {} bytes", self.max_answer)))
+        let reply = self.send(at, tenant, question).await?;
+        let most = self.common.max_answer;
+        self.figures.received.inc_by(reply.body.len() as u64);
+        match reply.status {
+            200 if reply.body.len() < most => {
+                if let Some(warnings) = question.warnings {
+                    let all = reply.headers.get_all(headers::WARNING);
+                    all.iter().for_each(|text| warnings.add(&String::from_utf8_lossy(text.as_bytes())));
+                }
+                Ok(reply.body)
             }
+            200 => Err(Failure::new(Code::TooMany, format!("an answer of more than {most} bytes"))),
             404 => {
                 let code = if question.optional { Code::NotFound } else { Code::Unavailable };
                 Err(Failure::new(code, format!("nothing answers at {}: HTTP status 404", question.path)))
             }
-            status => Err(refusal(status, &body)),
+            _ => Err(self.refusal(&reply)),
         }
     }
 
-    /// Status and body.
-    async fn send(
-        &self,
-        at: usize,
-        tenant: &TenantId,
-        question: &Question<'_>,
-    ) -> Result<(u16, Vec<u8>), Failure> {
-        let tenant = HeaderValue::from_str(tenant.as_str());
-        let tenant = tenant.map_err(|_| Failure::internal("a tenant's name is no header"))?;
+    async fn send(&self, at: usize, tenant: &TenantId, question: &Question<'_>) -> Result<Reply, Failure> {
         let mut headers = question.headers.clone();
-        headers.push((HeaderName::from_static("x-scope-orgid"), tenant));
+        headers.extend(self.common.tenancy.headers(&self.config, tenant));
+        headers
+            .push((HeaderName::from_static(headers::FRONTEND), (self.common.local.id)().unwrap_or(0).into()));
         // A node of Isobar may itself ask several regions: it is told which is meant.
-        let and = if question.path.contains('?') { '&' } else { '?' };
         let scope = match self.config.kind {
-            StoreKind::Isobar => format!("{and}own=true&region={}", golang::query_escape(&self.config.name)),
-            StoreKind::Federation => format!("{and}nested=true"),
+            StoreKind::Isobar => format!("own=true&region={}", golang::query_escape(&self.config.name)),
+            StoreKind::Federation => "nested=true".to_owned(),
             _ => String::new(),
         };
+        let [(base, configured), (path, asked)] = [self.config.endpoints[at].expose(), question.path]
+            .map(|url| url.split_once('?').unwrap_or((url, "")));
+        let query: Vec<&str> =
+            [configured, asked, &scope].into_iter().filter(|part| !part.is_empty()).collect();
+        let mark = if query.is_empty() { "" } else { "?" };
         let call = Call {
             method: question.method.clone(),
-            url: &Secret::new(format!("{}{}{scope}", self.config.endpoints[at].expose(), question.path)),
+            url: &Secret::new(format!("{}{path}{mark}{}", base.trim_end_matches('/'), query.join("&"))),
             headers,
             body: question.body.clone(),
-            answer_limit: self.max_answer,
+            answer_limit: self.common.max_answer,
             // Callers end it sooner, and say so in their words.
             timeout: self.config.timeout + PROBE_TIMEOUT,
         };
-        let reply = self.caller.call(call).await.map_err(|error| unavailable(error.to_string()))?;
-        Ok((reply.status, reply.body))
+        let reply = self.caller.call(call).await;
+        let reply = reply.map_err(|error| unavailable(self.redactor.redact(&error.to_string())))?;
+        if reply.status == 200 && self.config.kind.is_isobar() {
+            self.identity.note(at, &reply.headers);
+        }
+        Ok(reply)
     }
 }
 
 impl RegionTransport for Link {
-    fn ask<'a>(&'a self, tenant: &'a TenantId, request: Vec<u8>) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
-        let question =
-            Question { method: Method::POST, path: PATH, body: request.into(), ..Question::default() };
+    fn ask<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        request: Vec<u8>,
+        warnings: &'a Warnings,
+    ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
+        let (body, warnings) = (request.into(), Some(warnings));
+        let question = Question { method: Method::POST, path: PATH, body, warnings, ..Question::default() };
         Box::pin(async move { self.ask(tenant, &question).await })
     }
 }
@@ -279,20 +349,30 @@ impl RegionLink for Link {
         })
     }
 
+    fn cluster(&self) -> Option<u64> {
+        self.identity.cluster().filter(|_| self.identity.check().is_ok()).map(|(id, _)| id)
+    }
+
     fn status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
         let one = move |at: usize| async move {
             let began = Instant::now();
             let outcome = match self.probe(at, tenant).await {
-                Ok((200, _)) => Ok(began.elapsed()),
-                Ok((status, body)) => Err(refusal(status, &body).message),
+                Ok(Reply { status: 200, .. }) => Ok(began.elapsed()),
+                Ok(reply) => Err(self.refusal(&reply).message),
                 Err(failure) => Err(failure.message),
             };
-            (model::text::without_passwords(self.config.endpoints[at].expose()).to_string(), outcome)
+            (scrape::redact_url(self.config.endpoints[at].expose()), outcome)
         };
         Box::pin(async move {
+            let mut endpoints = futures::future::join_all((0..self.config.endpoints.len()).map(one)).await;
+            if let Err(error) = self.identity.check() {
+                for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
+                    *outcome = Err(error.clone());
+                }
+            }
             LinkStatus {
                 kind: self.config.kind.name(),
-                endpoints: futures::future::join_all((0..self.config.endpoints.len()).map(one)).await,
+                endpoints,
                 requests: self.figures.requests.get(),
                 failures: self.figures.failures.get(),
                 sent_bytes: self.figures.sent.get(),

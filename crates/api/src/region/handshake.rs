@@ -1,0 +1,63 @@
+//! What a region checks before it serves a frontend, and what it tells the frontend about itself.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use http::HeaderValue;
+use model::TenantId;
+use query::headers::{CLUSTER, DEFAULT_TENANT, FRONTEND, NAMED};
+
+use crate::error::{ApiError, ErrorKind};
+use crate::params::Params;
+use crate::state::ApiState;
+
+/// Rejects requests of frontends that would loop or cross tenants, and names this cluster in the responses to the others.
+pub(crate) async fn handshake(State(state): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
+    // Frontends of earlier versions send no header.
+    let has_scope = request.uri().query().is_some_and(|query| {
+        query.contains("own=true&region=") || query.split('&').any(|pair| pair == "nested=true")
+    });
+    if !has_scope && !request.headers().contains_key(FRONTEND) {
+        return next.run(request).await;
+    }
+    let cluster = state.federation.cluster();
+    if let Err(why) = check(&state, &request, cluster) {
+        return ApiError::new(ErrorKind::Forbidden, why).into_text();
+    }
+    let mut response = next.run(request).await;
+    if let Some(cluster) = cluster {
+        response.headers_mut().insert(CLUSTER, cluster.into());
+    }
+    if state.settings.region.is_some() {
+        response.headers_mut().insert(NAMED, HeaderValue::from_static("true"));
+    }
+    response
+}
+
+fn check(state: &ApiState, request: &Request, cluster: Option<u64>) -> Result<(), String> {
+    let headers = request.headers();
+    let params = Params::of_url(request.uri());
+    let is_set = |name| params.as_ref().is_ok_and(|params| params.flag(name).unwrap_or(false));
+    if !is_set("own") && !is_set("nested") {
+        if cluster.is_some() && headers.get(FRONTEND) == cluster.map(HeaderValue::from).as_ref() {
+            return Err("this endpoint is the frontend's own cluster, not another kind of store".into());
+        }
+        // Its regions may include the frontend that asks.
+        if !state.federation.regions().is_empty() {
+            return Err("this endpoint is an Isobar frontend: list it with kind isobar or federation".into());
+        }
+    }
+    // Frontends of earlier versions do not say which tenant is their default.
+    let is_default = |tenant: &HeaderValue| match headers.contains_key(FRONTEND) {
+        true => headers.contains_key(DEFAULT_TENANT),
+        false => tenant == TenantId::anonymous().as_str(),
+    };
+    match headers.get("x-scope-orgid") {
+        Some(tenant) if !state.settings.tenancy && !is_default(tenant) => Err(format!(
+            "this region has no tenants (--tenancy.enabled), and {tenant:?} is not the frontend's default tenant"
+        )),
+        _ => Ok(()),
+    }
+}
