@@ -30,6 +30,7 @@ pub fn router(state: ApiState) -> Router {
     let served = gated().parts().1.layer(gate).merge(always().parts().1).merge(ui::files());
     let all = if prefix.is_empty() { served } else { under(&prefix, served) };
     all.fallback(not_found)
+        .layer(middleware::from_fn_with_state(Arc::clone(&state), region::handshake))
         .layer(middleware::from_fn_with_state(guard, guard::guard))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::headers))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::observe))

@@ -96,7 +96,7 @@ enum What {
         /// Name or id of the node that gets it.
         to: String,
     },
-    /// Move all copies of a node to others, and wait for that. It gets no more until it is taken back (undrain). Can be interrupted
+    /// Move all copies of a node to others, and wait for that and for its remote write queue. It gets no more until it is taken back (undrain). Can be interrupted
     /// and repeated.
     Drain {
         #[command(flatten)]
@@ -262,10 +262,7 @@ async fn carry_out(what: &What) -> Result<String, String> {
             ))
         }
         What::Recover { data_dir, accept_data_loss } => recover(data_dir, *accept_data_loss).await,
-        What::Remove { at, node } => {
-            call(at, &Method::POST, "cluster/remove", &format!("node={}", escape(node))).await?;
-            Ok(format!("{node} is removed for good\n"))
-        }
+        What::Remove { at, node } => moves::remove(at, node).await,
     }
 }
 

@@ -195,7 +195,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         Arc::clone(&clock),
         begins,
     ));
-    let queue = (flags.data_dir.join("remote-write"), false);
+    let queue = (flags.data_dir.join("remote-write"), Some(&replication));
     let sending = Arc::new(Sending::new(&flags, queue, &clock, &mut registry));
     // Not later: what comes before the configuration is in force is to be sent on too.
     let receivers = sending.prepare(&loaded.remote_write).map_err(anyhow::Error::msg)?;
@@ -207,6 +207,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
     let complete: Arc<OnceLock<Arc<Registry>>> = Arc::default();
     let options = scrape::Options {
         own: Some(own_metrics(&complete)),
+        forward: Some(sending.forwarder()),
         tenant: settings.default_tenant.clone(),
         offset_seed: scrape::Options::seed_of(&replication.node().to_string()),
         external_url: external_url(&flags),
@@ -214,14 +215,15 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         ..scrape::Options::default()
     };
     let scraper =
-        Arc::new(scrape::Manager::new(options, Arc::clone(&sink), Arc::clone(&clock), &mut registry));
+        Arc::new(scrape::Manager::new(options, Arc::clone(&ingest) as _, Arc::clone(&clock), &mut registry));
     let scraping = Scraping::new(&replication);
     scraper.share(Arc::clone(&scraping) as _);
     let tenant = settings.default_tenant.clone();
+    let regions = Regions::new(&replication, frontend.config(), &settings, &clock, &mut registry);
     let rules = Rules::new(
         &flags,
         roles,
-        frontend.clone(),
+        frontend.for_rules(regions.reader()),
         Arc::clone(&sink),
         replication.duties(),
         replication.agreed_clock(),
@@ -240,13 +242,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         sending: Arc::clone(&sending),
         frontend: frontend.clone(),
         operator: Operator::new(&::operator::Kind::ALL, &scraper, frontend.config().parser, &mut registry),
-        regions: Regions::new(
-            Arc::clone(&replication) as _,
-            frontend.config(),
-            settings.default_tenant.clone(),
-            &clock,
-            &mut registry,
-        ),
+        regions,
         replication: Arc::clone(&replication),
         state: Arc::default(),
         notifications: Arc::default(),
