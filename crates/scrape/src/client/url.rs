@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use http::Uri;
-use model::text::without_passwords;
 
 /// An absolute `http` or `https` URL with a host. Its user information is kept apart, so that it is never sent or
 /// shown as part of the URL.
@@ -53,11 +52,11 @@ impl Url {
 
     /// The URL as it may be shown: with the user's name but `xxxxx` for a password.
     pub(crate) fn redacted(&self) -> String {
-        let text = without_passwords(&self.uri.to_string()).into_owned();
+        let text = crate::redact_urls(&self.uri.to_string()).into_owned();
         let Some(user) = self.user_info() else { return text };
         let shown = match user.split_once(':') {
-            Some((name, _)) => format!("{name}:xxxxx@"),
-            None => format!("{user}@"),
+            Some((name, password)) if !password.is_empty() => format!("{name}:xxxxx@"),
+            _ => "xxxxx@".to_owned(),
         };
         text.replacen("://", &format!("://{shown}"), 1)
     }

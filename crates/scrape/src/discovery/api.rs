@@ -247,7 +247,7 @@ impl Api {
 /// `body` as JSON; `url` is for the message.
 pub(crate) fn parse<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body).map_err(|error| {
-        let url = model::text::without_passwords(url).into_owned();
+        let url = crate::redact_urls(url).into_owned();
         ApiError::Failed { url, reason: format!("unexpected answer: {error}") }
     })
 }

@@ -46,7 +46,7 @@ impl Discovery {
 }
 
 impl Kind {
-    fn servers(&self) -> Vec<&str> {
+    pub(super) fn servers(&self) -> Vec<&str> {
         let server = match self {
             Self::Consul(kind) => &kind.server,
             Self::Docker(kind) => kind.host.expose(),

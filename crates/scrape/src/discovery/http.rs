@@ -53,7 +53,9 @@ impl HttpSource {
                 }
                 Err(error) => {
                     self.client.metrics().http_sd_failures.inc();
-                    let url = model::text::without_passwords(self.url.expose());
+                    let url = crate::redact_url(self.url.expose());
+                    let error = crate::Redactor::new([self.url.expose()], &crate::HttpConfig::default())
+                        .redact(&error);
                     tracing::error!(%url, %error, "unable to refresh target groups");
                 }
             }

@@ -208,6 +208,8 @@ impl RefreshedSource {
         self.api.forget().await;
         let mechanism = self.config.kind.name();
         self.shared.metrics.discovery.refresh_failures.get_or_create(&MechanismLabel { mechanism }).inc();
+        let error =
+            crate::Redactor::new(self.config.kind.servers(), &self.config.http).redact(&error.to_string());
         tracing::error!(%mechanism, %error, "unable to refresh target groups; those known stay");
     }
 }
