@@ -95,6 +95,7 @@ const WHOLE: &[Target] = &[
     target("peer_report", peers::report),
     target("peer_failure", peers::failure),
     target("raft", peers::raft),
+    target("remote_order", remote::fuzz),
     target("fragment", peers::fragment),
     large("partial", peers::partial),
 ];
