@@ -20,8 +20,8 @@ use model::{Failure, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use message::fuzz;
 pub(crate) use message::StatusRequest;
+pub use message::fuzz;
 pub(crate) use outstanding::Outstanding;
 use peer::Peer;
 pub(crate) use window::Summary;

@@ -17,6 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_FAILURE: Duration = Duration::from_millis(100);
 /// Between those retries.
 const RETRY: Duration = Duration::from_millis(500);
+/// For how long a node that does not know this protocol may just be starting.
+const STARTUP: Duration = Duration::from_secs(5);
 
 /// What came of a request to a node.
 pub(super) enum Response {
@@ -41,6 +43,7 @@ pub(super) struct Peer {
     pub(super) is_awaited: bool,
     /// Since when it has held this node up without progress although the receiver is up.
     pub(super) stuck_since: Option<Instant>,
+    unsupported_since: Option<Instant>,
     reconnecting: JoinSet<()>,
 }
 
@@ -78,9 +81,11 @@ impl Peer {
     }
 
     pub(super) fn update(&mut self, response: Response, peers: &Arc<dyn Peers>, node: NodeId) {
+        let since = self.unsupported_since.take().unwrap_or_else(Instant::now);
+        self.unsupported_since = matches!(response, Response::Unsupported).then_some(since);
         let mut status = match response {
             Response::Status(status) => status,
-            Response::Unsupported if self.status.session == 0 => Status::default(),
+            Response::Unsupported if since.elapsed() >= STARTUP => Status::default(),
             Response::Unsupported | Response::Failed { is_slow: false } => return self.is_down = true,
             Response::Failed { is_slow: true } => {
                 let peers = Arc::clone(peers);
