@@ -225,7 +225,8 @@ pub fn mock(respond: impl Fn(&str, &[u8]) -> (u16, String) + Send + Sync + 'stat
                 let mut reader = BufReader::new(stream.try_clone()?);
                 let mut head = String::new();
                 while reader.read_line(&mut head)? > 2 {}
-                let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+                let lower = head.to_ascii_lowercase();
+                let length = lower.lines().find_map(|line| line.strip_prefix("content-length: "));
                 let mut body = vec![0; length.map_or(Ok(0), str::parse)?];
                 reader.read_exact(&mut body)?;
                 let (status, text) = respond(&head, &body);

@@ -6,8 +6,6 @@ use anyhow::{Result, ensure};
 use tests::node::Node;
 use tests::sink::mock;
 
-use super::PATIENCE;
-
 /// Every secret below begins so.
 const SECRET: &str = "hush";
 
@@ -40,11 +38,11 @@ scrape_configs:
     let (file, data) = (folder.path().join("prometheus.yml"), folder.path().join("data"));
     std::fs::write(&file, config)?;
     let mut node = Node::start(&data, &[&format!("--config.file={}", file.display()), "--log.level=debug"])?;
-    node.eventually(PATIENCE, "all clients have failed", |node| {
-        let log = node.log().join("\n");
-        let lines = ["Cannot POST /w?t=xxxxx", "scrape failed", "/sd?x=xxxxx", "Cannot GET /eureka"];
-        Ok(lines.iter().all(|line| log.contains(line)).then_some(()))
-    })?;
+    for failure in ["Cannot POST /w?t=xxxxx", "scrape failed", "/sd?x=xxxxx", "Cannot GET /eureka"] {
+        if !node.log().iter().any(|line| line.contains(failure)) {
+            node.wait_for(failure)?;
+        }
+    }
     for (path, shown) in [
         ("/api/v1/status/config", "shown"),
         ("/api/v1/scrape_pools/config?scrapePool=j", "shown"),

@@ -74,7 +74,7 @@ fn markers_warnings_and_tenants_of_other_stores() -> Result<()> {
             ensure!(answer["warnings"] == json!([warning]) && answer["missingRegions"].is_null(), "{answer}");
         }
     }
-    let request = seen.lock().clone();
+    let request = seen.lock().to_ascii_lowercase();
     let tenants: Vec<&str> = request.lines().filter(|line| line.starts_with("x-scope-orgid")).collect();
     ensure!(tenants == ["x-scope-orgid: prod"] && request.contains("start=1.000"), "{request}");
     Ok(())
