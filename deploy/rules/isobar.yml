@@ -104,6 +104,18 @@ groups:
     annotations:
       summary: What {{ $labels.instance }} scrapes is not stored
       runbook_url: docs/runbooks.md#isobarscrapesnotstored
+  - alert: IsobarScrapesDropped
+    expr: increase(isobar_scrapes_dropped_total[15m]) > 0
+    labels: {severity: page}
+    annotations:
+      summary: "{{ $labels.instance }} dropped scrapes ({{ $labels.reason }})"
+      runbook_url: docs/runbooks.md#isobarscrapesdropped
+  - alert: IsobarRemoteWriteOrderLost
+    expr: increase(isobar_remote_queue_order_lost_total[15m]) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: "{{ $labels.remote_name }} may reject samples as out of order ({{ $labels.reason }})"
+      runbook_url: docs/runbooks.md#isobarremotewriteorderlost
   - alert: IsobarConfigurationNotLoaded
     expr: prometheus_config_last_reload_successful{job="isobar"} == 0 or isobar_web_config_last_reload_successful == 0
     for: 5m
