@@ -243,4 +243,6 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
 }
 
 #[cfg(test)]
+mod liveness_tests;
+#[cfg(test)]
 mod tests;

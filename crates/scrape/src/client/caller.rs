@@ -8,12 +8,16 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use http_body_util::BodyExt as _;
 use model::seam::Clock;
+use tokio::time::{Instant, timeout_at};
 
-use super::session::{Ask, AskError, Carrier, Session};
+use super::session::{Ask, AskError, Carrier, Credentials, Session};
 use super::{Common, Url, chain};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
 use crate::secret::Secret;
+
+/// How long [`Caller::deliver`] waits for a body once it has the status.
+const BODY_WAIT: Duration = Duration::from_secs(3);
 
 /// Sends requests with one configuration; connections are kept. To be shared in an `Arc`.
 pub struct Caller {
@@ -83,6 +87,22 @@ impl Caller {
     /// Sends a request and reads the answer. Redirects are followed as by Go's client: 307 and 308 send the body again, the
     /// others become a GET.
     pub async fn call(&self, call: Call<'_>) -> Result<Reply, CallError> {
+        self.exchange(call, false).await.map(|(reply, _)| reply)
+    }
+
+    /// As [`Caller::call`], for a request that must not be repeated once the server has accepted it: a body that breaks off or
+    /// stalls is cut short and is no error. Also returns the configured credentials that were sent, which the body may repeat.
+    pub async fn deliver(&self, call: Call<'_>) -> Result<(Reply, Vec<Secret>), CallError> {
+        let (reply, credentials) = self.exchange(call, true).await?;
+        let values = credentials.iter().flat_map(|credentials| credentials.0.values());
+        Ok((reply, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
+    }
+
+    async fn exchange(
+        &self,
+        call: Call<'_>,
+        status_suffices: bool,
+    ) -> Result<(Reply, Option<Credentials>), CallError> {
         let Call { method, url, headers, body, answer_limit, timeout } = call;
         let url = Url::parse(url.expose()).map_err(|reason| CallError {
             server: String::new(),
@@ -94,32 +114,39 @@ impl Caller {
         let is_sent =
             || carrier.lock().as_ref().is_some_and(|connection| connection.connection_metadata().is_some());
         let error = |url: &Url, reason: String| CallError { server: url.origin(), reason, sent: is_sent() };
-        let exchange = async {
-            let ask = Ask { method, url: &url, headers: &headers, body, connection: Some(&carrier) };
-            let response = self.session.ask(ask).await.map_err(|failed| match failed {
-                AskError::Client(failed) => error(&url, failed.to_string()),
-                AskError::Failed { url, reason } => error(&url, reason),
-            })?;
-            let (head, mut incoming) = response.into_parts();
-            let mut body = Vec::new();
-            while body.len() < answer_limit
-                && let Some(frame) = incoming.frame().await
+        let timed_out = || {
+            // An HTTP/2 connection outlives its requests: the retry must not go into one that may be dead.
+            if let Some(connection) = &*carrier.lock()
+                && let Some(connected) = &*connection.connection_metadata()
             {
-                let frame = match frame {
-                    Ok(frame) => frame,
-                    // What was asked for is done, though the answer breaks off.
-                    Err(_) if posts && head.status.is_success() => break,
-                    Err(failed) => return Err(error(&url, chain(&failed))),
-                };
-                if let Ok(data) = frame.into_data() {
+                connected.poison();
+            }
+            error(&url, format!("no answer within {timeout:?}"))
+        };
+        let deadline = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
+        let ask = Ask { method, url: &url, headers: &headers, body, connection: Some(&carrier) };
+        let response = timeout_at(deadline, self.session.ask(ask)).await.map_err(|_| timed_out())?;
+        let response = response.map_err(|failed| match failed {
+            AskError::Client(failed) => error(&url, failed.to_string()),
+            AskError::Failed { url, reason } => error(&url, reason),
+        })?;
+        let (mut head, mut incoming) = response.into_parts();
+        let deadline = if status_suffices { deadline.min(Instant::now() + BODY_WAIT) } else { deadline };
+        let mut body = Vec::new();
+        while body.len() < answer_limit {
+            match timeout_at(deadline, incoming.frame()).await {
+                Ok(Some(Ok(frame))) => {
+                    let data = frame.into_data().unwrap_or_default();
                     body.extend_from_slice(&data[..data.len().min(answer_limit - body.len())]);
                 }
+                Ok(None) => break,
+                _ if status_suffices => break,
+                // What was asked for is done, though the answer breaks off.
+                Ok(Some(Err(_))) if posts && head.status.is_success() => break,
+                Ok(Some(Err(failed))) => return Err(error(&url, chain(&failed))),
+                Err(_) => return Err(timed_out()),
             }
-            Ok(Reply { status: head.status.as_u16(), headers: head.headers, body })
-        };
-        match tokio::time::timeout(timeout, exchange).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(error(&url, format!("no answer within {:?}", timeout))),
         }
+        Ok((Reply { status: head.status.as_u16(), headers: head.headers, body }, head.extensions.remove()))
     }
 }

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -35,6 +36,13 @@ pub(crate) type HttpsConnector = hyper_rustls::HttpsConnector<Connector>;
 /// The most bytes of a proxy's answer to CONNECT.
 const MAX_CONNECT_ANSWER: usize = 16 << 10;
 
+/// The time to connect, shared by the addresses of a name: one that drops packets must not use up a request's time.
+const CONNECT: Duration = Duration::from_secs(30);
+/// Idle time before the first TCP keepalive probe, and between probes, as in Go.
+const KEEPALIVE: Duration = Duration::from_secs(15);
+/// A connection is closed when data or probes stay unacknowledged for this long; the kernel would retransmit for 15 minutes.
+const UNACKNOWLEDGED: Duration = Duration::from_secs(90);
+
 /// The connector of a client.
 pub(crate) fn connector(
     config: &HttpConfig,
@@ -44,6 +52,10 @@ pub(crate) fn connector(
     let mut http = HttpConnector::new_with_resolver(Resolver::new(config.any_address));
     http.enforce_http(false);
     http.set_nodelay(true);
+    http.set_connect_timeout(Some(CONNECT));
+    http.set_keepalive(Some(KEEPALIVE));
+    http.set_keepalive_interval(Some(KEEPALIVE));
+    http.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
     let server_name = match config.tls.server_name.as_str() {
         "" => None,
         name => Some(

@@ -53,6 +53,10 @@ pub(crate) struct Ask<'a> {
 /// The connection that carries a request, once there is one.
 pub(crate) type Carrier = Mutex<Option<CaptureConnection>>;
 
+/// In the extensions of a response: the headers with credentials that its request had.
+#[derive(Clone)]
+pub(super) struct Credentials(pub(super) HeaderMap);
+
 /// Why there is no answer.
 #[derive(Debug)]
 pub(crate) enum AskError {
@@ -100,7 +104,7 @@ impl Session {
     /// The head of the answer, after redirects.
     pub(crate) async fn ask(&self, ask: Ask<'_>) -> Result<Response<Incoming>, AskError> {
         let ready = self.ready().await?;
-        let private = self.private_headers(&ready, ask.url).await?;
+        let mut private = self.private_headers(&ready, ask.url).await?;
         let Ask { mut method, url: origin, headers, mut body, connection } = ask;
         let mut headers = headers.to_vec();
         let mut url = origin.clone();
@@ -120,11 +124,15 @@ impl Session {
             if let Some(carrier) = connection {
                 *carrier.lock() = Some(capture_connection(&mut request));
             }
-            let response = ready.transport.send(&url, request).await.map_err(|error| match error {
+            let mut response = ready.transport.send(&url, request).await.map_err(|error| match error {
                 SendError::Client(error) => AskError::Client(error),
                 SendError::Failed(reason) => failed(reason),
             })?;
-            let Some(location) = self.redirect(&response) else { return Ok(response) };
+            let Some(location) = self.redirect(&response) else {
+                ready.transport.add_proxy_headers(&url, &mut private);
+                response.extensions_mut().insert(Credentials(private));
+                return Ok(response);
+            };
             let next = url.join(&location).map_err(failed)?;
             may_follow(origin, &next).map_err(failed)?;
             if response.status().as_u16() < 307 && method != Method::HEAD {

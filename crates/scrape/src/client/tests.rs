@@ -23,13 +23,13 @@ fn shared(clock: &Arc<ManualClock>) -> Shared {
     }
 }
 
-fn config(change: impl FnOnce(&mut HttpConfig)) -> HttpConfig {
+pub(super) fn config(change: impl FnOnce(&mut HttpConfig)) -> HttpConfig {
     let mut config = HttpConfig::default();
     change(&mut config);
     config
 }
 
-fn client(config: &HttpConfig) -> HttpClient {
+pub(super) fn client(config: &HttpConfig) -> HttpClient {
     HttpClient::new(config, &shared(&Arc::new(ManualClock::new(0))))
 }
 

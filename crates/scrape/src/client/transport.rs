@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Extensions, Method, Request, Response};
+use http::{Extensions, HeaderMap, Method, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::client::legacy;
@@ -19,6 +19,9 @@ use crate::error::ClientError;
 
 /// Connections that nobody used for so long are closed.
 const IDLE: Duration = Duration::from_secs(300);
+/// An HTTP/2 connection is pinged after the first of these without a frame, and closed after the second without a response.
+/// All requests to a server share it, and a load balancer that hangs still acknowledges TCP segments.
+const PING: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
 /// Headers of an answer. Go bounds their bytes only; the library's own bound of 100 is one that exporters reach.
 const MAX_HEADERS: usize = 2_000;
 
@@ -57,9 +60,7 @@ impl Transport {
         url: &Url,
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, SendError> {
-        if let Some(proxy) = &self.proxy {
-            proxy.add_headers(url, request.headers_mut());
-        }
+        self.add_proxy_headers(url, request.headers_mut());
         let client = self.client().await.map_err(SendError::Client)?;
         let repeatable = matches!(*request.method(), Method::GET | Method::HEAD);
         loop {
@@ -77,6 +78,13 @@ impl Transport {
         }
     }
 
+    /// Adds the credentials for the proxy that forwards requests to `url`, if any.
+    pub(super) fn add_proxy_headers(&self, url: &Url, headers: &mut HeaderMap) {
+        if let Some(proxy) = &self.proxy {
+            proxy.add_headers(url, headers);
+        }
+    }
+
     /// The client with the present content of the TLS files.
     async fn client(&self) -> Result<Client, ClientError> {
         let now = self.common.clock.monotonic();
@@ -90,6 +98,9 @@ fn build(config: &HttpConfig, proxy: Option<Proxy>, files: &tls::Files) -> Resul
         .pool_idle_timeout(IDLE)
         .pool_timer(TokioTimer::new())
         .timer(TokioTimer::new())
+        .http2_keep_alive_interval(PING.0)
+        .http2_keep_alive_timeout(PING.1)
+        .http2_keep_alive_while_idle(true)
         // Heads as Go writes and reads them: embedded servers know no others.
         .http1_title_case_headers(true)
         .http1_max_headers(MAX_HEADERS)

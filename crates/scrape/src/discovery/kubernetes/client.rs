@@ -16,8 +16,7 @@ use super::super::api::{Api, ApiError, Request, escape, parse};
 
 /// Objects asked for at a time.
 const PAGE: usize = 500;
-/// How long the server keeps a watch open, seconds; then another is opened. A connection that died without a word is
-/// noticed by the same time.
+/// How long the server keeps a watch open, seconds; then another is opened.
 const WATCH: u64 = 240;
 /// The most bytes of an event. The server's store takes objects of 1.5 MB.
 const MAX_EVENT: usize = 32 << 20;
