@@ -15,6 +15,11 @@ use crate::config::{Email, Http};
 use crate::md5;
 use crate::notify::{Mail, Verdict};
 
+/// The time to connect to one of the server's addresses before the next is tried.
+const CONNECT: Duration = Duration::from_secs(30);
+/// How long the response to `QUIT` is waited for.
+const QUIT: Duration = Duration::from_secs(1);
+
 /// Why a mail was not sent.
 enum Fault {
     /// What the server said, or that it said nothing; and whether the mail was under way.
@@ -34,8 +39,12 @@ impl From<smtp::Error> for Fault {
 pub(crate) async fn send(email: &Email, tls: &Http, mail: &Mail, timeout: Duration) -> (Verdict, bool) {
     let (host, port) = &email.smarthost;
     let said = |error: &dyn std::fmt::Display| format!("{host}:{port}: {error}");
-    match tokio::time::timeout(timeout, talk(email, tls, mail, timeout)).await {
-        Ok(Ok(())) => (Verdict::Done, false),
+    match tokio::time::timeout(timeout, talk(email, tls, mail)).await {
+        Ok(Ok(mut server)) => {
+            // It has the mail, whatever becomes of the farewell.
+            let _ = tokio::time::timeout(QUIT, server.quit()).await;
+            (Verdict::Done, false)
+        }
         Ok(Err(Fault::Setting(error))) => (Verdict::Failed(error), false),
         Ok(Err(Fault::Smtp(error, _))) if error.is_permanent() => {
             (Verdict::Failed(said(&chain(&error))), false)
@@ -51,7 +60,8 @@ pub(crate) async fn send(email: &Email, tls: &Http, mail: &Mail, timeout: Durati
     }
 }
 
-async fn talk(email: &Email, tls: &Http, mail: &Mail, timeout: Duration) -> Result<(), Fault> {
+/// Returns the connection once the server has accepted the mail.
+async fn talk(email: &Email, tls: &Http, mail: &Mail) -> Result<AsyncSmtpConnection, Fault> {
     let (host, port) = (email.smarthost.0.clone(), email.smarthost.1);
     let hello = ClientId::Domain(email.hello.clone());
     let implicit = email.implicit_tls.unwrap_or(port == 465);
@@ -66,7 +76,7 @@ async fn talk(email: &Email, tls: &Http, mail: &Mail, timeout: Duration) -> Resu
     };
     let (first, later) = if implicit { (parameters, None) } else { (None, parameters) };
     let place = (host.as_str(), port);
-    let mut server = AsyncSmtpConnection::connect_tokio1(place, Some(timeout), &hello, first, None).await?;
+    let mut server = AsyncSmtpConnection::connect_tokio1(place, Some(CONNECT), &hello, first, None).await?;
     if let Some(parameters) = later {
         server.starttls(parameters, &hello).await?;
     }
@@ -75,9 +85,7 @@ async fn talk(email: &Email, tls: &Http, mail: &Mail, timeout: Duration) -> Resu
     }
     let sent = server.send(mail.0.envelope(), &mail.0.formatted()).await;
     sent.map_err(|error| Fault::Smtp(error, true))?;
-    // It has the mail, whatever becomes of the farewell.
-    let _ = server.quit().await;
-    Ok(())
+    Ok(server)
 }
 
 /// Says who we are by the first way that the server offers and for which there is a secret.

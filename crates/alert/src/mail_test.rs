@@ -30,6 +30,7 @@ async fn sent(settings: &str, ways: &str, verdict: &'static str) -> (Vec<String>
                 "AUTH" if line == "AUTH LOGIN" => "334 VXNlcm5hbWU6\r\n",
                 "dGlt" => "334 UGFzc3dvcmQ6\r\n",
                 "DATA" => "354 go on\r\n",
+                "QUIT" if verdict.contains("hangs") => "",
                 "QUIT" => "221 bye\r\n",
                 "MAIL" | "RCPT" => "250 ok\r\n",
                 _ => "235 welcome\r\n",
@@ -45,7 +46,7 @@ async fn sent(settings: &str, ways: &str, verdict: &'static str) -> (Vec<String>
         told
     });
     let text = format!(
-        "route: {{receiver: a}}\nreceivers: [{{name: a, email_configs: [{{to: a@x.org, from: b@x.org, \
+        "route: {{receiver: a}}\nreceivers: [{{name: a, email_configs: [{{to: ', a@x.org (A), a@x.org,', from: b@x.org, \
          smarthost: 'localhost:{port}', require_tls: false, hello: me, {settings}}}]}}]"
     );
     let config = Config::parse(&text, Path::new("")).unwrap();
@@ -86,4 +87,22 @@ async fn what_a_server_says_of_a_mail_decides_what_comes_next() {
     );
     let (_, outcome) = sent("", "PLAIN", "550 never\r\n").await;
     assert!(matches!(&outcome, (Verdict::Failed(error), false) if error.contains("never")), "{outcome:?}");
+}
+
+#[tokio::test]
+async fn headers_do_not_change_the_envelope() {
+    for headers in
+        ["to: 'Ops <c@x.org>'", "To: 'nobody:;'", "From: c@x.org", "From: Ops", "Cc: c@x.org", "Bcc: c@x.org"]
+    {
+        let (told, outcome) = sent(&format!("headers: {{{headers}}}"), "PLAIN", "250 ok\r\n").await;
+        let envelope: Vec<_> = told.iter().filter(|line| line.contains(":<")).collect();
+        assert_eq!(envelope, ["MAIL FROM:<b@x.org>", "RCPT TO:<a@x.org>"], "{headers}");
+        assert_eq!(outcome, (Verdict::Done, false));
+    }
+}
+
+#[tokio::test]
+async fn an_accepted_mail_is_delivered_though_quit_gets_no_response() {
+    let (told, outcome) = sent("", "PLAIN", "250 hangs next\r\n").await;
+    assert_eq!((told.last().unwrap().as_str(), outcome), ("QUIT", (Verdict::Done, false)));
 }

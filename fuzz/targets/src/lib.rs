@@ -83,6 +83,7 @@ const WHOLE: &[Target] = &[
     target("json_text", product::json_text),
     large("config", product::config),
     large("web_config", product::web_config),
+    target("email_addresses", product::email_addresses),
     target("page", stored::page),
     target("index", stored::index),
     target("entry", stored::entry),

@@ -96,3 +96,16 @@ pub(crate) fn web_config(data: &[u8]) {
         let _ = server::config::load_web(file.path());
     }
 }
+
+/// Lists of email addresses: what is accepted cannot break an SMTP command or a header, and parses to itself.
+pub(crate) fn email_addresses(data: &[u8]) {
+    for address in alert::parse_addresses(&String::from_utf8_lossy(data)).unwrap_or_default() {
+        let text = format!("{}@{}", address.local, address.domain);
+        assert!(
+            !text.contains(['\r', '\n', '\0']) && !address.name.contains(['\r', '\n', '\0']),
+            "{address:?}"
+        );
+        let bare = alert::EmailAddress { name: String::new(), ..address };
+        assert_eq!(alert::parse_addresses(&text), Ok(vec![bare]));
+    }
+}

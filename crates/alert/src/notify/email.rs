@@ -1,11 +1,14 @@
 //! Mail: a text and a page, as one message.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
-use lettre::message::header::{HeaderName, HeaderValue};
-use lettre::message::{Mailboxes, Message, MultiPart, SinglePart};
+use lettre::address::{Address, Envelope};
+use lettre::message::header::{self, HeaderName, HeaderValue};
+use lettre::message::{Mailbox, Mailboxes, Message, MultiPart, SinglePart};
 
 use super::MessageContext;
+use crate::address::{EmailAddress, parse_addresses};
 use crate::config::{Email, EmailThreading};
 
 /// A mail, ready to be sent.
@@ -29,21 +32,27 @@ pub(super) fn build(email: &Email, ask: &MessageContext<'_>) -> Result<Mail, Str
     let text = |key: &str| {
         ask.texts.text(email.texts.get(key)).map_err(|error| format!("execute {key} template: {error}"))
     };
-    let addresses = |key: &str| -> Result<Mailboxes, String> {
-        text(key)?.parse().map_err(|error| format!("parse '{key}' addresses: {error}"))
+    let addresses = |key: &str| -> Result<Vec<Mailbox>, String> {
+        let list =
+            parse_addresses(&text(key)?).map_err(|error| format!("parse '{key}' addresses: {error}"))?;
+        Ok(list.into_iter().map(mailbox).collect())
     };
-    let from: Vec<_> = addresses("from")?.into_iter().collect();
+    let (from, to) = (addresses("from")?, addresses("to")?);
     let [from] = from.as_slice() else {
         return Err(format!("must be exactly one 'from' address (got: {})", from.len()));
     };
+    // A list that is built from the alerts' labels names an address once for each alert.
+    let mut seen = BTreeSet::new();
+    let to: Vec<Mailbox> = to.into_iter().filter(|to| seen.insert(to.email.clone())).collect();
+    let envelope = Envelope::new(Some(from.email.clone()), to.iter().map(|to| to.email.clone()).collect());
     let mut builder = Message::builder()
-        .from(from.clone())
+        .envelope(envelope.map_err(|_| "parse 'to' addresses: no address")?)
+        // The builder insists on a `From` that its own, narrower parser accepts: the real one is set afterwards.
+        .from(Address::new_dangerous("isobar", "localhost").into())
+        .header(header::To::from(Mailboxes::from_iter(to)))
         .date(UNIX_EPOCH + Duration::from_millis(ask.told.now.unsigned_abs()))
         // The same for each try, so that servers can tell that they have had it.
         .message_id(Some(format!("<{}@{}>", ask.idempotency_key, from.email.domain())));
-    for to in addresses("to")? {
-        builder = builder.to(to);
-    }
     if email.threading != EmailThreading::Off {
         let day = golang::Time::from_ms(ask.told.now).format("2006-01-02");
         let day = if email.threading == EmailThreading::Daily { day } else { String::new() };
@@ -60,7 +69,9 @@ pub(super) fn build(email: &Email, ask: &MessageContext<'_>) -> Result<Mail, Str
             .map_err(|error| format!("execute {} header template: {error}", golang::quote(name)))
     };
     builder = builder.subject(header("Subject", subject)?);
-    for (name, template) in email.headers.iter().filter(|(name, _)| *name != "Subject") {
+    for (name, template) in
+        email.headers.iter().filter(|(name, _)| !matches!(name.as_str(), "Subject" | "From"))
+    {
         let value = header(name, template)?;
         let name = HeaderName::new_from_ascii(name.clone())
             .map_err(|_| format!("{} is no header name", golang::quote(name)))?;
@@ -77,5 +88,18 @@ pub(super) fn build(email: &Email, ask: &MessageContext<'_>) -> Result<Mail, Str
     if !page.is_empty() {
         parts = parts.singlepart(SinglePart::html(page));
     }
-    builder.multipart(parts).map(Mail).map_err(|error| error.to_string())
+    let mut message = builder.multipart(parts).map_err(|error| error.to_string())?;
+    match email.headers.get("From") {
+        Some(template) => {
+            let name = HeaderName::new_from_ascii_str("From");
+            message.headers_mut().insert_raw(HeaderValue::new(name, header("From", template)?));
+        }
+        None => message.headers_mut().set(header::From::from(Mailboxes::from(from.clone()))),
+    }
+    Ok(Mail(message))
+}
+
+fn mailbox(EmailAddress { name, local, domain }: EmailAddress) -> Mailbox {
+    // Checked by our parser, which accepts addresses that the library's does not.
+    Mailbox::new(Some(name).filter(|name| !name.is_empty()), Address::new_dangerous(local, domain))
 }
