@@ -11,11 +11,12 @@ use crate::data::TemplateData;
 use crate::mail;
 use crate::memory::{Proven, Right};
 use crate::notify::{Message, Reply, Request, Verdict, build, judge, named};
+use crate::redact::Redactor;
 use crate::state::Notification;
 use crate::templates::Texts;
 
-/// The most time for an attempt whose configuration names none.
-const ATTEMPT: Duration = Duration::from_secs(30);
+/// How much longer than its timeout the transport may take: it may hold a status by then.
+const OVERRUN: Duration = Duration::from_secs(1);
 /// Pauses between attempts grow from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
@@ -51,10 +52,28 @@ pub(crate) struct Outcome {
     pub(crate) error: Option<String>,
     /// It may have arrived in spite of the error.
     pub(crate) unclear: bool,
+    /// The service accepted it, and the error is only about the body of the response.
+    pub(crate) accepted: bool,
     /// Nobody will know: the node does the alerting no longer, or stopped meanwhile.
     pub(crate) abandoned: bool,
     /// By what the service knows the message, where it says so.
     pub(crate) message: String,
+}
+
+impl Outcome {
+    /// Whether the service has the notification.
+    pub(crate) fn is_delivered(&self) -> bool {
+        self.error.is_none() || self.accepted
+    }
+}
+
+/// A notification between its attempts.
+struct Progress {
+    /// What is still to be sent.
+    message: Message,
+    /// By what the service knows the message.
+    name: String,
+    redactor: Redactor,
 }
 
 /// How a notification is delivered.
@@ -87,11 +106,11 @@ impl Courier {
     /// Delivers a notification, with as many attempts as it takes and there is time for.
     pub(crate) async fn deliver(&self, errand: &Errand<'_>) -> Outcome {
         let failed = |attempts, error: String| Outcome { attempts, error: Some(error), ..Outcome::default() };
-        let message = match self.build(errand).await {
-            Ok(message) => message,
+        let mut progress = match self.build(errand).await {
+            Ok(progress) => progress,
             Err(error) => return failed(0, error),
         };
-        let (mut pause, mut attempts, mut name) = (PAUSES.0, 0, String::new());
+        let (mut pause, mut attempts) = (PAUSES.0, 0);
         loop {
             let (verdict, unclear) = match self.memory.right().await {
                 Right::Lost => {
@@ -105,17 +124,21 @@ impl Courier {
                 Right::Held | Right::Unknown => {
                     attempts += 1;
                     tokio::select! {
-                        attempt = self.attempt(errand, message.clone(), &mut name) => attempt,
+                        attempt = self.attempt(errand, &mut progress) => attempt,
                         () = self.abandoned(errand.over) => {
                             return Outcome { unclear: true, abandoned: true, ..failed(attempts, "the node stopped".into()) };
                         }
                     }
                 }
             };
+            let redact = |error: String| progress.redactor.redact(&error);
             let (after, error) = match verdict {
-                Verdict::Done => return Outcome { attempts, message: name, ..Outcome::default() },
-                Verdict::Failed(error) => return Outcome { unclear, ..failed(attempts, error) },
-                Verdict::Again(after, error) => (after, error),
+                Verdict::Done => return Outcome { attempts, message: progress.name, ..Outcome::default() },
+                Verdict::Unconfirmed(error) => {
+                    return Outcome { accepted: true, ..failed(attempts, redact(error)) };
+                }
+                Verdict::Failed(error) => return Outcome { unclear, ..failed(attempts, redact(error)) },
+                Verdict::Again(after, error) => (after, redact(error)),
             };
             if unclear && errand.once {
                 return Outcome { unclear, ..failed(attempts, error) };
@@ -123,7 +146,7 @@ impl Courier {
             if attempts == 1 {
                 tracing::warn!(receiver = %errand.receiver, integration = %errand.integration.name, %error, "a notification was not taken, it is tried again");
             }
-            let wait = after.map_or(pause, |ms| Duration::from_millis(ms.unsigned_abs()));
+            let wait = pause.max(Duration::from_millis(after.unwrap_or(0).max(0).unsigned_abs()));
             if wait >= self.left(errand) {
                 return Outcome { unclear, ..failed(attempts, format!("{error} ({attempts} attempts)")) };
             }
@@ -155,7 +178,7 @@ impl Courier {
     }
 
     /// Renders the texts on a thread of its own: that may take a while, and secrets are read from files.
-    async fn build(&self, errand: &Errand<'_>) -> Result<Message, String> {
+    async fn build(&self, errand: &Errand<'_>) -> Result<Progress, String> {
         let (notification, integration) = (errand.notification.clone(), errand.integration.clone());
         let (texts, receiver) = (Arc::clone(errand.texts), errand.receiver.to_owned());
         let external_url = self.external_url.clone();
@@ -173,15 +196,17 @@ impl Courier {
             };
             let route_labels = texts.route_labels(&told)?;
             told.route_labels = &route_labels;
-            build(&integration, &told, &notification.key.group, &texts)
+            let message = build(&integration, &told, &notification.key.group, &texts)?;
+            Ok(Progress { message, name: String::new(), redactor: Redactor::of(&integration.service) })
         };
         tokio::task::spawn_blocking(work).await.map_err(|error| format!("rendering failed: {error}"))?
     }
 
-    /// Says all that there is to say, once. `name` becomes that by which the service knows the message.
-    async fn attempt(&self, errand: &Errand<'_>, mut message: Message, name: &mut String) -> Attempt {
+    /// Says all that there is to say, once.
+    async fn attempt(&self, errand: &Errand<'_>, progress: &mut Progress) -> Attempt {
+        let mut message = progress.message.clone();
         let integration = errand.integration;
-        let most = integration.timeout.map_or(ATTEMPT, |ms| Duration::from_millis(ms.unsigned_abs()));
+        let most = integration.timeout.map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
         let timeout = most.min(self.left(errand)).max(Duration::from_secs(1));
         if let (Message::Mail(mail), Service::Email(email)) = (&message, &integration.service) {
             return mail::send(email, &integration.http, mail, timeout).await;
@@ -193,9 +218,10 @@ impl Courier {
                 Ok(None) => return (Verdict::Done, false),
                 Err(verdict) => return (verdict, false),
             };
+            progress.redactor.add_request(&request);
             // Whatever the transport does.
             let sent = self.transport.send(&integration.http, &request, timeout);
-            let reply = match tokio::time::timeout(timeout, sent).await {
+            let reply = match tokio::time::timeout(timeout + OVERRUN, sent).await {
                 Ok(Ok(reply)) => reply,
                 Ok(Err(error)) => return (Verdict::Again(None, error.reason), error.sent),
                 Err(_) => {
@@ -203,9 +229,14 @@ impl Courier {
                     return (Verdict::Again(None, error), true);
                 }
             };
+            reply.credentials.iter().for_each(|value| progress.redactor.add_header(value.expose()));
             match judge(&integration.service, &reply) {
                 Verdict::Done => {
-                    *name = named(&integration.service, &reply);
+                    progress.name = named(&integration.service, &reply);
+                    if matches!(message, Message::Http(_)) {
+                        // A request that was accepted is not repeated when a later one fails.
+                        progress.message = message.clone();
+                    }
                     answer = Some(reply);
                 }
                 other => return (other, false),

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Integration, STAND_IN};
 use crate::deliver::{Errand, Outcome};
-use crate::manager::{Loaded, Shared};
+use crate::dispatch::{Loaded, Shared};
 use crate::metrics::IntegrationLabel;
 use crate::state::{Delivery, Notification};
 
@@ -32,7 +32,7 @@ impl Stands {
 
 /// Has a notification delivered and writes down what became of it. `written` says whether it is safe that it is being sent.
 pub(crate) async fn tell(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     loaded: &Loaded,
     notification: &Notification,
     written: bool,
@@ -65,8 +65,8 @@ pub(crate) async fn tell(
         // Whoever does the alerting next finds that it may have been sent.
         return;
     }
-    let mut delivered = outcome.error.is_none();
-    note(shared, notification, name, "", &outcome, over);
+    let mut delivered = outcome.is_delivered();
+    note(shared, notification, name, "", &outcome, over).await;
     if !delivered && !others.is_empty() {
         let instead = || tell_others(shared, loaded, notification, others, over);
         delivered = *shared.stands.of(notification).get_or_init(instead).await;
@@ -74,7 +74,7 @@ pub(crate) async fn tell(
     // One that may have arrived counts as told where nobody is to be told twice.
     delivered |= once && outcome.unclear;
     {
-        let mut core = shared.core.lock();
+        let mut core = shared.core.lock().await;
         if over.is_cancelled() {
             return;
         }
@@ -117,8 +117,8 @@ async fn tell_others(
                     over,
                 };
                 let outcome = deliver(shared, &errand).await;
-                note(shared, notification, name, &integration.name, &outcome, over);
-                outcome.error.is_none()
+                note(shared, notification, name, &integration.name, &outcome, over).await;
+                outcome.is_delivered()
             }
         };
         let told = futures::future::join_all(receiver.integrations.iter().map(tell)).await;
@@ -146,7 +146,7 @@ async fn deliver(shared: &Shared, errand: &Errand<'_>) -> Outcome {
 }
 
 /// Says in the log and the journal what became of it. `stand_in` is the integration of a receiver that was told instead.
-fn note(
+async fn note(
     shared: &Shared,
     notification: &Notification,
     receiver: &str,
@@ -163,6 +163,9 @@ fn note(
     let (integration, group, alerts) = (&key.integration, &key.group, notification.alerts.len());
     match &outcome.error {
         None => tracing::debug!(%receiver, %integration, %group, alerts, attempts = outcome.attempts, "told"),
+        Some(error) if outcome.accepted => {
+            tracing::warn!(%receiver, %integration, %group, alerts, %error, "a notification was accepted but not confirmed; it is not sent again");
+        }
         Some(error) => {
             tracing::error!(%receiver, %integration, %group, alerts, %error, "a notification was not delivered");
         }
@@ -179,7 +182,7 @@ fn note(
         key,
         instead_of,
     };
-    let mut core = shared.core.lock();
+    let mut core = shared.core.lock().await;
     if !over.is_cancelled() {
         core.state.note(delivery);
     }

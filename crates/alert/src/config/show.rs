@@ -32,7 +32,7 @@ pub(super) fn masked(root: &Node) -> String {
     if let Kind::Map(pairs) = &root.kind {
         push_map(&mut out, pairs, 0, &mut Vec::new());
     }
-    out
+    model::text::without_passwords(&out).into_owned()
 }
 
 fn push_map<'n>(out: &mut String, pairs: &'n [(Node, Node)], indent: usize, parents: &mut Vec<&'n str>) {

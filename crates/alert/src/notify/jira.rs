@@ -140,6 +140,10 @@ impl Talk {
                 self.at = Step::Found;
                 Ok(Some(self.search.clone()))
             }
+            // Taking this for "no issue" would create a second one.
+            Step::Found if json.entries().is_none() => {
+                Err(Verdict::Again(None, "the response to the search for the issue is not JSON".into()))
+            }
             Step::Found => {
                 let Some(issue) = first("issues", &|_| true) else {
                     // Of what is over before there was an issue there is nothing to say.

@@ -90,16 +90,20 @@ pub struct Reply {
     pub retry_after: String,
     /// The first [`MAX_REPLY`] bytes of the body.
     pub body: Vec<u8>,
+    /// The credentials that the transport added to the request: the body may repeat them.
+    pub credentials: Vec<Secret>,
 }
 
-/// More of an answer is not read.
-pub const MAX_REPLY: usize = 64 << 10;
+/// More of an answer is not read. Slack repeats the message in it, at six bytes a character.
+pub const MAX_REPLY: usize = 1 << 20;
 
 /// What to do after an answer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     /// It was taken.
     Done,
+    /// The status is 2xx, and the body neither confirms nor rejects it. Sending it again could duplicate it.
+    Unconfirmed(String),
     /// Try again, after so many ms if the service says so.
     Again(Option<i64>, String),
     /// Trying again would change nothing.
@@ -201,18 +205,19 @@ pub(crate) fn named(service: &Service, reply: &Reply) -> String {
 }
 
 impl Reply {
-    /// The start of the body on one line, for messages.
+    /// The body, for errors. They are shortened only after redaction, which might miss a secret that is cut in two.
     fn text(&self) -> String {
-        let text = String::from_utf8_lossy(&self.body);
-        let words: Vec<&str> = text.split_whitespace().collect();
-        truncated(&words.join(" "), 300)
+        String::from_utf8_lossy(&self.body).trim().to_owned()
+    }
+
+    /// The verdict on a 2xx response that is not what the service documents.
+    fn unconfirmed(&self) -> Verdict {
+        Verdict::Unconfirmed(format!("unexpected response with status code {}: {}", self.status, self.text()))
     }
 
     /// The body as JSON.
     fn json(&self) -> Value {
-        // YAML reads JSON.
-        let text = String::from_utf8_lossy(&self.body);
-        golang::yaml::parse(&text).map(|node| node.to_value()).unwrap_or_default()
+        serde_json::from_str(&String::from_utf8_lossy(&self.body)).map(value_of).unwrap_or_default()
     }
 
     /// What the body names as wrong, where it is JSON with `message`, `error` and a list of `errors`.
@@ -225,6 +230,22 @@ impl Reply {
         let parts = [text("message"), text("error"), Some(errors.join(", "))];
         let parts: Vec<String> = parts.into_iter().flatten().filter(|part| !part.is_empty()).collect();
         parts.join(": ")
+    }
+}
+
+fn value_of(json: serde_json::Value) -> Value {
+    use serde_json::Value as Json;
+    match json {
+        Json::Null => Value::Nil,
+        Json::Bool(value) => Value::Bool(value),
+        Json::Number(n) => {
+            n.as_i64().map_or_else(|| Value::Float(n.as_f64().unwrap_or_default()), Value::Int)
+        }
+        Json::String(text) => text.into(),
+        Json::Array(items) => Value::any_list(items.into_iter().map(value_of).collect()),
+        Json::Object(map) => {
+            Value::any_map(map.into_iter().map(|(key, value)| (key, value_of(value))).collect())
+        }
     }
 }
 
@@ -244,7 +265,7 @@ fn by_status(reply: &Reply, details: &str) -> Verdict {
 }
 
 /// At most `limit` characters; an ellipsis stands for what is missing.
-fn truncated(text: &str, limit: usize) -> String {
+pub(crate) fn truncated(text: &str, limit: usize) -> String {
     match text.char_indices().nth(limit) {
         None => text.to_owned(),
         Some(_) => text.chars().take(limit - 1).chain(['…']).collect(),

@@ -61,14 +61,11 @@ pub(super) fn judge(reply: &Reply) -> Verdict {
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     match (by_status(reply, &reply.text()), field("success")) {
         (Verdict::Done, Some(Value::Bool(true))) => Verdict::Done,
-        (Verdict::Done, Some(_)) => {
+        (Verdict::Done, Some(Value::Bool(false))) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
             Verdict::Failed(format!("error response from Rocketchat: {error}"))
         }
-        (Verdict::Done, None) => {
-            let text = golang::quote(&reply.text());
-            Verdict::Again(None, format!("could not unmarshal JSON response {text}"))
-        }
+        (Verdict::Done, _) => reply.unconfirmed(),
         (other, _) => other,
     }
 }

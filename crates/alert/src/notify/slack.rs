@@ -120,17 +120,14 @@ pub(super) fn judge(reply: &Reply) -> Verdict {
         Verdict::Done => {}
         other => return other,
     }
-    if !reply.content_type.starts_with("application/json") {
-        return match reply.body.as_slice() {
-            b"ok" => Verdict::Done,
-            _ => Verdict::Failed(format!("received an error response from Slack: {}", reply.text())),
-        };
+    if reply.body.trim_ascii() == b"ok" {
+        return Verdict::Done;
     }
     let json = reply.json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     match field("ok") {
         Some(Value::Bool(true)) => Verdict::Done,
-        Some(_) => {
+        Some(Value::Bool(false)) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
             match error {
                 "ratelimited" | "rate_limited" => {
@@ -139,10 +136,7 @@ pub(super) fn judge(reply: &Reply) -> Verdict {
                 _ => Verdict::Failed(format!("error response from Slack: {error}")),
             }
         }
-        None => Verdict::Again(
-            None,
-            format!("could not unmarshal JSON response {}", golang::quote(&reply.text())),
-        ),
+        _ => reply.unconfirmed(),
     }
 }
 

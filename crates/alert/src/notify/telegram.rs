@@ -60,8 +60,11 @@ pub(super) fn judge(reply: &Reply) -> Verdict {
     let json = reply.json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     let description = field("description").and_then(Value::as_text).unwrap_or_default().to_owned();
-    if reply.status == 200 && !matches!(field("ok"), Some(Value::Bool(true))) {
-        return Verdict::Failed(format!("telegram: {description}"));
+    match (reply.status, field("ok")) {
+        (200, Some(Value::Bool(true))) => return Verdict::Done,
+        (200, Some(Value::Bool(false))) => return Verdict::Failed(format!("telegram: {description}")),
+        (200, _) => return reply.unconfirmed(),
+        _ => {}
     }
     let after = field("parameters").and_then(Value::entries).and_then(|entries| entries.get("retry_after"));
     match (by_status(reply, &description), after) {

@@ -25,6 +25,7 @@ pub(crate) fn alert(summary: &str, ends_at: i64) -> Alert {
         ends_at,
         updated_at: NOW,
         timeout: false,
+        expiry: crate::Expiry::Unknown,
         generator_url: "http://prom/graph?g0.expr=up".into(),
     }
 }
@@ -77,7 +78,7 @@ pub(super) fn one(receiver: &str, alerts: &[Alert]) -> (Service, Request, Json) 
 
 pub(super) fn reply(status: u16, body: &str) -> Reply {
     let content_type = if body.starts_with('{') { "application/json; charset=utf-8" } else { "text/plain" };
-    Reply { status, content_type: content_type.into(), retry_after: String::new(), body: body.into() }
+    Reply { status, content_type: content_type.into(), body: body.into(), ..Reply::default() }
 }
 
 pub(super) fn length(json: &Json) -> usize {
@@ -143,7 +144,10 @@ fn slack_within_its_limits() {
             reply(200, r#"{"ok": false, "error": "channel_not_found"}"#),
             Verdict::Failed("error response from Slack: channel_not_found".into()),
         ),
-        (reply(200, "no_text"), Verdict::Failed("received an error response from Slack: no_text".into())),
+        (
+            reply(200, "no_text"),
+            Verdict::Unconfirmed("unexpected response with status code 200: no_text".into()),
+        ),
         (reply(404, "no_service"), Verdict::Failed("unexpected status code 404: no_service".into())),
     ] {
         assert_eq!(judge(&service, &answer), expected);

@@ -108,13 +108,14 @@ impl alert::Transport for Senders {
                 timeout,
             };
             let failed = |error: CallError| NoReply { reason: error.to_string(), sent: error.sent };
-            let reply = caller.call(call).await.map_err(failed)?;
+            let (reply, credentials) = caller.deliver(call).await.map_err(failed)?;
             let text = |name| header_text(&reply.headers, name);
             Ok(Reply {
                 status: reply.status,
                 content_type: text(&CONTENT_TYPE),
                 retry_after: text(&RETRY_AFTER),
                 body: reply.body,
+                credentials: credentials.iter().map(|value| alert::Secret::new(value.expose())).collect(),
             })
         })
     }
