@@ -1,12 +1,35 @@
 //! An alert as it comes in, and what two messages about the same one make.
 
-use model::Labels;
+use model::{Labels, LabelsBuilder};
 use serde::{Deserialize, Serialize};
 
 use crate::coding::labels;
 
 /// Bytes of an alert's labels, with its link.
 const MAX_LABELS: usize = 64 << 10;
+/// The most bytes of an annotation; the rest is cut.
+pub(crate) const MAX_ANNOTATION: usize = 64 << 10;
+/// The most bytes of the note that follows a cut.
+const MAX_NOTE: usize = 80;
+/// The most bytes of all annotations of an alert; those beyond are left out.
+pub(crate) const MAX_ANNOTATIONS: usize = 256 << 10;
+
+/// How an alert's end is to be read. A resend that only moves the end is not recorded, so the end in a record may be stale:
+/// this tells the next lease holder whether the alert was still firing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expiry {
+    /// Just posted, or recorded by a version that recorded every resend.
+    #[default]
+    Unknown,
+    /// It fires until its end; the value is the end that its record has.
+    Open(i64),
+    /// It fires until its end, which its sender keeps moving.
+    Renewed,
+    /// A rule of this cluster reported it as firing. Its end counts only while rules can be evaluated.
+    Held,
+    /// It was resolved, or its end has passed.
+    Ended,
+}
 
 /// An alert. Times in ms.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -27,12 +50,47 @@ pub struct Alert {
     pub timeout: bool,
     /// A link to where it comes from.
     pub generator_url: String,
+    /// How `ends_at` is to be read.
+    #[serde(default)]
+    pub expiry: Expiry,
 }
 
 impl Alert {
     /// Whether it has ended.
     pub fn is_resolved(&self, now: i64) -> bool {
-        self.ends_at <= now
+        self.ends_at <= now && self.expiry != Expiry::Held
+    }
+
+    /// For how long a message about it is valid, ms.
+    pub(crate) fn validity(&self) -> i64 {
+        self.ends_at.saturating_sub(self.updated_at)
+    }
+
+    /// The alert with over-long annotations cut.
+    pub fn bounded(mut self) -> Self {
+        let size: usize = self.annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if size <= MAX_ANNOTATION {
+            return self;
+        }
+        let (mut builder, mut left) = (LabelsBuilder::new(), MAX_ANNOTATIONS);
+        for (name, value) in &self.annotations {
+            let most = MAX_ANNOTATION.min(left);
+            if name.len() > most {
+                continue;
+            }
+            left -= name.len() + value.len().min(most - name.len());
+            // One that the sending node has cut exceeds the limit by its note.
+            if value.len() <= most
+                || value.len() <= most + MAX_NOTE && value.ends_with(&format!("the limit is {most})"))
+            {
+                builder.set(name, value);
+                continue;
+            }
+            let cut = &value[..value.floor_char_boundary(most)];
+            builder.set(name, &format!("{cut}… (cut: it has {} bytes, the limit is {most})", value.len()));
+        }
+        self.annotations = builder.build().unwrap_or_default();
+        self
     }
 
     /// Upstream's number for its labels.
@@ -110,6 +168,7 @@ mod tests {
             ends_at,
             updated_at,
             timeout,
+            expiry: Expiry::Unknown,
             generator_url: String::new(),
         };
         let span = |old: Alert, new: Alert| {

@@ -1,17 +1,20 @@
 //! Alerts: who is told what, and when.
 //!
 //! The way of an alert: `alert` → `state` (groups by `route`, muted by `silence`, `interval` and inhibition; the log says who knows
-//! what) → `notify` (what a service gets, by `templates` over `data`) → `deliver` (sends, tries again) under `manager`. `config`
+//! what) → `notify` (what a service gets, by `templates` over `data`) → `deliver` (sends, tries again) under `dispatch`, behind `manager`. `config`
 //! reads alertmanager.yml.
 //!
 //! State, routing and messages are functions of their arguments, time among them. Not here: PromQL, series, HTTP clients (see
 //! [`Transport`]) and servers.
 
+mod address;
 mod alert;
 mod coding;
 mod config;
 mod data;
 mod deliver;
+mod dispatch;
+mod dropped;
 mod fields;
 mod interval;
 mod mail;
@@ -21,21 +24,25 @@ mod md5;
 mod memory;
 mod metrics;
 pub mod notify;
+mod redact;
 mod route;
 mod schedule;
 mod secret;
 mod sigv4;
 mod silence;
+mod snapshot;
 mod state;
 mod tell;
 mod templates;
 
-pub use alert::{Alert, fingerprint};
+pub use address::{EmailAddress, parse_addresses};
+pub use alert::{Alert, Expiry, fingerprint};
 pub use config::{Config, ConfigError, Extras, Http, InhibitRule, Integration, Receiver, Service};
 pub use data::TemplateData;
 pub use deliver::{NoReply, Transport};
+pub use dropped::{DropReason, LogLimit};
 pub use interval::Interval;
-pub use manager::{AlertStatus, Alerting, Around, GroupStatus};
+pub use manager::{Alerting, Around, Taken};
 pub use matcher::{matcher_text, matchers_text, parse_matcher, parse_matchers};
 pub use memory::{Memory, Unwritten};
 pub use notify::{MAX_REPLY, Reply, Request};
@@ -44,6 +51,7 @@ pub use schedule::Schedule;
 pub use secret::{Secret, Source};
 pub use sigv4::{Call, Sigv4};
 pub use silence::{Silence, SilenceState};
+pub use snapshot::{AlertStatus, GroupStatus, Snapshot};
 pub use state::{Change, Delivery, Group, GroupId, Intent, Kept, LogEntry, LogKey};
-pub use state::{Notification, Reason, State, Suppressed};
+pub use state::{Notification, Overflow, Reason, State, Suppressed};
 pub use templates::Texts;

@@ -1,8 +1,9 @@
-//! The alerting of a node over a memory that cannot be written.
+//! The alerting of a node with a receiver that gives fixed responses, in paused time.
 
 use std::path::Path;
+use std::time::Duration;
 
-use model::seam::{BoxFuture, SystemClock};
+use model::seam::BoxFuture;
 use tokio::sync::mpsc;
 
 use super::*;
@@ -33,40 +34,70 @@ impl Memory for Stuck {
     }
 }
 
-/// Takes every message, and says so.
-struct Taken(mpsc::UnboundedSender<()>);
+/// Gives every request the same response, and says what it got.
+struct Mock(mpsc::UnboundedSender<String>, Reply, Duration);
 
-impl Transport for Taken {
+impl Transport for Mock {
     fn send<'a>(
         &'a self,
         _http: &'a Http,
-        _request: &'a Request,
+        request: &'a Request,
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<Reply, NoReply>> {
-        self.0.send(()).unwrap();
-        let reply =
-            Reply { status: 200, content_type: String::new(), retry_after: String::new(), body: Vec::new() };
-        Box::pin(std::future::ready(Ok(reply)))
+        self.0.send(request.body.clone()).unwrap();
+        Box::pin(async {
+            tokio::time::sleep(self.2).await;
+            Ok(self.1.clone())
+        })
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn people_are_told_and_the_node_stops_though_nothing_can_be_written() {
-    let (sender, mut told) = mpsc::unbounded_channel();
+/// Follows the paused time of the runtime.
+struct RuntimeClock(tokio::time::Instant);
+
+impl Clock for RuntimeClock {
+    fn now_ms(&self) -> i64 {
+        1_766_080_500_000 + self.monotonic().as_millis() as i64
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
+const WEBHOOK: &str = "webhook_configs: [{url: 'http://a/hooks/T0KEN'}]";
+
+fn reply(status: u16, body: &str) -> Reply {
+    Reply { status, content_type: "application/json".into(), body: body.into(), ..Reply::default() }
+}
+
+/// Alerting with one receiver, which gives `reply` after `delay` seconds; and the bodies that it gets.
+async fn started(
+    memory: impl Memory + 'static,
+    receiver: &str,
+    reply: Reply,
+    delay: u64,
+) -> (Alerting, mpsc::UnboundedReceiver<String>) {
+    let (sender, told) = mpsc::unbounded_channel();
     let around = Around {
-        transport: Arc::new(Taken(sender)),
-        memory: Arc::new(Stuck),
-        clock: Arc::new(SystemClock::new()),
+        transport: Arc::new(Mock(sender, reply, Duration::from_secs(delay))),
+        memory: Arc::new(memory),
+        clock: Arc::new(RuntimeClock(tokio::time::Instant::now())),
         external_url: "http://node".into(),
         #[cfg(feature = "seeded_bugs")]
         unlogged: false,
     };
-    let alerting = Alerting::new(around, &mut Registry::default());
-    let text =
-        "route: {receiver: a, group_wait: 0s}\nreceivers: [{name: a, webhook_configs: [{url: 'http://a'}]}]";
-    alerting.apply(Config::parse(text, Path::new("")).unwrap(), Texts::new([]).unwrap());
+    let alerting = Alerting::new(&around, &mut Registry::default());
+    let text = format!(
+        "route: {{receiver: a, group_wait: 0s, group_interval: 1m}}\nreceivers: [{{name: a, {receiver}}}]"
+    );
+    alerting.apply(Config::parse(&text, Path::new("")).unwrap(), Texts::new([]).unwrap());
     alerting.wait_here().await;
-    let alert = Alert {
+    (alerting, told)
+}
+
+fn alert() -> Alert {
+    Alert {
         labels: Labels::from_pairs([("alertname", "A")]).unwrap(),
         annotations: Labels::empty(),
         starts_at: 0,
@@ -74,9 +105,94 @@ async fn people_are_told_and_the_node_stops_though_nothing_can_be_written() {
         updated_at: 0,
         timeout: false,
         generator_url: String::new(),
-    };
+        expiry: Expiry::Unknown,
+    }
+}
+
+/// How many requests one alert leads to within `seconds`, and the errors in the notification log.
+async fn requests(receiver: &str, reply: Reply, delay: u64, seconds: u64) -> (usize, Vec<String>) {
+    let (alerting, told) = started(Volatile, receiver, reply, delay).await;
+    alerting.take(vec![alert()]).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    let outcome =
+        (told.len(), alerting.journal().await.iter().map(|delivery| delivery.error.clone()).collect());
+    alerting.shutdown().await;
+    outcome
+}
+
+#[tokio::test(start_paused = true)]
+async fn people_are_told_and_the_node_stops_though_nothing_can_be_written() {
+    let (alerting, mut told) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
     // Whoever sent it sends it again; people are told all the same.
-    assert!(alerting.take(vec![alert]).await.is_err());
+    assert!(alerting.take(vec![alert()]).await.is_err());
     told.recv().await.unwrap();
     tokio::time::timeout(Duration::from_secs(60), alerting.shutdown()).await.expect("it stops");
+}
+
+#[tokio::test(start_paused = true)]
+async fn built_in_alerts_need_no_storage_and_obey_silences() {
+    let (alerting, mut told) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
+    let now = alerting.shared.clock.now_ms();
+    let matchers = crate::parse_matchers("alertname=Muted").unwrap();
+    let silence =
+        Silence { matchers, starts_at: now, ends_at: i64::MAX / 2, ..crate::state::tests::maintenance() };
+    assert!(alerting.set_silence(silence).await.is_err(), "it is known, though not stored");
+    alerting.take_built_in(alert()).await;
+    assert!(told.recv().await.unwrap().contains(r#""status":"firing""#));
+    alerting.take_built_in(Alert { labels: Labels::empty().with("alertname", "Muted"), ..alert() }).await;
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    assert_eq!((told.len(), alerting.snapshot().await.alerts(|_| true).len()), (0, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_may_take_the_whole_group_interval() {
+    assert_eq!(requests(WEBHOOK, reply(200, ""), 55, 200).await, (1, vec![String::new()]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_after_only_lengthens_the_backoff() {
+    for (header, count) in [("", 6), ("0", 6), ("-1", 6), ("4", 3)] {
+        let busy = Reply { retry_after: header.into(), ..reply(503, "") };
+        assert_eq!(requests(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_body_of_a_2xx_response_leads_to_a_duplicate() {
+    let long = format!(r#"{{"ok":true,"success":true,"text":"{}"}}"#, r"\u0436\ud83d\ude00".repeat(20_000));
+    for receiver in [
+        WEBHOOK,
+        "slack_configs: [{api_url: 'http://a'}]",
+        "rocketchat_configs: [{api_url: 'http://a', token: t, token_id: u}]",
+        "telegram_configs: [{api_url: 'http://a', bot_token: t, chat_id: 1}]",
+    ] {
+        for body in ["", "ok\n", "<html>", r#"{"result":"success"}"#, r#"{"ok":1}"#, &long[..999]] {
+            assert_eq!(requests(receiver, reply(200, body), 0, 200).await.0, 1, "{receiver} {body}");
+        }
+        assert_eq!(
+            requests(receiver, reply(200, &long), 0, 200).await,
+            (1, vec![String::new()]),
+            "{receiver}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_pages_do_not_reveal_secrets() {
+    let page = r#"{"message":"no %2FT0KEN","description":"no /T0KEN?"}"#;
+    for (receiver, credentials) in [
+        (WEBHOOK, ""),
+        ("webhook_configs: [{url: 'http://a'}]", "Bearer T0KEN"),
+        ("slack_configs: [{api_url: 'http://u:T0KEN@a'}]", ""),
+        ("slack_configs: [{app_token: T0KEN}]", ""),
+        ("discord_configs: [{webhook_url: 'http://a/?key=T0KEN'}]", ""),
+        ("pagerduty_configs: [{routing_key: T0KEN}]", ""),
+        ("pushover_configs: [{user_key: u, token: T0KEN}]", ""),
+        ("telegram_configs: [{bot_token: T0KEN, chat_id: 1}]", ""),
+        ("opsgenie_configs: [{api_key: T0KEN}]", ""),
+    ] {
+        let reply = Reply { credentials: vec![crate::Secret::new(credentials)], ..reply(400, page) };
+        let errors = requests(receiver, reply, 0, 5).await.1.concat();
+        assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
+    }
 }

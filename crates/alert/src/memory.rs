@@ -33,6 +33,27 @@ pub trait Memory: Send + Sync {
     fn give_back(&self) -> BoxFuture<'_, ()>;
 }
 
+/// Keeps nothing and needs no lease: for the built-in alerts, which must be sent when nothing can be stored.
+pub(crate) struct Volatile;
+
+impl Memory for Volatile {
+    fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
+    fn write(&self, _changes: Vec<Change>) -> BoxFuture<'_, Result<(), Unwritten>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn ended(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
+    fn give_back(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}
+
 /// Why nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unwritten {
@@ -116,10 +137,10 @@ impl Unsaved {
     pub(crate) async fn write(
         &self,
         memory: &dyn Memory,
-        changes: impl FnOnce() -> Vec<Change>,
+        changes: impl FnOnce() -> BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     ) -> Result<(), Lost> {
         let mut unsaved = self.0.lock().await;
-        unsaved.extend(changes());
+        unsaved.append(&mut changes());
         let mut complained = false;
         while !unsaved.is_empty() {
             let mut size = 0;

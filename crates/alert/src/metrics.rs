@@ -1,11 +1,15 @@
 //! Figures about alerts and notifications, by upstream's names.
 
+use std::sync::Arc;
+
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+
+use crate::dropped::Dropped;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct IntegrationLabel {
@@ -37,6 +41,7 @@ pub(crate) struct Metrics {
     pub(crate) groups: Gauge,
     pub(crate) here: Gauge,
     pub(crate) stand_ins: Counter,
+    pub(crate) dropped: Arc<Dropped>,
 }
 
 impl Metrics {
@@ -54,6 +59,7 @@ impl Metrics {
             groups: Gauge::default(),
             here: Gauge::default(),
             stand_ins: Counter::default(),
+            dropped: Arc::new(Dropped::new(registry)),
         };
         let counters = [
             (

@@ -261,6 +261,7 @@ mod tests {
             ends_at,
             updated_at: 0,
             timeout: false,
+            expiry: crate::Expiry::Unknown,
             generator_url: "http://p/graph".into(),
         };
         let alerts = [

@@ -3,27 +3,29 @@
 
 pub(crate) mod desk;
 pub(crate) mod holder;
+mod posted;
 pub(crate) mod silences;
 
 use std::collections::BTreeMap;
 
-use alert::{Alert, AlertStatus, Alerting, GroupStatus};
+use alert::{AlertStatus, Alerting, GroupStatus};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, get};
+use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use model::regex::Regex;
 use model::text::shortened;
 use model::{Code, Failure, Labels, Matcher, time};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use self::holder::at_holder;
 use crate::access::Reach;
+use crate::aside::compute;
 use crate::body::{json_text, read_limited};
 use crate::encode::{push_labels, push_list, push_string, push_strings};
 use crate::endpoints::{GET, Media, Parameter, READ, Table, in_path, optional};
-use crate::error::{ApiError, ErrorKind};
+use crate::error::ApiError;
 use crate::params::{Params, tenant};
 use crate::state::{ApiState, Rules, Shared};
 
@@ -105,7 +107,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 FILTER,
                 Media::Json,
                 "Alerts that fire; POST takes alerts, of Prometheus too",
-                at_holder(READS, get(alerts).post(take)),
+                at_holder(READS, get(alerts).post(posted::take)),
             )
     })
 }
@@ -188,12 +190,6 @@ fn changed<'s>(state: &'s ApiState, request: &http::request::Parts) -> Result<&'
     }
 }
 
-/// Computes on a thread of its own what takes longer the more alerts and silences there are.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refused> {
-    let failed = |error: tokio::task::JoinError| ApiError::new(ErrorKind::Internal, error.to_string()).into();
-    tokio::task::spawn_blocking(work).await.map_err(failed)
-}
-
 /// A switch that is on unless it says otherwise; any other word means off.
 fn is_on(params: &Params, name: &str) -> bool {
     let text = params.get(name).to_lowercase();
@@ -253,7 +249,10 @@ impl Wanted {
         (self.active || silenced || inhibited)
             && (self.silenced || !silenced)
             && (self.inhibited || !inhibited)
-            && match_all(&self.filter, |name| found.alert.labels.get(name).map(str::to_owned))
+    }
+
+    fn matches(&self, labels: &Labels) -> bool {
+        self.filter.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
     }
 }
 
@@ -307,9 +306,10 @@ fn push_alert(out: &mut String, found: &AlertStatus, muted_by: &[String]) {
 pub(crate) async fn alerts(State(state): Shared, params: Params) -> Result<Response, Refused> {
     let wanted = Wanted::read(&params)?;
     let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
-    let text = aside(move || {
+    let snapshot = alerting.snapshot().await;
+    let text = compute(move || {
         let receivers = alerting.receivers();
-        let mut found = alerting.alerts();
+        let mut found = snapshot.alerts(|labels| wanted.matches(labels));
         found.retain(|found| {
             let nobody = found.receivers.is_empty() && wanted.tells("", &receivers);
             wanted.takes(found)
@@ -338,9 +338,10 @@ pub(crate) async fn groups(State(state): Shared, params: Params) -> Result<Respo
     let wanted = Wanted::read(&params)?;
     let muted = is_on(&params, "muted");
     let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
-    let text = aside(move || {
+    let snapshot = alerting.snapshot().await;
+    let text = compute(move || {
         let receivers = alerting.receivers();
-        let mut groups = alerting.groups();
+        let mut groups = snapshot.groups(|labels| wanted.matches(labels));
         groups.retain_mut(|group| {
             group.alerts.retain(|found| wanted.takes(found));
             !group.alerts.is_empty()
@@ -398,6 +399,11 @@ async fn json_body<T: DeserializeOwned>(
     request: Request,
     what: &str,
 ) -> Result<T, Refused> {
+    parsed(&json_bytes(state, request).await?, what)
+}
+
+/// A body that is declared as JSON.
+async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, Refused> {
     let media =
         request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
     let kind = media.split(';').next().unwrap_or("").trim();
@@ -407,12 +413,15 @@ async fn json_body<T: DeserializeOwned>(
         return Err(Refused::Schema(415, message));
     }
     let settings = &state.settings;
-    let body = read_limited(request.into_body(), settings.max_write_bytes, settings.body_timeout).await?;
+    Ok(read_limited(request.into_body(), settings.max_write_bytes, settings.body_timeout).await?)
+}
+
+fn parsed<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, Refused> {
     if body.is_empty() {
         return Err(Refused::required(what));
     }
     let wrong = |why| Refused::Schema(400, format!("parsing {what} body from \"\" failed, because {why}"));
-    serde_json::from_slice(&body).map_err(wrong)
+    serde_json::from_slice(body).map_err(wrong)
 }
 
 /// A time as Go's clients write it, ms; none and Go's zero time are 0.
@@ -427,64 +436,4 @@ fn moment_of(text: Option<&str>, what: &str) -> Result<i64, Refused> {
         return Err(Refused::Schema(400, format!("parsing {what} body from \"\" failed, because {why}")));
     };
     Ok(if ms == ZERO_TIME { 0 } else { ms })
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PostedAlert {
-    labels: Option<BTreeMap<String, String>>,
-    annotations: Option<BTreeMap<String, String>>,
-    starts_at: Option<String>,
-    ends_at: Option<String>,
-    /// Only our own nodes say so.
-    updated_at: Option<String>,
-    #[serde(rename = "generatorURL")]
-    generator_url: Option<String>,
-}
-
-/// Whether a text is an address of something: a path, or with a scheme.
-fn is_uri(text: &str) -> bool {
-    let scheme = |scheme: &str| {
-        scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
-    };
-    text.is_empty() || text.starts_with('/') || text.split_once(':').is_some_and(|(before, _)| scheme(before))
-}
-
-/// Takes alerts; what is wrong with one does not keep the others out.
-pub(crate) async fn take(State(state): Shared, request: Request) -> Result<Response, Refused> {
-    let (parts, body) = request.into_parts();
-    let alerting = changed(&state, &parts)?.clone();
-    let posted: Vec<PostedAlert> = json_body(&state, Request::from_parts(parts, body), "alerts").await?;
-    let (mut alerts, mut errors) = (Vec::with_capacity(posted.len()), Vec::new());
-    for (at, posted) in posted.into_iter().enumerate() {
-        let generator_url = posted.generator_url.unwrap_or_default();
-        if !is_uri(&generator_url) {
-            let shown = shortened(&generator_url);
-            return Err(Refused::Schema(
-                601,
-                format!("{at}.generatorURL in body must be of type uri: {shown:?}"),
-            ));
-        }
-        let Some(labels) = posted.labels else { return Err(Refused::required(&format!("{at}.labels"))) };
-        let moment = |text: &Option<String>| moment_of(text.as_deref(), "alerts");
-        let (starts_at, ends_at) = (moment(&posted.starts_at)?, moment(&posted.ends_at)?);
-        let updated_at = moment(&posted.updated_at)?;
-        let annotations = Labels::from_pairs(posted.annotations.unwrap_or_default());
-        match (Labels::from_pairs(labels), annotations) {
-            (Ok(labels), Ok(annotations)) => alerts.push(Alert {
-                labels,
-                annotations,
-                starts_at,
-                ends_at,
-                updated_at,
-                timeout: false,
-                generator_url,
-            }),
-            (Err(_), _) => errors.push("invalid label set: invalid name \"\"".to_owned()),
-            (_, Err(_)) => errors.push("invalid annotations: invalid name \"\"".to_owned()),
-        }
-    }
-    errors.extend(alerting.take(alerts).await?);
-    if errors.is_empty() { Ok(StatusCode::OK.into_response()) } else { Err(Refused::bad(errors.join("\n"))) }
 }

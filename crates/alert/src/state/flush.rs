@@ -64,7 +64,7 @@ impl State {
         if due.is_empty() {
             return Vec::new();
         }
-        let inhibited = self.inhibited(config, &due, now);
+        let muted = self.muted(config, &due, now);
         let routes = config.route.all();
         let mut notifications = Vec::new();
         for id in due {
@@ -72,19 +72,20 @@ impl State {
                 self.timers.remove(&id);
                 continue;
             };
-            notifications.extend(self.flush_group(config, route, &id, &inhibited, now));
+            notifications.extend(self.flush_group(config, route, &id, &muted, now));
         }
         notifications
     }
 
-    /// Fingerprints of the alerts in `due` that others hold back.
-    fn inhibited(&self, config: &Config, due: &[GroupId], now: i64) -> BTreeSet<u64> {
-        if config.inhibit_rules.is_empty() {
-            return BTreeSet::new();
-        }
+    /// Fingerprints of the alerts in `due` that are silenced or inhibited.
+    fn muted(&mut self, config: &Config, due: &[GroupId], now: i64) -> BTreeSet<u64> {
+        let silences = self.silence_index(now);
         let sources = Sources::new(&config.inhibit_rules, &self.alerts, now);
+        let is_muted = |labels: &Labels| {
+            sources.inhibit(labels).next().is_some() || silences.muting(labels, now).next().is_some()
+        };
         let alerts = due.iter().filter_map(|id| self.groups.get(id)).flat_map(|group| &group.alerts);
-        alerts.filter(|(_, alert)| !sources.inhibit(&alert.labels).is_empty()).map(|(by, _)| *by).collect()
+        alerts.filter(|(_, alert)| is_muted(&alert.labels)).map(|(fingerprint, _)| *fingerprint).collect()
     }
 
     fn flush_group(
@@ -92,7 +93,7 @@ impl State {
         config: &Config,
         route: &Route,
         id: &GroupId,
-        inhibited: &BTreeSet<u64>,
+        muted: &BTreeSet<u64>,
         now: i64,
     ) -> Vec<Notification> {
         let Some(group) = self.groups.get_mut(id) else {
@@ -109,10 +110,8 @@ impl State {
             failed: false,
             resolved: resolved.map(|(fingerprint, alert)| (*fingerprint, alert.updated_at)).collect(),
         };
-        let told =
-            group.alerts.iter().filter(|(fingerprint, _)| !is_muted && !inhibited.contains(fingerprint));
+        let told = group.alerts.iter().filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
         let mut alerts: Vec<Alert> = told.map(|(_, alert)| alert.clone()).collect();
-        alerts.retain(|alert| self.silenced_by(&alert.labels, now).is_empty());
         alerts.sort_by(|a, b| order(&a.labels).cmp(&order(&b.labels)));
         let due = Due { id, route, key: group_key(route, &id.1), alerts, now };
         let mut notifications = Vec::new();

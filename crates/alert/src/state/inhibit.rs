@@ -1,6 +1,6 @@
 //! Which alerts hold others back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use model::Labels;
 
@@ -8,11 +8,11 @@ use crate::alert::Alert;
 use crate::config::InhibitRule;
 use crate::matcher::matches;
 
-/// Alerts by the labels that must be equal.
-type ByEqual<'a> = BTreeMap<Labels, Vec<(u64, &'a Labels)>>;
+/// Fingerprints by the labels that must be equal: of the sources that are no targets, and of those that are.
+type ByEqual = BTreeMap<Labels, [Vec<u64>; 2]>;
 
 /// The alerts that fire and are sources of a rule.
-pub(super) struct Sources<'a>(Vec<(&'a InhibitRule, ByEqual<'a>)>);
+pub(crate) struct Sources<'a>(Vec<(&'a InhibitRule, ByEqual)>);
 
 /// The labels of `rule.equal`; those that are not there are empty, and so equal.
 fn equal(rule: &InhibitRule, labels: &Labels) -> Labels {
@@ -20,15 +20,13 @@ fn equal(rule: &InhibitRule, labels: &Labels) -> Labels {
 }
 
 impl<'a> Sources<'a> {
-    pub(super) fn new(rules: &'a [InhibitRule], alerts: &'a BTreeMap<u64, Alert>, now: i64) -> Self {
+    pub(crate) fn new(rules: &'a [InhibitRule], alerts: &BTreeMap<u64, Alert>, now: i64) -> Self {
         let of_rule = |rule: &'a InhibitRule| {
             let mut sources = ByEqual::new();
             for (fingerprint, alert) in alerts {
                 if !alert.is_resolved(now) && matches(&rule.source, &alert.labels) {
-                    sources
-                        .entry(equal(rule, &alert.labels))
-                        .or_default()
-                        .push((*fingerprint, &alert.labels));
+                    let is_target = usize::from(matches(&rule.target, &alert.labels));
+                    sources.entry(equal(rule, &alert.labels)).or_default()[is_target].push(*fingerprint);
                 }
             }
             (rule, sources)
@@ -36,20 +34,12 @@ impl<'a> Sources<'a> {
         Self(rules.iter().map(of_rule).collect())
     }
 
-    /// The alerts that hold back one with `labels`.
-    pub(super) fn inhibit(&self, labels: &Labels) -> BTreeSet<u64> {
-        let mut found = BTreeSet::new();
-        for (rule, sources) in &self.0 {
-            if !matches(&rule.target, labels) {
-                continue;
-            }
+    /// The alerts that hold back one with `labels`, once for each rule by which they do.
+    pub(crate) fn inhibit(&self, labels: &Labels) -> impl Iterator<Item = u64> {
+        self.0.iter().filter(|(rule, _)| matches(&rule.target, labels)).flat_map(|(rule, sources)| {
             // Two that are both source and target do not hold each other back.
-            let both = matches(&rule.source, labels);
-            let sources = sources.get(&equal(rule, labels)).into_iter().flatten();
-            found.extend(
-                sources.filter(|(_, source)| !(both && matches(&rule.target, source))).map(|(by, _)| *by),
-            );
-        }
-        found
+            let lists = if matches(&rule.source, labels) { 1 } else { 2 };
+            sources.get(&equal(rule, labels)).into_iter().flatten().take(lists).flatten().copied()
+        })
     }
 }

@@ -35,6 +35,11 @@ impl<K: Ord + Clone, V> Kept<K, V> {
         self.map.insert(key, value);
     }
 
+    /// Changes an entry in memory only: its record stays good enough.
+    pub(super) fn insert_unrecorded(&mut self, key: K, value: V) {
+        self.map.insert(key, value);
+    }
+
     pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let value = self.map.get_mut(key)?;
         self.changed.insert(key.clone());
@@ -42,7 +47,7 @@ impl<K: Ord + Clone, V> Kept<K, V> {
     }
 
     /// Changes the entries that are `wanted`.
-    pub(super) fn change(&mut self, wanted: impl Fn(&K, &V) -> bool, change: impl Fn(&mut V)) {
+    pub(super) fn change(&mut self, wanted: impl Fn(&K, &V) -> bool, mut change: impl FnMut(&mut V)) {
         for (key, value) in self.map.iter_mut().filter(|(key, value)| wanted(key, value)) {
             change(value);
             self.changed.insert(key.clone());

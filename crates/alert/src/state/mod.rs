@@ -5,27 +5,34 @@
 //! written down before it is sent ([`State::flush`]) and again with its outcome ([`State::finish`]): so it is known what may have
 //! been sent.
 
+mod expiry;
 mod flush;
 mod inhibit;
+mod intake;
 mod journal;
 mod kept;
 mod log;
 mod record;
+mod silence_index;
 mod take_over;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod turn_back;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::{Labels, LabelsBuilder};
+use model::Labels;
 
+pub(crate) use expiry::QuorumSpan;
 pub use flush::Notification;
+pub(crate) use inhibit::Sources;
+pub use intake::Overflow;
 pub use journal::Delivery;
 pub use kept::Kept;
 pub use log::{Intent, LogEntry, LogKey, Reason};
 pub use record::Change;
+pub(crate) use silence_index::SilenceIndex;
 
 use crate::alert::Alert;
 use crate::config::Config;
@@ -36,12 +43,8 @@ use crate::silence::{Silence, SilenceState};
 const ALERT_RETENTION: i64 = 30 * 60_000;
 /// Expired silences are shown for so long, ms (`--data.retention`).
 const SILENCE_RETENTION: i64 = 120 * 3_600_000;
-/// The most bytes of an annotation; the rest is cut.
-const MAX_ANNOTATION: usize = 64 << 10;
-/// The most bytes of all annotations of an alert; those beyond are left out.
-const MAX_ANNOTATIONS: usize = 256 << 10;
-/// The most alerts.
-const MAX_ALERTS: usize = 100_000;
+/// Of the alerts that inhibit one, so many are named: a list of all would grow with the square of the alerts.
+const MAX_INHIBITORS: usize = 10;
 /// The most silences.
 const MAX_SILENCES: usize = 100_000;
 
@@ -81,7 +84,9 @@ pub struct State {
     /// When somebody is told of each group next, ms.
     pub timers: Kept<GroupId, i64>,
     /// Silences by id.
-    pub silences: Kept<String, Silence>,
+    pub silences: Kept<String, Arc<Silence>>,
+    /// Must be reset when the silences change.
+    index: silence_index::Cached,
     /// What each receiver was last told of each group.
     pub log: Kept<LogKey, LogEntry>,
     /// What is being sent, or was not taken.
@@ -99,27 +104,18 @@ pub struct Suppressed {
     pub inhibited_by: Vec<u64>,
 }
 
-impl State {
-    /// Takes alerts in: new ones, and news of known ones. Gives how many were too many.
-    pub fn take(&mut self, config: &Config, alerts: Vec<Alert>, now: i64) -> usize {
-        let mut left_out = 0;
-        for alert in alerts {
-            let alert = bounded(alert);
-            let fingerprint = alert.fingerprint();
-            if self.alerts.len() >= MAX_ALERTS && !self.alerts.contains_key(&fingerprint) {
-                left_out += 1;
-                continue;
-            }
-            let alert = match self.alerts.remove(&fingerprint) {
-                Some(known) => known.merged(alert),
-                None => alert,
-            };
-            self.alerts.insert(fingerprint, alert.clone());
-            self.place(config, fingerprint, &alert, now);
+impl Suppressed {
+    pub(crate) fn of(labels: &Labels, silences: &SilenceIndex, sources: &Sources<'_>, now: i64) -> Self {
+        let ids: BTreeSet<&String> = silences.muting(labels, now).map(|silence| &silence.id).collect();
+        let inhibitors: BTreeSet<u64> = sources.inhibit(labels).take(MAX_INHIBITORS).collect();
+        Self {
+            silenced_by: ids.into_iter().cloned().collect(),
+            inhibited_by: inhibitors.into_iter().collect(),
         }
-        left_out
     }
+}
 
+impl State {
     /// Puts an alert into its groups.
     fn place(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
         for route in config.route.find(&alert.labels) {
@@ -142,13 +138,25 @@ impl State {
     /// Makes the groups from the alerts. Of ended ones only those that somebody takes for firing.
     fn regroup(&mut self, config: &Config, now: i64) {
         self.groups.clear();
-        let entries = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
-        let believed: BTreeSet<u64> = entries.flat_map(|entry| &entry.firing).copied().collect();
+        let believed = self.notified_as_firing();
         for (fingerprint, alert) in (*self.alerts).clone() {
             if !alert.is_resolved(now) || believed.contains(&fingerprint) {
                 self.place(config, fingerprint, &alert, now);
             }
         }
+    }
+
+    /// The alerts that a receiver takes for firing, or may.
+    fn notified_as_firing(&self) -> BTreeSet<u64> {
+        let entries = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
+        entries.flat_map(|entry| &entry.firing).copied().collect()
+    }
+
+    /// Makes these the only silences.
+    pub(crate) fn replace_silences(&mut self, silences: Vec<Arc<Silence>>) {
+        self.silences =
+            Kept::known(silences.into_iter().map(|silence| (silence.id.clone(), silence)).collect());
+        self.index.reset();
     }
 
     /// Makes a silence, or changes the one with its id: where that would change what was muted in the past, the old one ends and a
@@ -178,13 +186,15 @@ impl State {
             silence.starts_at = silence.starts_at.max(now);
         }
         let id = silence.id.clone();
-        self.silences.insert(id.clone(), silence);
+        self.silences.insert(id.clone(), Arc::new(silence));
+        self.index.reset();
         Ok(id)
     }
 
     /// Ends a silence. False when there is none of this id; one that is over stays as it is.
     pub fn expire_silence(&mut self, id: &str, now: i64) -> bool {
-        let Some(silence) = self.silences.get_mut(&id.to_owned()) else { return false };
+        let Some(silence) = self.silences.get_mut(&id.to_owned()).map(Arc::make_mut) else { return false };
+        self.index.reset();
         match silence.span(now) {
             SilenceState::Expired => return true,
             // A moment before, so that it is over from now on.
@@ -196,33 +206,9 @@ impl State {
     }
 
     /// Why alerts with `labels` are not told of at `now`.
-    pub fn suppressed(&self, config: &Config, labels: &Labels, now: i64) -> Suppressed {
-        let sources = inhibit::Sources::new(&config.inhibit_rules, &self.alerts, now);
-        Suppressed {
-            silenced_by: self.silenced_by(labels, now),
-            inhibited_by: sources.inhibit(labels).into_iter().collect(),
-        }
-    }
-
-    /// Why alerts are not told of at `now`, by fingerprint; those that nothing mutes are left out.
-    pub fn suppressed_all(&self, config: &Config, now: i64) -> BTreeMap<u64, Suppressed> {
-        let sources = inhibit::Sources::new(&config.inhibit_rules, &self.alerts, now);
-        let suppressed = |(fingerprint, alert): (&u64, &Alert)| {
-            let found = Suppressed {
-                silenced_by: self.silenced_by(&alert.labels, now),
-                inhibited_by: sources.inhibit(&alert.labels).into_iter().collect(),
-            };
-            (found != Suppressed::default()).then_some((*fingerprint, found))
-        };
-        self.alerts.iter().filter_map(suppressed).collect()
-    }
-
-    fn silenced_by(&self, labels: &Labels, now: i64) -> Vec<String> {
-        self.silences
-            .values()
-            .filter(|silence| silence.mutes(labels, now))
-            .map(|silence| silence.id.clone())
-            .collect()
+    pub fn suppressed(&mut self, config: &Config, labels: &Labels, now: i64) -> Suppressed {
+        let silences = self.silence_index(now);
+        Suppressed::of(labels, &silences, &Sources::new(&config.inhibit_rules, &self.alerts, now), now)
     }
 
     /// Forgets what nobody needs any more.
@@ -233,6 +219,8 @@ impl State {
             alert.ends_at + ALERT_RETENTION > now || grouped.contains(fingerprint)
         });
         self.silences.retain(|_, silence| silence.ends_at + SILENCE_RETENTION > now);
+        // Sheds the silences that have expired since it was built.
+        self.index.reset();
         self.log.retain(|_, entry| entry.expires_at > now);
         // One that was not taken is tried again with the same key, unless nobody is told of the group any more.
         self.intents.retain(|_, intent| intent.entry.expires_at > now);
@@ -253,28 +241,4 @@ pub(crate) fn group_key(route: &Route, labels: &Labels) -> String {
         format!("{name}={}", golang::quote(value))
     };
     format!("{}:{{{}}}", route.key, labels.iter().map(pair).collect::<Vec<_>>().join(", "))
-}
-
-/// The alert with over-long annotations cut.
-fn bounded(mut alert: Alert) -> Alert {
-    let size: usize = alert.annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
-    if size <= MAX_ANNOTATION {
-        return alert;
-    }
-    let (mut builder, mut left) = (LabelsBuilder::new(), MAX_ANNOTATIONS);
-    for (name, value) in &alert.annotations {
-        let most = MAX_ANNOTATION.min(left);
-        if name.len() > most {
-            continue;
-        }
-        left -= name.len() + value.len().min(most - name.len());
-        if value.len() <= most {
-            builder.set(name, value);
-            continue;
-        }
-        let cut = &value[..value.floor_char_boundary(most)];
-        builder.set(name, &format!("{cut}… (cut: it has {} bytes, the limit is {most})", value.len()));
-    }
-    alert.annotations = builder.build().unwrap_or_default();
-    alert
 }

@@ -2,6 +2,7 @@
 //! knows and what it is being sent. JSON, so that a later version can add fields.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -100,7 +101,7 @@ impl State {
                     intents.insert(known.key, known.value);
                 }),
                 SILENCE => read(&value, |silence: crate::Silence| {
-                    silences.insert(silence.id.clone(), silence);
+                    silences.insert(silence.id.clone(), Arc::new(silence));
                 }),
                 TIMER => read(&value, |timer: Timer| {
                     let id: GroupId = (timer.route, timer.labels);
@@ -117,6 +118,7 @@ impl State {
             groups: BTreeMap::new(),
             timers: Kept::known(timers),
             silences: Kept::known(silences),
+            index: Default::default(),
             log: Kept::known(log),
             intents: Kept::known(intents),
             journal: Kept::known(journal),

@@ -14,14 +14,7 @@ impl State {
         let updates = self.alerts.values().map(|alert| alert.updated_at);
         let told = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
         let last_seen = updates.chain(told.map(|entry| entry.at)).max().unwrap_or(now);
-        let fired: Vec<u64> =
-            self.alerts.iter().filter(|(_, alert)| alert.ends_at > last_seen).map(|(by, _)| *by).collect();
-        for fingerprint in fired {
-            if let Some(alert) = self.alerts.get_mut(&fingerprint) {
-                let valid = (alert.ends_at - alert.updated_at).min(config.resolve_timeout);
-                alert.ends_at = alert.ends_at.max(now + valid);
-            }
-        }
+        self.resume_expiry(config, last_seen, now);
         let mut open = BTreeSet::new();
         for (key, mut intent) in (*self.intents).clone() {
             open.insert(key.group.clone());

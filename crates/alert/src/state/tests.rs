@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use super::*;
+use crate::alert::{Expiry, MAX_ANNOTATION, MAX_ANNOTATIONS};
 use crate::config::Extras;
 use crate::matcher::parse_matchers;
 
 const MINUTE: i64 = 60_000;
 /// Some afternoon.
-const START: i64 = 1_766_080_500_000;
+pub(super) const START: i64 = 1_766_080_500_000;
 
 /// A state that is driven minute by minute.
 struct Bench {
@@ -59,6 +60,7 @@ fn alert(text: &str, minute: i64, ends: i64) -> Alert {
         ends_at: START + ends * MINUTE,
         updated_at: START + minute * MINUTE,
         timeout: false,
+        expiry: Expiry::Unknown,
         generator_url: String::new(),
     }
 }
@@ -275,7 +277,7 @@ fn old_alerts_do_not_wait() {
     assert_eq!(bench.flush(0), ["slack 1+0 first notification"]);
 }
 
-fn maintenance() -> Silence {
+pub(crate) fn maintenance() -> Silence {
     Silence {
         id: String::new(),
         matchers: parse_matchers("alertname=~\"A|B\",i!=\"3\"").unwrap(),
@@ -371,6 +373,8 @@ fn long_annotations_are_cut_and_old_things_forgotten() {
         text.len() < MAX_ANNOTATION + 100
             && text.ends_with("(cut: it has 1000000 bytes, the limit is 65536)")
     );
+    let cut = bench.state.alerts.values().next().unwrap();
+    assert_eq!(&cut.clone().bounded(), cut, "the lease holder does not cut again what a node has cut");
     let annotations = Labels::from_pairs((0..1000).map(|i| (format!("a{i}"), "x".repeat(5000)))).unwrap();
     let many = Alert { annotations, ..alert("alertname=A", 0, 5) };
     bench.state.take(&bench.config, vec![many], START);
@@ -413,4 +417,126 @@ fn a_clock_that_was_ahead_holds_nothing_up() {
         assert!(bench.state.timers.values().all(|next| *next < START + 60 * MINUTE));
         assert!(bench.state.log.values().all(|entry| entry.at < START + 60 * MINUTE));
     }
+}
+
+/// A message of `minute` about an alert that began at the start, valid for `validity` minutes.
+fn resent(name: &str, expiry: Expiry, minute: i64, validity: i64) -> Alert {
+    let alert = alert(&format!("alertname={name} severity=critical"), 0, minute + validity);
+    Alert { updated_at: START + minute * MINUTE, expiry, ..alert }
+}
+
+impl Bench {
+    /// The names of the alerts that fire in `minute`, when the quorum has been there since the minute `quorum_since`.
+    fn firing(&mut self, minute: i64, quorum_since: Option<i64>) -> String {
+        let (now, mut quorum) = (START + minute * MINUTE, QuorumSpan::default());
+        for at in quorum_since.into_iter().flat_map(|since| (START + since * MINUTE..=now).step_by(1000)) {
+            quorum.extend(at);
+        }
+        self.state.expire(&self.config, quorum, now);
+        let firing = self.state.alerts.values().filter(|alert| !alert.is_resolved(now));
+        let names: BTreeSet<&str> = firing.filter_map(|alert| alert.labels.get("alertname")).collect();
+        Vec::from_iter(names).join(" ")
+    }
+}
+
+#[test]
+fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
+    let (mut bench, mut records) = (bench(), BTreeMap::new());
+    let alerts = vec![resent("Rule", Expiry::Held, 0, 4), resent("Posted", Expiry::Unknown, 0, 4)];
+    bench.state.take(&bench.config, alerts, START);
+    assert_eq!(bench.flush(1).len(), 2);
+    bench.outcome(true);
+    assert_eq!(bench.firing(6, None), "Rule");
+    assert_eq!(bench.flush(6), ["pager 0+1 all alerts resolved"]);
+    bench.outcome(true);
+    // The quorum returns, and another node has the lease: the rule gets its four minutes.
+    bench.state = successor(&mut bench, &mut records);
+    bench.state.take_over(&bench.config, START + 50 * MINUTE);
+    assert_eq!(bench.firing(54, Some(50)), "Rule");
+    assert_eq!(bench.flush(54), Vec::<String>::new());
+    assert_eq!(bench.firing(59, Some(50)), "");
+    assert_eq!(bench.flush(59), ["pager 0+1 all alerts resolved"]);
+}
+
+#[test]
+fn a_rule_resolves_its_held_alert_at_once() {
+    let mut bench = bench();
+    bench.state.take(&bench.config, vec![resent("Rule", Expiry::Held, 0, 4)], START);
+    bench.resolve(9, "alertname=Rule severity=critical", 0);
+    assert_eq!(bench.firing(9, None), "");
+}
+
+#[test]
+fn resends_are_not_recorded_and_survive_a_takeover() {
+    let (mut bench, mut records) = (bench(), BTreeMap::new());
+    let mut writes = Vec::new();
+    for minute in 0..100 {
+        let mut alerts = vec![
+            resent("Rule", Expiry::Held, minute, 4),
+            resent("Posted", Expiry::Unknown, minute, 4),
+            resent("Slow", Expiry::Unknown, minute, 60),
+        ];
+        alerts.extend((minute < 10).then(|| resent("Gone", Expiry::Unknown, minute, 4)));
+        bench.state.take(&bench.config, alerts, START + minute * MINUTE);
+        bench.firing(minute, None);
+        writes.extend(
+            bench
+                .state
+                .clone()
+                .changes()
+                .iter()
+                .filter(|(key, _)| key.starts_with(b"alert/"))
+                .map(|_| minute),
+        );
+        successor(&mut bench, &mut records);
+    }
+    assert_eq!(writes, [0, 0, 0, 0, 13, 30], "four begin, Gone expires, Slow turns out to be renewed");
+    let changed =
+        Alert { annotations: Labels::empty().with("a", "b"), ..resent("Rule", Expiry::Held, 99, 4) };
+    bench.state.take(&bench.config, vec![changed], START + 99 * MINUTE);
+    bench.state = successor(&mut bench, &mut records);
+    assert!(bench.state.alerts.values().any(|alert| !alert.annotations.is_empty()));
+    bench.state.take_over(&bench.config, START + 100 * MINUTE);
+    assert_eq!(bench.firing(103, Some(100)), "Posted Rule Slow");
+    assert_eq!(bench.firing(159, Some(100)), "Slow");
+    assert_eq!(bench.firing(160, Some(100)), "");
+}
+
+#[test]
+fn records_without_expiry_are_judged_by_their_end() {
+    let record = |name: &str, updated_at: i64, ends_at: i64| {
+        let (updated_at, ends_at) = (START + updated_at * MINUTE, START + ends_at * MINUTE);
+        let text = format!(
+            r#"{{"labels":{{"alertname":"{name}"}},"annotations":{{}},"starts_at":1,"ends_at":{ends_at},"updated_at":{updated_at},"timeout":false,"generator_url":""}}"#
+        );
+        (format!("alert/{name}").into_bytes(), text.into_bytes())
+    };
+    let (state, errors) = State::remembered([record("Firing", 10, 14), record("Expired", 0, 4)]);
+    let mut bench = Bench { state, ..bench() };
+    bench.state.take_over(&bench.config, START + 20 * MINUTE);
+    assert_eq!((bench.firing(21, None).as_str(), errors), ("Firing", Vec::new()));
+}
+
+#[test]
+fn resolved_alerts_give_way_and_small_tenants_keep_room() {
+    let mut bench = bench();
+    bench.fire(0, &["alertname=Known severity=critical"]);
+    bench.flush(1);
+    bench.outcome(true);
+    bench.resolve(2, "alertname=Known severity=critical", 0);
+    bench.resolve(3, "alertname=Unknown", 0);
+    let mut take = |tenant: &str, range: std::ops::Range<usize>| {
+        let alerts = range.map(|i| alert(&format!("alertname=Storm tenant={tenant} i={i}"), 4, 99)).collect();
+        let overflow = bench.state.take(&bench.config, alerts, START + 4 * MINUTE);
+        let names = overflow.evicted.iter().map(|labels| labels.get("alertname").unwrap().to_owned());
+        (names.collect::<Vec<_>>().join(" "), overflow.left_out.len())
+    };
+    let most = intake::MAX_ALERTS;
+    assert_eq!(take("a", 0..most - 1), ("Unknown".into(), 0), "first the one whose end nobody waits for");
+    assert_eq!(take("a", most - 2..most + 3), ("Known".into(), 3));
+    assert_eq!(take("b", 0..intake::FEW + 2), (String::new(), 2));
+    assert_eq!(
+        bench.state.groups.values().map(|group| group.alerts.len()).sum::<usize>(),
+        most + intake::FEW
+    );
 }

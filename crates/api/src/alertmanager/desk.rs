@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use model::{Code, Failure};
 use tower::ServiceExt as _;
 
-use super::holder::{Answered, Asked, Brought, PAUSE, framed, unframed};
+use super::holder::{Answered, Asked, Brought, FromRules, PAUSE, framed, unframed};
 use crate::router::alerting_paths;
 use crate::state::ApiState;
 
@@ -34,6 +34,7 @@ impl Desk {
             .uri(asked.uri)
             .header(header::CONTENT_TYPE, asked.media)
             .extension(Brought);
+        let request = if asked.of_client { request } else { request.extension(FromRules) };
         let request =
             if asked.tenant.is_empty() { request } else { request.header("x-scope-orgid", asked.tenant) };
         let request = request.body(Body::from(body.to_vec()));

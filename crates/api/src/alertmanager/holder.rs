@@ -29,6 +29,9 @@ pub(super) struct Asked {
     pub(super) uri: String,
     pub(super) tenant: String,
     pub(super) media: String,
+    /// It is a client's request, and not the node's own.
+    #[serde(default)]
+    pub(super) of_client: bool,
 }
 
 /// An answer, without its body.
@@ -41,6 +44,10 @@ pub(super) struct Answered {
 /// It was brought here: it goes no further.
 #[derive(Clone)]
 pub(super) struct Brought;
+
+/// It has the alerts of another node's rules.
+#[derive(Clone)]
+pub(super) struct FromRules;
 
 /// A line of JSON, then the body.
 pub(super) fn framed(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
@@ -65,6 +72,7 @@ pub fn question(method: &Method, path: &str, body: &[u8]) -> Vec<u8> {
         uri: path.to_owned(),
         tenant: String::new(),
         media: "application/json".into(),
+        of_client: false,
     };
     framed(&asked, body)
 }
@@ -83,8 +91,9 @@ pub(crate) fn at_holder(
     on(methods, move |State(state): State<Arc<ApiState>>, request: Request| {
         let handler = handler.clone();
         async move {
-            let is_here = state.rules.as_ref().is_none_or(|rules| rules.alerting.is_here());
-            if is_here {
+            let reads = request.method() == Method::GET;
+            let answers = |alerting: &Alerting| alerting.is_here() || reads && alerting.shows_replica();
+            if state.rules.as_ref().is_none_or(|rules| answers(&rules.alerting)) {
                 let answered = handler.with_state(state).oneshot(request).await;
                 return answered.unwrap_or_else(|never| match never {});
             }
@@ -108,6 +117,7 @@ async fn bring(state: &ApiState, request: Request) -> Result<Response, ApiError>
         uri: parts.uri.to_string(),
         tenant: if settings.tenancy { tenant.to_string() } else { String::new() },
         media: media.unwrap_or_default().to_owned(),
+        of_client: true,
     };
     let question = framed(&asked, &body);
     // Alerts that come twice are the same alerts; silences would be two.

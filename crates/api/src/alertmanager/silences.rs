@@ -12,6 +12,7 @@ use model::{Labels, MatchOp, Matcher};
 use serde::Deserialize;
 
 use super::{Refused, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field};
+use crate::aside::compute;
 use crate::body::json_text;
 use crate::encode::{push_labels, push_list, push_string};
 use crate::params::Params;
@@ -63,16 +64,20 @@ pub(crate) async fn list(State(state): Shared, params: Params) -> Result<Respons
         (SilenceState::Expired, is_on(&params, "expired")),
     ];
     let now = state.clock.now_ms();
-    let mut silences = alerting(&state, &params).map_or_else(Vec::new, |alerting| alerting.silences());
-    silences.retain(|silence| {
-        // A filter asks for the very matcher, not for what it matches.
-        states.contains(&(silence.state(now), true))
-            && filter.iter().all(|wanted| silence.matchers.contains(wanted))
+    let Some(alerting) = alerting(&state, &params) else { return Ok(json_text("[]".into())) };
+    let mut silences = alerting.silences().await;
+    let text = compute(move || {
+        silences.retain(|silence| {
+            // A filter asks for the very matcher, not for what it matches.
+            states.contains(&(silence.state(now), true))
+                && filter.iter().all(|wanted| silence.matchers.contains(wanted))
+        });
+        silences.sort_by_key(|silence| order(silence, now));
+        let mut out = String::new();
+        push_list(&mut out, &silences, |out, silence| push_silence(out, silence, now));
+        out
     });
-    silences.sort_by_key(|silence| order(silence, now));
-    let mut out = String::new();
-    push_list(&mut out, &silences, |out, silence| push_silence(out, silence, now));
-    Ok(json_text(out))
+    Ok(json_text(text.await?))
 }
 
 /// Fails for what is no UUID.
@@ -91,11 +96,11 @@ pub(crate) async fn show(
     params: Params,
 ) -> Result<Response, Refused> {
     checked(&id)?;
-    let silences = alerting(&state, &params).map_or_else(Vec::new, |alerting| alerting.silences());
-    Ok(match silences.iter().find(|silence| silence.id == id) {
+    let Some(alerting) = alerting(&state, &params) else { return Ok(StatusCode::NOT_FOUND.into_response()) };
+    Ok(match alerting.silence(&id).await {
         Some(silence) => {
             let mut out = String::new();
-            push_silence(&mut out, silence, state.clock.now_ms());
+            push_silence(&mut out, &silence, state.clock.now_ms());
             json_text(out)
         }
         None => StatusCode::NOT_FOUND.into_response(),

@@ -1,0 +1,73 @@
+//! Counts and logs the alerts that are dropped.
+
+use std::time::Duration;
+
+use model::Labels;
+use model::text::{beginning, shortened};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use tokio::time::Instant;
+
+/// Between two log lines of one kind.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Limits how often a recurring event is logged.
+#[derive(Debug, Default)]
+pub struct LogLimit(Mutex<(Option<Instant>, usize)>);
+
+impl LogLimit {
+    /// Adds `count` events. When a line is due, returns how many there were since the last one.
+    pub fn due(&self, count: usize) -> Option<usize> {
+        let (last, unlogged) = &mut *self.0.lock();
+        *unlogged += count;
+        last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL).then(|| {
+            *last = Some(Instant::now());
+            std::mem::take(unlogged)
+        })
+    }
+}
+
+/// Why an alert was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DropReason {
+    /// It can never be accepted.
+    Invalid,
+    /// It was new, and the table of alerts is full.
+    TableFull,
+    /// It was resolved, and gave way to a new one in the full table.
+    Evicted,
+    /// Too many alerts of rules wait for the lease holder.
+    QueueFull,
+}
+
+/// The values of the label `reason`, in the order of [`DropReason`].
+const REASONS: [&str; 4] = ["invalid", "table_full", "evicted", "queue_full"];
+
+#[derive(Debug)]
+pub(crate) struct Dropped([(Counter, LogLimit); 4]);
+
+impl Dropped {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
+        let family = Family::<[(&'static str, &'static str); 1], Counter>::default();
+        registry.register(
+            "isobar_alerting_dropped_alerts",
+            "Alerts that were dropped, by reason",
+            family.clone(),
+        );
+        Self(REASONS.map(|reason| (family.get_or_create_owned(&[("reason", reason)]), LogLimit::default())))
+    }
+
+    pub(crate) fn add(&self, reason: DropReason, alerts: &[Labels], error: &str) {
+        let Some(example) = alerts.first() else { return };
+        let (counter, limit) = &self.0[reason as usize];
+        counter.inc_by(alerts.len() as u64);
+        if let Some(count) = limit.due(alerts.len()) {
+            let label = |name| shortened(example.get(name).unwrap_or_default());
+            let (alertname, tenant) = (label("alertname"), label("tenant"));
+            let (reason, error) = (REASONS[reason as usize], beginning(error, 300));
+            tracing::warn!(count, reason, error, alertname, tenant, "alerts were dropped");
+        }
+    }
+}

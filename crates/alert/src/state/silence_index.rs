@@ -1,0 +1,186 @@
+//! Finds the silences of an alert without trying them all.
+//!
+//! A silence is filed under one of its matchers: the one whose values the fewest other silences ask for.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use model::{Labels, MatchOp, Matcher};
+
+use super::State;
+use crate::silence::{Silence, SilenceState};
+
+type Silences = Vec<Arc<Silence>>;
+
+/// The silences that had not expired when it was built.
+#[derive(Debug, Default)]
+pub(crate) struct SilenceIndex {
+    built_at: i64,
+    by_label: HashMap<String, ByValue>,
+    /// Those whose matchers all accept a missing label.
+    others: Silences,
+}
+
+/// The silences that need a certain label.
+#[derive(Debug, Default)]
+struct ByValue {
+    exact: HashMap<String, Silences>,
+    /// By what the value must begin with, which may be nothing.
+    prefixes: HashMap<String, Silences>,
+    prefix_lengths: BTreeSet<usize>,
+}
+
+/// What a label's value must be, or begin with.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Key<'a> {
+    Exact(&'a str),
+    Prefix(&'a str),
+}
+
+/// An alert that `matcher` matches fits one of these keys. None if it need not have the label.
+fn keys(matcher: &Matcher) -> Vec<Key<'_>> {
+    match (matcher.op(), matcher.regex()) {
+        _ if matcher.matches_empty() => Vec::new(),
+        (MatchOp::Equal, _) => vec![Key::Exact(matcher.value())],
+        (MatchOp::Regex, Some(regex)) => match regex.set_matches() {
+            Some(values) => values.iter().map(|value| Key::Exact(value)).collect(),
+            None => vec![Key::Prefix(regex.literal_prefix())],
+        },
+        _ => vec![Key::Prefix("")],
+    }
+}
+
+impl SilenceIndex {
+    fn new(silences: &[&Arc<Silence>], now: i64) -> Self {
+        let mut uses: HashMap<(&str, Key<'_>), usize> = HashMap::new();
+        for matcher in silences.iter().flat_map(|silence| &silence.matchers) {
+            keys(matcher).into_iter().for_each(|key| *uses.entry((matcher.name(), key)).or_default() += 1);
+        }
+        let mut index = Self { built_at: now, ..Self::default() };
+        for silence in silences {
+            let choices = silence.matchers.iter().map(|matcher| (matcher.name(), keys(matcher)));
+            let best = choices.filter(|(_, keys)| !keys.is_empty()).min_by_key(|(name, keys)| {
+                (keys[0] == Key::Prefix(""), keys.iter().map(|key| uses[&(*name, *key)]).max())
+            });
+            let Some((name, keys)) = best else {
+                index.others.push(Arc::clone(silence));
+                continue;
+            };
+            let by_value = index.by_label.entry(name.to_owned()).or_default();
+            for key in keys {
+                let list = match key {
+                    Key::Exact(value) => by_value.exact.entry(value.to_owned()),
+                    Key::Prefix(prefix) => {
+                        by_value.prefix_lengths.insert(prefix.len());
+                        by_value.prefixes.entry(prefix.to_owned())
+                    }
+                };
+                list.or_default().push(Arc::clone(silence));
+            }
+        }
+        index
+    }
+
+    /// The silences that may match `labels`.
+    fn candidates<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = &'a Arc<Silence>> {
+        let known = labels.iter().filter_map(|(name, value)| Some((self.by_label.get(name)?, value)));
+        let lists = known.flat_map(|(by_value, value)| {
+            let prefixes =
+                by_value.prefix_lengths.range(..=value.len()).filter_map(|length| value.get(..*length));
+            by_value
+                .exact
+                .get(value)
+                .into_iter()
+                .chain(prefixes.filter_map(|prefix| by_value.prefixes.get(prefix)))
+        });
+        lists.flatten().chain(&self.others)
+    }
+
+    /// The silences that mute an alert with `labels` at `now`.
+    pub(crate) fn muting<'a>(
+        &'a self,
+        labels: &'a Labels,
+        now: i64,
+    ) -> impl Iterator<Item = &'a Arc<Silence>> {
+        self.candidates(labels).filter(move |silence| silence.mutes(labels, now))
+    }
+}
+
+/// The index, once it was needed. It follows from the silences, so it makes no difference between two states.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Cached(Option<Arc<SilenceIndex>>);
+
+impl PartialEq for Cached {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Cached {
+    pub(super) fn reset(&mut self) {
+        self.0 = None;
+    }
+}
+
+impl State {
+    /// The index of the silences, valid from `now` on.
+    pub(crate) fn silence_index(&mut self, now: i64) -> Arc<SilenceIndex> {
+        self.index.0.take_if(|index| index.built_at > now);
+        Arc::clone(self.index.0.get_or_insert_with(|| {
+            let live = self.silences.values().filter(|silence| silence.span(now) != SilenceState::Expired);
+            Arc::new(SilenceIndex::new(&live.collect::<Vec<_>>(), now))
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::matcher::parse_matchers;
+    use crate::state::tests::{START, maintenance};
+
+    fn index(matchers: impl Iterator<Item = String>) -> (Silences, SilenceIndex) {
+        let silence =
+            |id: String| Arc::new(Silence { matchers: parse_matchers(&id).unwrap(), id, ..maintenance() });
+        let silences: Silences = matchers.map(silence).collect();
+        let index = SilenceIndex::new(&silences.iter().collect::<Vec<_>>(), START);
+        (silences, index)
+    }
+
+    #[test]
+    fn it_finds_what_trying_every_silence_finds() {
+        let values =
+            ["", "x", "xy", "X", "é", "x|xy", "x|", "x.*", "xy.+", ".*y", ".+", ".*", "(?i)x.*", "[xé]y?"];
+        let matchers = |name: &'static str| {
+            let ops = ["=", "!=", "=~", "!~"].into_iter();
+            ops.flat_map(move |op| values.map(|value| format!("{name}{op}\"{value}\"")))
+        };
+        let (silences, index) =
+            index(matchers("a").flat_map(|a| matchers("b").map(move |b| format!("{a},{b}"))));
+        let values = ["", "x", "xy", "xyz", "Xy", "é", "éy"];
+        for (a, b) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
+            let labels = Labels::from_pairs([("a", a), ("b", b)]).unwrap();
+            let all: BTreeSet<_> =
+                silences.iter().filter(|s| s.mutes(&labels, START)).map(|s| &s.id).collect();
+            assert!(!all.is_empty());
+            assert_eq!(
+                index.muting(&labels, START).map(|s| &s.id).collect::<BTreeSet<_>>(),
+                all,
+                "{labels:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_alert_meets_only_the_silences_of_its_values() {
+        let (_, index) = index((0..3000).map(|i| match i % 3 {
+            0 => format!("alertname=Down,instance=h{i}"),
+            1 => format!("alertname=Down,instance=~\"h{i}|g{i}\""),
+            _ => format!("alertname=Down,instance=~\"h{i}:.*\""),
+        }));
+        for (instance, count) in [("h3", 1), ("g4", 1), ("h5:9100", 1), ("other", 0)] {
+            let labels = Labels::from_pairs([("alertname", "Down"), ("instance", instance)]).unwrap();
+            assert_eq!(index.candidates(&labels).count(), count, "{instance}");
+        }
+    }
+}
