@@ -33,6 +33,8 @@ pub enum Manner {
     Status(u16),
     /// With 429, and the wish to be left alone for so many seconds.
     Busy(u32),
+    /// With 422 when the body contains this word.
+    Rejects(&'static str),
     /// With 200, after so long.
     Late(Duration),
     /// With 200, and the connection ends before the body.
@@ -161,7 +163,8 @@ fn answer(mut stream: TcpStream, (seen, changed): &Shared) -> Result<()> {
                 stream.set_read_timeout(None)?;
                 (200, String::new())
             }
-            Manner::Cut | Manner::Held => (200, String::new()),
+            Manner::Rejects(word) if String::from_utf8_lossy(&body).contains(word) => (422, String::new()),
+            Manner::Cut | Manner::Held | Manner::Rejects(_) => (200, String::new()),
         };
         seen.lock().got[number].status = status;
         let head = format!("HTTP/1.1 {status} As Told\r\n{more}content-length: 2\r\n\r\n");

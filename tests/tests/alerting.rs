@@ -159,6 +159,19 @@ fn post(node: &Node, path: &str, body: &Value) -> Result<Value> {
 }
 
 #[test]
+fn a_malformed_alert_keeps_no_other_out() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut node = node(folder.path(), NO_RULES, "route: {receiver: a}\nreceivers: [{name: a}]")?;
+    node.eventually(PATIENCE, "it takes alerts", |node| post(node, "/api/v2/alerts", &json!([])).map(Some))?;
+    let alerts = json!([{"labels": {"alertname": "Bad"}, "generatorURL": "no-scheme"}, {"labels": {"alertname": "Good"}}]);
+    let error = post(&node, "/api/v2/alerts", &alerts).err().context("an error")?.to_string();
+    ensure!(error.contains("422") && error.contains("0.generatorURL"), "{error}");
+    let listed = node.get("/api/v2/alerts")?.1;
+    ensure!(listed.contains("Good") && !listed.contains("Bad"), "{listed}");
+    node.wait_for("alerts were dropped").map(drop)
+}
+
+#[test]
 fn a_crash_makes_nobody_hear_of_it_twice_and_ends_no_silence() -> Result<()> {
     let receivers = Receivers::start()?;
     let folder = tempfile::tempdir()?;

@@ -7,6 +7,7 @@ use alert::Alert;
 use api::{Desk, Holder};
 use http::Method;
 use model::seam::BoxFuture;
+use model::text::beginning;
 use model::{Failure, time};
 use replication::duties::{Duties, Responder};
 use serde::Serialize;
@@ -48,7 +49,7 @@ struct Posted<'a> {
     generator_url: &'a str,
 }
 
-/// Sends alerts to the node that does the alerting; gives what it says of them.
+/// Sends alerts to the node that does the alerting. Fails with [`model::Code::Invalid`] when it rejects the request as a whole.
 pub(super) async fn send(there: &There, alerts: &[Alert]) -> Result<(), Failure> {
     let posted: Vec<Posted<'_>> = alerts
         .iter()
@@ -63,8 +64,32 @@ pub(super) async fn send(there: &There, alerts: &[Alert]) -> Result<(), Failure>
         .collect();
     let body = serde_json::to_vec(&posted).map_err(|error| Failure::internal(error.to_string()))?;
     let answer = there.ask(api::question(&Method::POST, "/api/v2/alerts", &body)).await?;
-    match api::answer_of(&answer)? {
-        (200, _) => Ok(()),
-        (_, said) => Err(Failure::invalid(String::from_utf8_lossy(said).into_owned())),
+    let (status, body) = api::answer_of(&answer)?;
+    outcome(status, body)
+}
+
+fn outcome(status: u16, body: &[u8]) -> Result<(), Failure> {
+    let error = || format!("status {status}: {}", beginning(&String::from_utf8_lossy(body), 300));
+    match status {
+        200 => Ok(()),
+        // A JSON string lists the alerts that it has dropped and counted; it has taken the others.
+        400 if body.starts_with(b"\"") => Ok(()),
+        400 | 413 | 422 => Err(Failure::invalid(error())),
+        _ => Err(Failure::internal(error())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::Code;
+
+    use super::outcome;
+
+    #[test]
+    fn only_a_rejection_is_final() {
+        let code = |status, body: &str| outcome(status, body.as_bytes()).map_err(|failure| failure.code);
+        assert_eq!(code(400, r#""1 new alerts were left out""#), Ok(()));
+        assert_eq!(code(422, r#"{"code":601}"#), Err(Code::Invalid));
+        assert_eq!(code(503, r#"{"status":"error"}"#), Err(Code::Internal));
     }
 }

@@ -1,32 +1,81 @@
 //! Alerts of this node's rules on their way to the node that does the alerting. Rules wait for it
 //! for a moment at most; of an alert only the latest news counts.
+//!
+//! Rules take turns in filling a batch, so the many or large alerts of one do not delay those of another.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use alert::Alert;
-use model::{Code, Failure};
+use alert::{Alert, DropReason};
+use model::{Code, Failure, Labels};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
 
 use super::cluster::{There, send};
 
 /// Alerts that may wait. Rules send each again after a minute.
 const MOST: usize = 100_000;
+/// Beyond that, up to twice as many, a rule may still have so many waiting.
+const FEW: usize = 100;
 /// Alerts that are sent at once.
 const BATCH: usize = 1000;
+/// Bytes of their texts, unless a single alert has more. As JSON they may be six times as many.
+const BATCH_BYTES: usize = 1 << 20;
 /// Between attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long rules wait at most until their alerts are handed over.
 const HANDED: Duration = Duration::from_secs(2);
 
-/// What waits, by fingerprint, each with the number of the call that brought it.
+/// An alert with the number of the call that brought it.
+type Numbered = (u64, Alert);
+
 #[derive(Default)]
 struct Waiting {
-    alerts: BTreeMap<u64, (u64, Alert)>,
+    /// By fingerprint.
+    alerts: HashMap<u64, Numbered>,
+    /// Their fingerprints by rule, oldest first.
+    queues: BTreeMap<u64, VecDeque<u64>>,
+    /// The rule whose turn it is.
+    turn: u64,
     next: u64,
+}
+
+/// Tells the alerts of one rule from those of others.
+fn rule_of(alert: &Alert) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new()
+        .hash_one(["tenant", "alertname"].map(|name| alert.labels.get(name)))
+}
+
+fn size(alert: &Alert) -> usize {
+    alert.labels.as_bytes().len() + alert.annotations.as_bytes().len() + alert.generator_url.len()
+}
+
+impl Waiting {
+    fn has_room_for(&self, alert: &Alert) -> bool {
+        self.alerts.len() < MOST
+            || self.alerts.contains_key(&alert.fingerprint())
+            || self.alerts.len() < 2 * MOST && self.queues.get(&rule_of(alert)).map_or(0, VecDeque::len) < FEW
+    }
+
+    fn push(&mut self, (number, alert): Numbered) {
+        let (fingerprint, rule) = (alert.fingerprint(), rule_of(&alert));
+        if self.alerts.insert(fingerprint, (number, alert)).is_none() {
+            self.queues.entry(rule).or_default().push_back(fingerprint);
+        }
+    }
+
+    fn pop(&mut self) -> Option<Numbered> {
+        let rule = *self.queues.range(self.turn..).chain(&self.queues).next()?.0;
+        self.turn = rule.wrapping_add(1);
+        let queue = self.queues.get_mut(&rule)?;
+        let fingerprint = queue.pop_front();
+        if queue.is_empty() {
+            self.queues.remove(&rule);
+        }
+        self.alerts.remove(&fingerprint?)
+    }
 }
 
 #[derive(Default)]
@@ -39,47 +88,56 @@ pub(super) struct Inbox {
 
 impl Inbox {
     /// Takes alerts; they are delivered by [`Inbox::deliver`]. Returns when they are, or after a moment.
-    pub(super) async fn put(&self, alerts: Vec<Alert>) {
+    pub(super) async fn put(&self, mut alerts: Vec<Alert>, alerting: &alert::Alerting) {
+        // What the holder would reject for its size is not sent in the first place.
+        alerts.retain(|alert| {
+            let count = |error: &&str| {
+                alerting.count_dropped(DropReason::Invalid, std::slice::from_ref(&alert.labels), error);
+            };
+            alert.check().inspect_err(count).is_ok()
+        });
         let mut done = self.done.subscribe();
-        let number = self.add(alerts);
+        let (number, left_out) = self.add(alerts.into_iter().map(Alert::bounded).collect());
+        alerting.count_dropped(DropReason::QueueFull, &left_out, "too many alerts wait for the lease holder");
         // Late ones stay here; the sender lives as long as `self`.
         let _ = tokio::time::timeout(HANDED, done.wait_for(|done| *done > number)).await;
     }
 
-    fn add(&self, alerts: Vec<Alert>) -> u64 {
-        let mut left_out = 0;
-        let number = {
-            let mut waiting = self.waiting.lock();
-            let number = waiting.next;
-            waiting.next += 1;
-            for alert in alerts {
-                let fingerprint = alert.fingerprint();
-                if waiting.alerts.len() < MOST || waiting.alerts.contains_key(&fingerprint) {
-                    waiting.alerts.insert(fingerprint, (number, alert));
-                } else {
-                    left_out += 1;
-                }
+    /// Returns the number of the call, and the alerts for which there is no room.
+    fn add(&self, alerts: Vec<Alert>) -> (u64, Vec<Labels>) {
+        let (mut waiting, mut left_out) = (self.waiting.lock(), Vec::new());
+        let number = waiting.next;
+        waiting.next += 1;
+        for alert in alerts {
+            match waiting.has_room_for(&alert) {
+                true => waiting.push((number, alert)),
+                false => left_out.push(alert.labels),
             }
-            number
-        };
-        if left_out > 0 {
-            tracing::error!(left_out, "more than {MOST} alerts wait for the node that does the alerting");
         }
         self.filled.notify_one();
-        number
+        (number, left_out)
     }
 
-    /// Some of what waits.
-    fn take(&self) -> Vec<(u64, Alert)> {
-        let mut waiting = self.waiting.lock();
-        std::iter::from_fn(|| waiting.alerts.pop_first()).take(BATCH).map(|(_, alert)| alert).collect()
+    /// A batch of at most `count` alerts.
+    fn take(&self, count: usize) -> Vec<Numbered> {
+        let (mut waiting, mut batch, mut bytes) = (self.waiting.lock(), Vec::new(), 0);
+        while batch.len() < count
+            && bytes < BATCH_BYTES
+            && let Some(next) = waiting.pop()
+        {
+            bytes += size(&next.1);
+            batch.push(next);
+        }
+        batch
     }
 
-    /// Puts back what was not delivered, unless there is news of it.
-    fn put_back(&self, alerts: Vec<(u64, Alert)>) {
+    /// Puts back what was not delivered, behind the other alerts of its rule, unless there is news of it.
+    fn put_back(&self, alerts: Vec<Numbered>) {
         let mut waiting = self.waiting.lock();
-        for (number, alert) in alerts {
-            waiting.alerts.entry(alert.fingerprint()).or_insert((number, alert));
+        for numbered in alerts {
+            if !waiting.alerts.contains_key(&numbered.1.fingerprint()) {
+                waiting.push(numbered);
+            }
         }
     }
 
@@ -90,86 +148,122 @@ impl Inbox {
         self.done.send_if_modified(|known| std::mem::replace(known, done) != done);
     }
 
-    /// Delivers until `stop`.
-    pub(super) async fn deliver(
-        self: Arc<Self>,
-        alerting: alert::Alerting,
-        there: Arc<There>,
-        stop: CancellationToken,
+    /// Delivers for ever.
+    pub(super) async fn deliver(self: Arc<Self>, alerting: alert::Alerting, there: There) {
+        let (alerting, there) = (&alerting, &there);
+        let hand_over = |alerts: Vec<Alert>| async move {
+            if alerting.is_here() {
+                alerting.take(alerts).await.map(drop)
+            } else {
+                send(there, &alerts).await
+            }
+        };
+        let rejected = |labels, error: &str| alerting.count_dropped(DropReason::Invalid, &[labels], error);
+        self.run(hand_over, rejected).await;
+    }
+
+    async fn run<F: Future<Output = Result<(), Failure>>>(
+        &self,
+        hand_over: impl Fn(Vec<Alert>) -> F,
+        rejected: impl Fn(Labels, &str),
     ) {
-        let mut complained = false;
+        let (mut count, mut complained) = (BATCH, false);
         loop {
-            let alerts = self.take();
-            if alerts.is_empty() {
+            let mut parts = vec![self.take(count)];
+            if parts[0].is_empty() {
                 self.settle();
-                tokio::select! {
-                    () = self.filled.notified() => continue,
-                    () = stop.cancelled() => return,
-                }
+                self.filled.notified().await;
+                continue;
             }
-            let delivered = tokio::select! {
-                delivered = hand_over(&alerting, &there, alerts.iter().map(|(_, alert)| alert.clone()).collect()) => delivered,
-                () = stop.cancelled() => return,
-            };
-            match delivered {
-                Ok(()) => {
-                    complained = false;
-                    self.settle();
-                }
-                Err(failure) if failure.code == Code::Invalid => {
-                    tracing::error!(%failure, "alerts of rules were not taken");
-                }
-                Err(failure) => {
-                    if !std::mem::replace(&mut complained, true) {
-                        tracing::warn!(%failure, "alerts of rules wait for the node that does the alerting");
+            while let Some(mut part) = parts.pop() {
+                match hand_over(part.iter().map(|(_, alert)| alert.clone()).collect()).await {
+                    Ok(()) => (count, complained) = ((count * 2).min(BATCH), false),
+                    // Halves are sent until the alerts that are to blame stand alone.
+                    Err(failure) if failure.code == Code::Invalid => match part.as_slice() {
+                        [(_, alert)] => rejected(alert.labels.clone(), &failure.message),
+                        _ => parts.extend([part.split_off(part.len() / 2), part]),
+                    },
+                    Err(failure) => {
+                        if !std::mem::replace(&mut complained, true) {
+                            tracing::warn!(%failure, "alerts of rules wait for the node that does the alerting");
+                        }
+                        // The batch itself may be the cause: too large for a slow link, for example.
+                        count = part.len().div_ceil(2);
+                        parts.drain(..).chain([part]).for_each(|part| self.put_back(part));
+                        tokio::time::sleep(PAUSE).await;
                     }
-                    self.put_back(alerts);
-                    tokio::time::sleep(PAUSE).await;
                 }
             }
+            self.settle();
         }
     }
 }
 
-async fn hand_over(alerting: &alert::Alerting, there: &There, alerts: Vec<Alert>) -> Result<(), Failure> {
-    if !alerting.is_here() {
-        return send(there, &alerts).await;
-    }
-    let errors = alerting.take(alerts).await?;
-    if errors.is_empty() { Ok(()) } else { Err(Failure::invalid(errors.join("; "))) }
-}
-
 #[cfg(test)]
 mod tests {
-    use model::Labels;
-
     use super::*;
 
-    #[test]
-    fn only_the_latest_news_waits() {
-        let alert = |name: &str, ends_at| Alert {
-            labels: Labels::from_pairs([("alertname", name)]).unwrap(),
+    fn alert(name: &str, instance: usize, ends_at: i64) -> Alert {
+        Alert {
+            labels: Labels::from_pairs([("alertname", name), ("instance", &instance.to_string())]).unwrap(),
             annotations: Labels::empty(),
             starts_at: 1,
             ends_at,
             updated_at: 0,
             timeout: false,
             generator_url: String::new(),
-        };
+            expiry: alert::Expiry::Held,
+        }
+    }
+
+    fn name(alert: &Alert) -> &str {
+        alert.labels.get("alertname").unwrap()
+    }
+
+    #[test]
+    fn only_the_latest_news_waits() {
         let inbox = Inbox::default();
         let done = inbox.done.subscribe();
-        let ends =
-            |alerts: &[(u64, Alert)]| alerts.iter().map(|(_, alert)| alert.ends_at).collect::<Vec<_>>();
-        inbox.add(vec![alert("a", 10), alert("b", 10)]);
-        let taken = inbox.take();
-        let number = inbox.add(vec![alert("a", 20)]);
+        inbox.add(vec![alert("a", 0, 10), alert("b", 0, 10)]);
+        let taken = inbox.take(BATCH);
+        let (number, _) = inbox.add(vec![alert("a", 0, 20)]);
         inbox.put_back(taken);
         inbox.settle();
         assert!(*done.borrow() < number, "one of the first call waits still");
-        let mut left = ends(&inbox.take());
+        let mut left: Vec<_> = inbox.take(BATCH).iter().map(|(_, alert)| alert.ends_at).collect();
         left.sort_unstable();
         assert_eq!(left, [10, 20]);
         inbox.settle();
         assert!(*done.borrow() > number);
+    }
+
+    #[test]
+    fn a_flood_of_large_alerts_leaves_room_in_the_queue_and_in_the_next_batch() {
+        let (inbox, annotations) =
+            (Inbox::default(), Labels::from_pairs([("a", "x".repeat(60_000))]).unwrap());
+        let flood =
+            (0..MOST + 5).map(|i| Alert { annotations: annotations.clone(), ..alert("Wordy", i, 10) });
+        assert_eq!(inbox.add(flood.collect()).1.len(), 5);
+        assert_eq!(inbox.add(vec![alert("Page", 0, 10)]).1, []);
+        let batch = inbox.take(BATCH);
+        assert!(batch.iter().map(|(_, alert)| size(alert)).sum::<usize>() < BATCH_BYTES + 61_000);
+        assert!(batch.iter().any(|(_, alert)| name(alert) == "Page"));
+    }
+
+    #[tokio::test]
+    async fn only_the_rejected_alert_of_a_batch_is_dropped() {
+        let (inbox, taken, dropped) = (Inbox::default(), Mutex::new(0), Mutex::new(Vec::new()));
+        inbox.add((0..50).map(|i| alert("Good", i, 10)).chain([alert("Bad", 0, 10)]).collect());
+        let hand_over = |alerts: Vec<Alert>| {
+            let is_good = alerts.iter().all(|alert| name(alert) == "Good");
+            *taken.lock() += if is_good { alerts.len() } else { 0 };
+            std::future::ready(if is_good { Ok(()) } else { Err(Failure::invalid("no")) })
+        };
+        let mut done = inbox.done.subscribe();
+        tokio::select! {
+            () = inbox.run(hand_over, |labels, _| dropped.lock().push(labels)) => {}
+            _ = done.wait_for(|done| *done > 0) => {}
+        }
+        assert_eq!((*taken.lock(), dropped.lock().clone()), (50, vec![alert("Bad", 0, 10).labels]));
     }
 }

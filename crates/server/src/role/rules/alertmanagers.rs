@@ -1,7 +1,8 @@
 //! Alertmanagers outside: finds them, and sends them the alerts of rules, as Prometheus does.
 //!
 //! Each has a queue of its own, so that one that does not answer holds up nobody else. A request that fails is not repeated:
-//! rules send what still fires again and again. When a queue is full, the oldest alerts give way.
+//! rules send what still fires again and again. One that is rejected is split, so that only the alerts to blame are lost. When a
+//! queue is full, the oldest alerts give way.
 
 mod metrics;
 
@@ -10,6 +11,7 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
+use alert::LogLimit;
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method};
 use model::relabel::relabel;
@@ -37,6 +39,9 @@ const DRAIN: Duration = Duration::from_secs(10);
 /// Of an answer so much is read, to use the connection again.
 const ANSWER_LIMIT: usize = 64 << 10;
 
+/// Bytes of the texts in a request, unless a single alert has more. Proxies often accept 1 MiB.
+const BATCH_BYTES: usize = 512 << 10;
+
 /// What the flags say.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
@@ -46,12 +51,18 @@ struct Limits {
     batch: usize,
 }
 
-/// An alert as it is sent.
-type Alert = Arc<(Labels, serde_json::Value)>;
+/// An alert as it is sent: its labels, the other fields, and the bytes of its texts.
+type Alert = Arc<(Labels, serde_json::Value, usize)>;
 
 /// One alertmanager.
 struct Receiver {
-    url: String,
+    url: Secret,
+    /// The URL for metrics and the API.
+    shown: String,
+    /// Scheme and host, for the log.
+    origin: String,
+    overflows: LogLimit,
+    failures: LogLimit,
     queue: Mutex<VecDeque<Alert>>,
     more: Notify,
     stop: CancellationToken,
@@ -98,6 +109,14 @@ fn url_of(labels: &Labels) -> String {
     format!("{}://{}{slash}{path}", part("__scheme__"), part("__address__"))
 }
 
+/// `url` without user, password and query, which relabelling may have put there.
+fn shown(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = authority.rsplit('@').next().unwrap_or_default();
+    format!("{scheme}://{host}{path}").split('?').next().unwrap_or_default().to_owned()
+}
+
 /// Go's `path.Join("/", prefix, "/api/v2/alerts")`.
 fn post_path(prefix: &str) -> String {
     let mut parts: Vec<String> = Vec::new();
@@ -125,7 +144,7 @@ fn receivers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (Vec<String>, 
             labels.set("__address__", target);
             let Ok(before) = labels.build() else { continue };
             if !relabel(&config.relabel, &mut labels) {
-                dropped.push(url_of(&before));
+                dropped.push(shown(&url_of(&before)));
                 continue;
             }
             let Ok(after) = labels.build() else { continue };
@@ -221,12 +240,16 @@ impl Alertmanagers {
 
     fn start(self: &Arc<Self>, set: &Arc<Set>, url: &str) -> Arc<Receiver> {
         let receiver = Arc::new(Receiver {
-            url: url.to_owned(),
+            url: Secret::new(url),
+            shown: shown(url),
+            origin: shown(url).splitn(4, '/').take(3).collect::<Vec<_>>().join("/"),
+            overflows: LogLimit::default(),
+            failures: LogLimit::default(),
             queue: Mutex::default(),
             more: Notify::new(),
             stop: CancellationToken::new(),
         });
-        self.metrics.begin(&receiver.url);
+        self.metrics.begin(&receiver.shown);
         let (this, set, sent) = (Arc::clone(self), Arc::clone(set), Arc::clone(&receiver));
         self.tasks.spawn(async move { this.deliver(&set, &sent).await });
         receiver
@@ -277,7 +300,9 @@ impl Alertmanagers {
         for set in &current.sets {
             let alerts = notices.iter().zip(&rest).filter_map(|(notice, rest)| {
                 let labels = relabelled(&set.config.alert_relabel, &notice.labels)?;
-                Some(Arc::new((labels, rest.clone())))
+                let link = rest["generatorURL"].as_str().map_or(0, str::len);
+                let bytes = labels.as_bytes().len() + notice.annotations.as_bytes().len() + link;
+                Some(Arc::new((labels, rest.clone(), bytes)))
             });
             let alerts: Vec<Alert> = alerts.collect();
             for receiver in set.found.lock().0.values() {
@@ -292,25 +317,27 @@ impl Alertmanagers {
         let over = queue.len().saturating_sub(self.limits.capacity);
         if over > 0 {
             queue.drain(..over);
-            tracing::warn!(alertmanager = %receiver.url, dropped = over, "the queue of alerts is full: the oldest are dropped");
-            self.metrics.dropped.get_or_create(&Alertmanager::of(&receiver.url)).inc_by(over as u64);
+            if let Some(dropped) = receiver.overflows.due(over) {
+                tracing::warn!(alertmanager = %receiver.origin, dropped, "the queue of alerts is full: the oldest are dropped");
+            }
+            self.metrics.dropped.get_or_create(&Alertmanager::of(&receiver.shown)).inc_by(over as u64);
         }
-        self.metrics.waiting.get_or_create(&Alertmanager::of(&receiver.url)).set(queue.len() as i64);
+        self.metrics.waiting.get_or_create(&Alertmanager::of(&receiver.shown)).set(queue.len() as i64);
         drop(queue);
         receiver.more.notify_one();
     }
 
     fn next(&self, receiver: &Receiver) -> Vec<Alert> {
         let mut queue = receiver.queue.lock();
-        let most = self.limits.batch.min(queue.len());
+        let most = batch_length(&queue, self.limits.batch);
         let batch = queue.drain(..most).collect();
-        self.metrics.waiting.get_or_create(&Alertmanager::of(&receiver.url)).set(queue.len() as i64);
+        self.metrics.waiting.get_or_create(&Alertmanager::of(&receiver.shown)).set(queue.len() as i64);
         batch
     }
 
     /// Sends what comes into the queue, until it is stopped, and then what is left.
     async fn deliver(&self, set: &Set, receiver: &Receiver) {
-        let label = Alertmanager::of(&receiver.url);
+        let label = Alertmanager::of(&receiver.shown);
         loop {
             let more = receiver.more.notified();
             let batch = self.next(receiver);
@@ -320,22 +347,33 @@ impl Alertmanagers {
                     () = receiver.stop.cancelled() => if receiver.queue.lock().is_empty() { break } else { continue },
                 }
             }
-            let started = self.clock.monotonic();
-            let count = batch.len() as u64;
-            match post(set, &receiver.url, &batch, self.clock.now_ms()).await {
-                Ok(()) => {
-                    let took = self.clock.monotonic().saturating_sub(started);
-                    self.metrics.latency.get_or_create(&label).observe(took.as_secs_f64());
-                    self.metrics.sent.get_or_create(&label).inc_by(count);
-                }
-                Err(error) => {
-                    tracing::error!(alertmanager = %receiver.url, alerts = count, %error, "alerts were not taken; what still fires is sent again");
-                    self.metrics.errors.get_or_create(&label).inc_by(count);
-                    self.metrics.dropped.get_or_create(&label).inc_by(count);
+            let mut parts = vec![batch.as_slice()];
+            while let Some(part) = parts.pop() {
+                let (started, count) = (self.clock.monotonic(), part.len() as u64);
+                let error = match post(set, receiver.url.expose(), part, self.clock.now_ms()).await {
+                    Ok(200..300) => {
+                        let took = self.clock.monotonic().saturating_sub(started);
+                        self.metrics.latency.get_or_create(&label).observe(took.as_secs_f64());
+                        self.metrics.sent.get_or_create(&label).inc_by(count);
+                        continue;
+                    }
+                    Ok(400 | 413 | 422) if count > 1 => {
+                        let (first, second) = part.split_at(part.len() / 2);
+                        parts.extend([second, first]);
+                        continue;
+                    }
+                    Ok(status) => format!("bad response status {status}"),
+                    Err(error) => error,
+                };
+                self.metrics.errors.get_or_create(&label).inc_by(count);
+                self.metrics.dropped.get_or_create(&label).inc_by(count);
+                if let Some(alerts) = receiver.failures.due(part.len()) {
+                    let alertname = model::text::shortened(part[0].0.get("alertname").unwrap_or_default());
+                    tracing::error!(alertmanager = %receiver.origin, alerts, alertname, %error, "alerts were not taken; what still fires is sent again");
                 }
             }
         }
-        self.metrics.end(&receiver.url);
+        self.metrics.end(&receiver.shown);
     }
 
     /// The URLs of the alertmanagers that are told, and of those that relabelling dropped.
@@ -344,7 +382,7 @@ impl Alertmanagers {
         let (mut told, mut dropped) = (Vec::new(), Vec::new());
         for set in &current.sets {
             let found = set.found.lock();
-            told.extend(found.0.keys().cloned());
+            told.extend(found.0.values().map(|receiver| receiver.shown.clone()));
             dropped.extend(found.1.iter().cloned());
         }
         (told, dropped)
@@ -361,6 +399,15 @@ impl Alertmanagers {
     }
 }
 
+/// How many alerts from the front of `queue` make a request: at most `count`.
+fn batch_length(queue: &VecDeque<Alert>, count: usize) -> usize {
+    let totals = queue.iter().take(count).scan(0, |total, alert| {
+        *total += alert.2;
+        Some(*total)
+    });
+    totals.take_while(|total| *total <= BATCH_BYTES).count().max(1).min(queue.len())
+}
+
 fn texts(labels: &Labels) -> serde_json::Value {
     labels
         .iter()
@@ -369,12 +416,12 @@ fn texts(labels: &Labels) -> serde_json::Value {
         .into()
 }
 
-/// Posts alerts; `now` (ms) is when.
-async fn post(set: &Set, url: &str, alerts: &[Alert], now: i64) -> Result<(), String> {
+/// Posts alerts; `now` (ms) is when. Returns the status: the body may repeat credentials, and is not shown.
+async fn post(set: &Set, url: &str, alerts: &[Alert], now: i64) -> Result<u16, String> {
     let body: Vec<serde_json::Value> = alerts
         .iter()
         .map(|alert| {
-            let (labels, rest) = &**alert;
+            let (labels, rest, _) = &**alert;
             let mut whole = rest.clone();
             whole["labels"] = texts(labels);
             whole
@@ -399,12 +446,8 @@ async fn post(set: &Set, url: &str, alerts: &[Alert], now: i64) -> Result<(), St
         answer_limit: ANSWER_LIMIT,
         timeout: set.config.timeout,
     };
-    let reply = set.caller.call(call).await.map_err(|error| error.to_string())?;
-    if (200..300).contains(&reply.status) {
-        Ok(())
-    } else {
-        Err(format!("bad response status {}", reply.status))
-    }
+    let (reply, _) = set.caller.deliver(call).await.map_err(|error| error.to_string())?;
+    Ok(reply.status)
 }
 
 #[cfg(test)]
@@ -450,6 +493,23 @@ mod tests {
         assert_eq!(kept, ["https://a:9093/x/api/v2/alerts", "https://b:9093/eu/api/v2/alerts"]);
         assert_eq!(dropped, ["https://old:9093/x/api/v2/alerts"]);
         assert_eq!(post_path(""), "/api/v2/alerts");
+    }
+
+    #[test]
+    fn urls_are_shown_without_credentials() {
+        assert_eq!(
+            shown("https://u:p@ss@am:9093/x/api/v2/alerts?token=t"),
+            "https://am:9093/x/api/v2/alerts"
+        );
+    }
+
+    #[test]
+    fn requests_are_bounded_by_count_and_bytes() {
+        let length = |sizes: &[usize]| {
+            batch_length(&sizes.iter().map(|size| Arc::new((Labels::empty(), json!({}), *size))).collect(), 3)
+        };
+        let (half, huge) = (BATCH_BYTES / 2, BATCH_BYTES * 9);
+        assert_eq!([&[][..], &[1; 5], &[half; 5], &[huge, 1], &[1, huge]].map(length), [0, 3, 2, 1, 1]);
     }
 
     #[test]
