@@ -1,14 +1,14 @@
 //! Alerts of rules on three nodes, from the expression to the receiver, while nodes die (I23, I24); and who is told when a receiver
 //! cannot be reached.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tests::node::Node;
-use tests::receivers::Receivers;
+use tests::receivers::{Manner, Receivers};
 use tests::three;
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -205,5 +205,137 @@ receivers:
     let stood_in = journal.as_array().context("a list")?.iter().find(|line| line["receiver"] == "mail");
     ensure!(stood_in.is_some_and(|line| line["insteadOf"] == "pager" && line["error"] == ""), "{journal}");
     node.stop()?;
+    Ok(())
+}
+
+/// Where the receivers play an external Alertmanager.
+const EXTERNAL: &str = "/api/v2/alerts";
+
+/// As [`write_files`], with these rules, an external label and an external Alertmanager.
+fn write_files_with(folder: &Path, to: &str, rules: &str) -> Result<String> {
+    let flag = write_files(folder, to)?;
+    std::fs::write(folder.join("rules.yml"), rules)?;
+    let config = format!(
+        "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
+rule_files: [rules.yml]
+alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{to}']}}]}}]}}
+isobar: {{alertmanager_file: alertmanager.yml}}
+"
+    );
+    std::fs::write(folder.join("prometheus.yml"), config)?;
+    Ok(flag)
+}
+
+fn names(alerts: &Value) -> BTreeSet<String> {
+    let name = |alert: &Value| alert["labels"]["alertname"].as_str().map(str::to_owned);
+    alerts.as_array().into_iter().flatten().filter_map(name).collect()
+}
+
+/// The alerts that the external Alertmanager has accepted, from its request number `from` on.
+fn accepted_outside(receivers: &Receivers, from: usize) -> BTreeSet<String> {
+    let requests = receivers.got(EXTERNAL).into_iter().skip(from).filter(|got| got.status == 200);
+    requests.flat_map(|got| names(&got.body)).collect()
+}
+
+fn listed(node: &Node) -> Result<BTreeSet<String>> {
+    Ok(names(&serde_json::from_str(&node.get("/api/v2/alerts")?.1)?))
+}
+
+fn loss_of_quorum(holder_survives: bool) -> Result<()> {
+    const LOST: &str = "IsobarQuorumLost";
+    let (receivers, folder) = (Receivers::start()?, tempfile::tempdir()?);
+    let config = write_files_with(folder.path(), &receivers.address, &rules(1).replace("15s", "0s"))?;
+    // Alerts are valid for 4 s, far less than it takes the built-in alert to fire.
+    let flags = [config.as_str(), "--rules.alert.resend-delay=1s", "--cluster.shards=2"];
+    let (first, address) = three::spawn(folder.path(), "a", None, &flags)?;
+    let mut nodes = vec![("a", first, address.clone())];
+    for name in ["b", "c"] {
+        let (node, address) = three::spawn(folder.path(), name, Some(&address), &flags)?;
+        nodes.push((name, node, address));
+    }
+    nodes.iter_mut().try_for_each(|(_, node, _)| node.wait_until_ready())?;
+    nodes[0].1.eventually(PATIENCE, "all alerts fire and are stored", |node| {
+        let stored = node.query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
+        Ok((stored.as_array().map(Vec::len) == Some(GROUPS) && told(&receivers, "firing").len() == GROUPS)
+            .then_some(()))
+    })?;
+    let at = nodes.iter().position(|(_, node, _)| does_the_alerting(node).ok() == Some(holder_survives));
+    let (name, mut survivor, address) = nodes.remove(at.context("a survivor")?);
+    let gone: Vec<&str> = nodes.iter().map(|(name, ..)| *name).collect();
+    nodes.into_iter().try_for_each(|(_, node, _)| node.kill())?;
+    let before = receivers.got(EXTERNAL).len();
+
+    let page = survivor.eventually(PATIENCE, "the built-in alert", |_| {
+        Ok(receivers.find("/team", |body| body["groupLabels"]["alertname"] == LOST))
+    })?;
+    ensure!(
+        page["commonLabels"] == json!({"alertname": LOST, "region": "eu", "severity": "critical"}),
+        "{page}"
+    );
+    let summary = page["commonAnnotations"]["summary"].as_str().context("a summary")?;
+    ensure!(summary.contains(&format!("node {name} cannot reach")), "{summary}");
+    ensure!(listed(&survivor)?.len() == GROUPS + 1, "{:?}", listed(&survivor)?);
+    survivor.eventually(PATIENCE, "all alerts are renewed outside", |_| {
+        Ok((accepted_outside(&receivers, before).len() == GROUPS + 1).then_some(()))
+    })?;
+
+    let restart = |name: &&str| Ok(three::spawn(folder.path(), name, Some(&address), &flags)?.0);
+    let _others = gone.iter().map(restart).collect::<Result<Vec<Node>>>()?;
+    survivor.eventually(PATIENCE, "the built-in alert is resolved", |_| {
+        Ok(told(&receivers, "resolved").remove(LOST))
+    })?;
+    survivor.eventually(PATIENCE, "the rules' alerts are listed", |node| {
+        Ok((listed(node)?.len() == GROUPS).then_some(()))
+    })?;
+    let resolved = told(&receivers, "resolved");
+    ensure!(resolved.len() == 1 && told(&receivers, "firing")[LOST].len() == 1, "{resolved:?}");
+    Ok(())
+}
+
+#[test]
+fn the_lease_holder_reports_a_lost_quorum_and_resolves_nothing() -> Result<()> {
+    loss_of_quorum(true)
+}
+
+#[test]
+fn a_node_without_the_lease_reports_a_lost_quorum_and_nothing_is_resolved() -> Result<()> {
+    loss_of_quorum(false)
+}
+
+#[test]
+fn large_and_rejected_alerts_hold_up_no_others() -> Result<()> {
+    let (receivers, folder) = (Receivers::start()?, tempfile::tempdir()?);
+    receivers.set(EXTERNAL, Manner::Rejects("Rejected"));
+    // In each group, so that nodes without the lease have some: an alert that is too large for any receiver, one that the
+    // external Alertmanager rejects, and a good one.
+    let group = |n: usize| {
+        format!(
+            "- name: g{n}
+  rules:
+  - {{alert: Huge{n}, expr: vector(1), labels: {{text: '{{{{ printf \"%70000d\" 1 }}}}'}}}}
+  - {{alert: Rejected{n}, expr: vector(1)}}
+  - {{alert: Good{n}, expr: vector(1)}}
+"
+        )
+    };
+    let rules = format!("groups:\n{}", (0..GROUPS).map(group).collect::<String>());
+    let config = write_files_with(folder.path(), &receivers.address, &rules)?;
+    let flags = [config.as_str(), "--web.external-url=isobar.example", "--cluster.shards=2"];
+    let (mut nodes, _) = three::start(folder.path(), &flags)?;
+    nodes[0].eventually(PATIENCE, "all other alerts arrive", |_| {
+        let outside = accepted_outside(&receivers, 0).iter().filter(|name| name.starts_with("Good")).count();
+        Ok((outside == GROUPS && told(&receivers, "firing").len() == 2 * GROUPS).then_some(()))
+    })?;
+    ensure!(receivers.got(EXTERNAL).iter().any(|got| got.status == 422), "nothing was rejected");
+    let link = receivers.got("/team")[0].body["alerts"][0]["generatorURL"].to_string();
+    ensure!(link.starts_with("\"http://isobar.example/graph"), "{link}");
+    let mut dropped = 0;
+    for node in &nodes {
+        let metrics = node.get("/metrics")?.1;
+        let counter = "isobar_alerting_dropped_alerts_total{reason=\"invalid\"} ";
+        dropped +=
+            metrics.lines().find_map(|line| line.strip_prefix(counter)).context(counter)?.parse::<usize>()?;
+    }
+    ensure!(dropped >= GROUPS, "{dropped}");
     Ok(())
 }

@@ -7,12 +7,15 @@ mod inbox;
 mod memory;
 mod senders;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use alert::{Alert, Around, Config, Texts};
+use arc_swap::ArcSwapOption;
 use model::seam::Clock;
+use model::{Failure, Labels, NodeId};
 use prometheus_client::registry::Registry;
 use replication::duties::Duties;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +35,12 @@ pub(super) struct Alerting {
     duties: Duties,
     inbox: Arc<Inbox>,
     stop: CancellationToken,
+    /// Whether this node has the role.
+    pub(super) has_role: bool,
+    /// The external labels; none before the first configuration.
+    pub(super) external_labels: Arc<ArcSwapOption<Labels>>,
+    /// Cancelled when the node begins to stop: a cluster that is shut down has not lost its quorum.
+    pub(super) stopping: CancellationToken,
 }
 
 /// Everything read and checked; nothing of it is in force yet.
@@ -39,6 +48,7 @@ pub(super) struct Prepared {
     config: Config,
     texts: Texts,
     callers: Callers,
+    external_labels: Labels,
 }
 
 impl Alerting {
@@ -60,11 +70,17 @@ impl Alerting {
             #[cfg(feature = "seeded_bugs")]
             unlogged: super::has_bug("unlogged-outcome"),
         };
-        let alerting = alert::Alerting::new(around, registry);
+        let alerting = alert::Alerting::new(&around, registry);
         let (inbox, stop) = (Arc::new(Inbox::default()), CancellationToken::new());
-        let there = Arc::new(There(duties.clone()));
-        tokio::spawn(Arc::clone(&inbox).deliver(alerting.clone(), there, stop.clone()));
-        Self { alerting, senders, duties, inbox, stop }
+        let there = There(duties.clone());
+        tokio::spawn(
+            stop.clone().run_until_cancelled_owned(Arc::clone(&inbox).deliver(alerting.clone(), there)),
+        );
+        if !flags.external_url.is_empty() && external_url(flags) != flags.external_url.trim_end_matches('/') {
+            tracing::warn!(links = %external_url(flags), "--web.external-url is not a URL; links use a corrected one");
+        }
+        let (external_labels, stopping) = (Arc::default(), stop.child_token());
+        Self { alerting, senders, duties, inbox, stop, has_role: may, external_labels, stopping }
     }
 
     /// What the API shows and changes.
@@ -90,18 +106,47 @@ impl Alerting {
             tracing::warn!(setting = %what, "not active yet in the alertmanager file");
         }
         let callers = self.senders.read(&config)?;
-        Ok(Prepared { config, texts, callers })
+        let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
+        Ok(Prepared { config, texts, callers, external_labels })
     }
 
     /// Makes a configuration the one in force.
     pub(super) fn apply(&self, prepared: Prepared) {
         self.senders.set(prepared.callers);
         self.alerting.apply(prepared.config, prepared.texts);
+        self.external_labels.store(Some(Arc::new(prepared.external_labels)));
+    }
+
+    /// Makes a configuration the one for built-in alerts, without offering this node for the lease.
+    pub(super) fn apply_to_built_in(&self, prepared: Prepared) {
+        self.senders.set(prepared.callers);
+        self.alerting.apply_to_built_in(prepared.config, prepared.texts);
+        self.external_labels.store(Some(Arc::new(prepared.external_labels)));
+    }
+
+    /// Shows alerts and silences from this node's replica of the meta group.
+    pub(super) async fn show_replica(&self) -> Result<(), Failure> {
+        let duties = self.duties.clone();
+        let read = move || {
+            let records = duties.read(memory::PREFIX)?.into_iter();
+            Ok::<_, Failure>(
+                records.map(|(key, value)| (key[memory::PREFIX.len()..].to_vec(), value)).collect(),
+            )
+        };
+        let records =
+            tokio::task::spawn_blocking(read).await.map_err(|e| Failure::internal(e.to_string()))??;
+        self.alerting.show_replica(Some(records)).await;
+        Ok(())
+    }
+
+    /// Whether one of `nodes` has offered to do the alerting.
+    pub(super) fn is_offered_by(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        self.duties.participants(memory::NAME).borrow().iter().any(|one| nodes.contains(&one.node))
     }
 
     /// Takes alerts of rules. They get to the node that does the alerting, mostly before this returns.
     pub(super) async fn take(&self, alerts: Vec<Alert>) {
-        self.inbox.put(alerts).await;
+        self.inbox.put(alerts, &self.alerting).await;
     }
 
     /// Stops; what is being delivered has a few seconds.
@@ -114,11 +159,22 @@ impl Alerting {
 /// How people reach this server, without a slash at the end: as they are told, else by the host's name.
 pub(super) fn external_url(flags: &ServeFlags) -> String {
     if !flags.external_url.is_empty() {
-        return flags.external_url.trim_end_matches('/').to_owned();
+        return link_base(&flags.external_url);
     }
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let port = flags.listen.first().map_or(9090, SocketAddr::port);
     format!("http://{}:{port}", host.trim())
+}
+
+/// The start of links for a value of `--web.external-url`. Prometheus accepts one without a scheme, but Alertmanagers reject the
+/// alerts that link to it.
+fn link_base(flag: &str) -> String {
+    let url = flag.trim_matches(['"', '\'', ' ']).trim_end_matches('/');
+    if url.is_empty() || url.starts_with('/') || url.contains("://") {
+        url.to_owned()
+    } else {
+        format!("http://{url}")
+    }
 }
 
 /// Reads an alertmanager file with `parts` that others add, and the templates that it names. Other files that it names need not be
@@ -144,4 +200,20 @@ pub(crate) fn texts(patterns: &[String]) -> Result<Texts, String> {
     }
     let texts = Texts::new(templates.iter().map(|(name, text)| (name.as_str(), text.as_str())));
     texts.map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn links_get_a_scheme() {
+        for (flag, base) in [
+            ("isobar.example", "http://isobar.example"),
+            ("isobar:9090/p/", "http://isobar:9090/p"),
+            ("'https://isobar/'", "https://isobar"),
+            ("/p/", "/p"),
+            ("/", ""),
+        ] {
+            assert_eq!(super::link_base(flag), base);
+        }
+    }
 }

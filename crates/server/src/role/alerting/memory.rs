@@ -11,7 +11,7 @@ use tokio::sync::watch;
 /// The duty's name.
 pub(super) const NAME: &str = "alerting";
 /// Keys of records begin with this.
-const PREFIX: &[u8] = b"alerting/";
+pub(super) const PREFIX: &[u8] = b"alerting/";
 /// Before what was remembered is read again, when that failed.
 const PAUSE: Duration = Duration::from_secs(1);
 
