@@ -278,7 +278,10 @@ pub(crate) async fn notification_log(State(state): Shared, params: Params) -> Re
     };
     let search = params.get("search").to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();
-    let journal = of(&state, &params).map_or_else(Vec::new, |rules| rules.alerting.journal());
+    let journal = match of(&state, &params) {
+        Some(rules) => rules.alerting.journal().await,
+        None => Vec::new(),
+    };
     let wanted = |delivery: &&Arc<Delivery>| {
         let Delivery { key, reason, error, .. } = &***delivery;
         let reason = reason.as_str();

@@ -55,7 +55,7 @@ impl Context {
 
     /// How many of a shard's voters this node reaches, itself included, and how many there are, when these are not more
     /// than half of them. While the voters change: of those before or those after.
-    fn without_majority(&self, shard: ShardId) -> Option<(usize, usize)> {
+    pub(crate) fn without_majority(&self, shard: ShardId) -> Option<(usize, usize)> {
         let silence = self.raft.times.silence;
         let reaches = |node: NodeId| node == self.node || self.peers.silence(node) < silence;
         let sets: Vec<BTreeSet<NodeId>> = match self.replica_here(shard) {

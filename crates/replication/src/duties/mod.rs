@@ -34,6 +34,9 @@ use board::{Board, Here, Holder, here_key, lease_key};
 const DATA: &[u8] = b"duty/data/";
 
 mod board;
+mod quorum;
+
+pub use quorum::Quorum;
 
 /// Between two looks at who answers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

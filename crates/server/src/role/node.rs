@@ -281,7 +281,10 @@ async fn serve(
     // Not later: a node of several waits for the others, and who starts it must not.
     super::notify::tell("READY=1");
     let started = async {
-        wait_until_caught_up(replication).await;
+        tokio::select! {
+            () = wait_until_caught_up(replication) => {}
+            never = rules.while_starting(&configuration.current, &configuration.scraper) => match never {},
+        }
         // The file was read well above; what can still fail is what it names (certificates, say).
         configuration.reload().await.map_err(anyhow::Error::msg)?;
         if tokio::time::timeout(retention::PATIENCE, ages_are_known).await.is_err() {
@@ -302,6 +305,7 @@ async fn serve(
         failed = async { match started.await { Ok(()) => match configuration.follow_changes().await {}, Err(error) => error } } => Err(failed),
     };
     readiness.set(ReadyState::Stopping);
+    rules.stop_quorum_alert();
     let again = matches!(outcome, Ok(Ended::StartsAgain));
     match configuration.shut_down(server, &drained, again).await {
         // What is damaged cannot be flushed, and is not needed.

@@ -5,6 +5,7 @@
 
 mod alertmanagers;
 mod board;
+mod quorum_alert;
 mod stored;
 
 use std::sync::Arc;
@@ -118,6 +119,7 @@ impl Rules {
         let options = frontend.config().parser;
         let queries = Arc::new(Queries(frontend));
         let outside = Arc::new(Alertmanagers::new(flags, Arc::clone(&clock), registry));
+        quorum_alert::start(&alerting, &outside, duties.clone(), &clock, external_url.clone());
         let told = AlertForwarder {
             outside: Arc::clone(&outside),
             alerting: alerting.clone(),
@@ -315,6 +317,11 @@ impl ruler::AlertSink for AlertForwarder {
             ends_at: notice.ends_at,
             updated_at: notice.evaluated_at,
             timeout: false,
+            expiry: if notice.ends_at > notice.evaluated_at {
+                alert::Expiry::Held
+            } else {
+                alert::Expiry::Unknown
+            },
         });
         let alerts = alerts.collect();
         Box::pin(async move { self.alerting.take(alerts).await })

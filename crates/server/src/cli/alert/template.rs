@@ -80,6 +80,7 @@ fn render(texts: &Texts, text: &str, kind: Kind, data: &Value, now: i64) -> Resu
             ends_at: if resolved { time(&one["endsAt"]).unwrap_or(now).min(now) } else { i64::MAX },
             updated_at: now,
             timeout: false,
+            expiry: alert::Expiry::Unknown,
             generator_url: text_of(&one["generatorURL"]),
         })
     };
