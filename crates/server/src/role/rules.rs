@@ -6,6 +6,7 @@
 mod alertmanagers;
 mod board;
 mod identity;
+mod quorum_alert;
 mod stored;
 
 use std::collections::BTreeSet;
@@ -203,10 +204,11 @@ impl Rules {
             forgets: super::has_bug("forgotten-for"),
         };
         let external_url = external_url(flags);
-        let alerting = Alerting::new(flags, may_alert, duties.clone(), &clock, registry);
+        let alerting = Alerting::new(flags, roles.alert, may_alert, duties.clone(), &clock, registry);
         let options = frontend.config().parser;
         let queries = Arc::new(Queries(frontend));
         let outside = Arc::new(Alertmanagers::new(flags, Arc::clone(&clock), registry));
+        quorum_alert::start(&alerting, &outside, duties.clone(), &clock, external_url.clone());
         let told = AlertForwarder {
             outside: Arc::clone(&outside),
             alerting: alerting.clone(),
@@ -430,6 +432,11 @@ impl ruler::AlertSink for AlertForwarder {
             ends_at: notice.ends_at,
             updated_at: notice.evaluated_at,
             timeout: false,
+            expiry: if notice.ends_at > notice.evaluated_at {
+                alert::Expiry::Held
+            } else {
+                alert::Expiry::Unknown
+            },
         });
         let alerts = alerts.collect();
         Box::pin(async move { self.alerting.take(alerts).await })
