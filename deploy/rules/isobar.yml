@@ -158,6 +158,12 @@ groups:
     annotations:
       summary: Notifications by {{ $labels.integration }} fail
       runbook_url: docs/runbooks.md#isobarnotificationsfail
+  - alert: IsobarAlertsDropped
+    expr: increase(isobar_alerting_dropped_alerts_total{reason!="evicted"}[10m]) > 0
+    labels: {severity: page}
+    annotations:
+      summary: "{{ $labels.instance }} drops alerts ({{ $labels.reason }})"
+      runbook_url: docs/runbooks.md#isobaralertsdropped
   - alert: IsobarAlertsNotTaken
     expr: sum by (alertmanager) (rate(prometheus_notifications_errors_total{job="isobar"}[5m])) > 0
     for: 5m
