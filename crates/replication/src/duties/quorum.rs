@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use model::{NodeId, ShardId};
 
 use super::Duties;
+use crate::context::Context;
 
 /// What this node knows of the cluster's quorums just now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +27,8 @@ impl Duties {
     pub fn quorum(&self) -> Option<Quorum> {
         let state = self.state().ok()?;
         let context = &state.context;
-        let (cluster, meta) = (context.cluster.load_full()?, context.meta.load_full()?);
+        let Some(meta) = context.meta.load_full() else { return before_start(context) };
+        let cluster = context.cluster.load_full()?;
         let reached = context.reached();
         let answers = |node: NodeId| node == context.node || reached.contains(&node);
         let membership = meta.membership();
@@ -47,4 +49,28 @@ impl Duties {
             reached,
         })
     }
+}
+
+/// A restarted node starts no group until other members have confirmed its data directory. If most of the members that it
+/// remembers are silent, that is a lost quorum; any other delay is its own.
+fn before_start(context: &Context) -> Option<Quorum> {
+    // A table that cannot be read fails the start, which reports it.
+    let cluster = crate::meta::read(context.store.meta()).ok()??;
+    let is_silent =
+        |node: &NodeId| *node != context.node && context.peers.silence(*node) >= context.raft.times.silence;
+    let silent = cluster.storing().filter(|(node, _)| is_silent(node));
+    let unreachable: Vec<String> = silent.map(|(_, member)| member.name.clone()).collect();
+    let is_lost = unreachable.len() * 2 >= cluster.storing().count();
+    (is_lost && context.membership_failure.lock().is_none()).then(|| Quorum {
+        of_meta_group: false,
+        lost_shards: Vec::new(),
+        reached: cluster
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != context.node && !is_silent(node))
+            .collect(),
+        unreachable,
+        node: context.me.name.clone(),
+    })
 }
