@@ -143,6 +143,31 @@ fn work_that_no_node_has_the_role_for_is_reported_until_one_joins() -> Result<()
 }
 
 #[test]
+fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Result<()> {
+    let root = tempfile::tempdir()?;
+    let config = "--config.file=/dev/null".to_owned();
+    let (mut store, address) =
+        cluster::spawn(&root.path().join("a"), &[config.clone(), "--role=store,alert".to_owned()])?;
+    store.wait_until_ready()?;
+    let flags =
+        ["--role=rule", "--rules.alert.resend-delay=2s", &format!("--cluster.join={address}"), &config]
+            .map(str::to_owned);
+    let (ruler, _) = cluster::spawn(&root.path().join("b"), &flags)?;
+    let group = b"{name: g, interval: 1s, rules: [{alert: Incident, expr: vector(1)}]}";
+    ensure!(store.client().request("POST", "/config/v1/rules/n", &[], group)?.0 == 202);
+    let fires = |node: &Node| Ok(node.get("/api/v2/alerts")?.1.contains("Incident").then_some(()));
+    store.eventually(PATIENCE, "it fires", fires)?;
+    ruler.kill()?;
+    wait_for_banner(&mut store, "No running node has both the role rule")?;
+    // It was valid for 8 s, and expires 5 s after that.
+    let clock = SystemClock::new();
+    store.eventually(PATIENCE, "it would have expired", |_| {
+        Ok((clock.monotonic() > Duration::from_secs(15)).then_some(()))
+    })?;
+    fires(&store)?.context("the alert was resolved")
+}
+
+#[test]
 fn a_group_runs_once_however_its_file_is_spelled_and_beside_a_stored_one_of_its_name() -> Result<()> {
     let root = tempfile::tempdir()?;
     let files = [("r.yml", "groups: [{name: g, interval: 1s, rules: [{record: of_file, expr: vector(1)}]}]")];

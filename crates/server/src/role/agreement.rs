@@ -45,10 +45,11 @@ pub(super) struct Agreement {
     roles: Roles,
     external_url: String,
     own: Mutex<NodeSettings>,
-    /// The last verdict, and the members that it is about.
-    last: Mutex<(Verdict, Vec<Member>)>,
+    /// The last verdict, the members that it is about, and whether these are all.
+    last: Mutex<(Verdict, Vec<Member>, bool)>,
     may_alert: watch::Sender<bool>,
     suspended: watch::Sender<bool>,
+    rules_unassigned: watch::Sender<bool>,
     readiness: Arc<Readiness>,
     notifications: Arc<Notifications>,
     clock: Arc<dyn Clock>,
@@ -113,6 +114,7 @@ impl Agreement {
             last: Mutex::default(),
             may_alert: watch::Sender::new(false),
             suspended: watch::Sender::new(false),
+            rules_unassigned: watch::Sender::new(false),
             readiness,
             notifications,
             clock,
@@ -128,6 +130,11 @@ impl Agreement {
     /// Whether this node must neither scrape nor evaluate rule files: it would write to another default tenant than the cluster's.
     pub(super) fn suspended(&self) -> watch::Receiver<bool> {
         self.suspended.subscribe()
+    }
+
+    /// Whether the cluster has rule groups and no running node that evaluates them.
+    pub(super) fn rules_unassigned(&self) -> watch::Receiver<bool> {
+        self.rules_unassigned.subscribe()
     }
 
     /// Publishes this node's tenancy. When it returns, this node and the others that respond have acted on each other's.
@@ -267,9 +274,13 @@ impl Agreement {
     fn refresh(&self) {
         let Some(replication) = self.replication.upgrade() else { return };
         let mut last = self.last.lock();
-        let Some(members) = self.members(&replication).filter(|members| *members != last.1) else { return };
+        let Some(members) = self.members(&replication) else { return };
+        let is_complete = members.len() == replication.members().len();
+        if (&members, is_complete) == (&last.1, last.2) {
+            return;
+        }
         let Some(me) = members.iter().find(|member| member.node == self.node) else { return };
-        let verdict = compare(me, &members);
+        let verdict = compare(me, &members, is_complete);
         let now = self.clock.now_ms();
         for gone in last.0.banners.difference(&verdict.banners) {
             tracing::info!("no longer so: {gone}");
@@ -294,12 +305,14 @@ impl Agreement {
         }
         self.readiness.set_tenancy_conflict(verdict.conflict.clone());
         replication.set_findings(verdict.findings.clone());
-        for (sender, now) in
-            [(&self.may_alert, verdict.may_alert), (&self.suspended, verdict.conflict.default.is_some())]
-        {
+        for (sender, now) in [
+            (&self.may_alert, verdict.may_alert),
+            (&self.suspended, verdict.conflict.default.is_some()),
+            (&self.rules_unassigned, verdict.unassigned.contains(&"rule")),
+        ] {
             sender.send_if_modified(|known| std::mem::replace(known, now) != now);
         }
-        *last = (verdict, members);
+        *last = (verdict, members, is_complete);
     }
 }
 

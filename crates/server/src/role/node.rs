@@ -238,6 +238,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         availability: Availability::start(&replication, Arc::clone(&notifications)),
         may_alert: agreement.may_alert(),
         suspended: agreement.suspended(),
+        rules_unassigned: agreement.rules_unassigned(),
     };
     let tenant = settings.default_tenant.clone();
     let regions = Regions::new(&replication, frontend.config(), &settings, &clock, &mut registry);

@@ -54,6 +54,8 @@ pub(super) struct Cluster {
     pub(super) may_alert: watch::Receiver<bool>,
     /// Whether this node must not evaluate rule files.
     pub(super) suspended: watch::Receiver<bool>,
+    /// Whether no running node evaluates the cluster's rules.
+    pub(super) rules_unassigned: watch::Receiver<bool>,
 }
 
 /// The configuration in force, as nodes compare it.
@@ -193,7 +195,7 @@ impl Rules {
         tenant: TenantId,
         registry: &mut Registry,
     ) -> Result<Self, String> {
-        let Cluster { duties, clock, availability, may_alert, suspended } = cluster;
+        let Cluster { duties, clock, availability, may_alert, suspended, rules_unassigned } = cluster;
         let settings = Settings {
             resend_delay: flags.rules_resend_delay.0,
             outage_tolerance: flags.rules_outage_tolerance.0,
@@ -208,7 +210,14 @@ impl Rules {
         let options = frontend.config().parser;
         let queries = Arc::new(Queries(frontend));
         let outside = Arc::new(Alertmanagers::new(flags, Arc::clone(&clock), registry));
-        quorum_alert::start(&alerting, &outside, duties.clone(), &clock, external_url.clone());
+        quorum_alert::start(
+            &alerting,
+            &outside,
+            duties.clone(),
+            rules_unassigned,
+            &clock,
+            external_url.clone(),
+        );
         let told = AlertForwarder {
             outside: Arc::clone(&outside),
             alerting: alerting.clone(),

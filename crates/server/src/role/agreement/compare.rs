@@ -62,11 +62,11 @@ pub(super) struct Verdict {
     pub(super) may_alert: bool,
 }
 
-/// Compares `members`, of which `me` is one.
+/// Compares `members`, of which `me` is one. Unless the list `is_complete`, a node that has published nothing may do any work.
 ///
 /// Nodes that are down count for what protects data and notifications: they come back with the same settings. Drift is about the
 /// nodes that are up.
-pub(super) fn compare(me: &Member, members: &[Member]) -> Verdict {
+pub(super) fn compare(me: &Member, members: &[Member], is_complete: bool) -> Verdict {
     let up = || members.iter().filter(|member| member.is_up);
     let with_tenancy = members.iter().find(|member| member.settings.tenancy);
     let default_tenant = default_tenant(members).unwrap_or(&me.settings.default_tenant);
@@ -96,32 +96,31 @@ pub(super) fn compare(me: &Member, members: &[Member]) -> Verdict {
             .insert(format!("Configuration drift: {key} differs on {}. See the Cluster page.", list(names)));
     }
 
-    for (role, work) in WORK {
-        let configured: Vec<&str> =
-            up().filter(|m| m.settings.work.contains(role)).map(|m| &*m.name).collect();
-        if !configured.is_empty() && !up().any(|member| member.settings.can_do(role)) {
-            let note = format!(
-                "No running node has both the role {role} (--role) and {work}, as configured on {}: that work is not done.",
-                list(configured)
-            );
-            verdict.banners.insert(note.clone());
-            verdict.findings.notes.push(note);
-            verdict.unassigned.push(role);
-        }
-    }
-    // Without any configuration a node still keeps alerts and silences.
-    let alerting = members.iter().find(|member| member.settings.can_do("alert"));
-    verdict.may_alert =
-        me.settings.can_do("alert") || me.settings.roles.contains("alert") && alerting.is_none();
-    if let Some(down) = alerting.filter(|_| !up().any(|member| member.settings.work.contains("alert"))) {
+    for (role, work) in WORK.into_iter().filter(|_| is_complete) {
+        let names = |wanted: &dyn Fn(&Member) -> bool| {
+            members.iter().filter(|m| wanted(m)).map(|m| &*m.name).collect::<Vec<_>>()
+        };
+        let (able, configured) =
+            (names(&|m| m.settings.can_do(role)), names(&|m| m.is_up && m.settings.work.contains(role)));
+        let detail = if up().any(|member| member.settings.can_do(role)) {
+            continue;
+        } else if !able.is_empty() {
+            format!("down: {}", list(able))
+        } else if !configured.is_empty() {
+            format!("configured on {}", list(configured))
+        } else {
+            continue;
+        };
         let note = format!(
-            "No notifications are sent: node {}, which has the Alertmanager configuration, is down.",
-            down.name
+            "No running node has both the role {role} (--role) and {work}, so that work is not done ({detail})."
         );
         verdict.banners.insert(note.clone());
         verdict.findings.notes.push(note);
-        verdict.unassigned.push("alert");
+        verdict.unassigned.push(role);
     }
+    // Without any configuration a node still keeps alerts and silences.
+    let has_alerting = members.iter().any(|member| member.settings.can_do("alert"));
+    verdict.may_alert = me.settings.can_do("alert") || me.settings.roles.contains("alert") && !has_alerting;
 
     let own = &me.settings;
     verdict.conflict = TenancyConflict {
@@ -172,6 +171,10 @@ fn list(mut names: Vec<&str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn compare(me: &Member, members: &[Member]) -> Verdict {
+        super::compare(me, members, true)
+    }
 
     /// Nodes `a`, `b`, … with all roles and no work.
     fn members(count: u8) -> Vec<Member> {
@@ -250,6 +253,7 @@ mod tests {
             all[0].settings.work.insert(role.into());
             assert!(compare(&all[1], &all).unassigned.is_empty());
             all[0].settings.roles.remove(role);
+            assert!(super::compare(&all[1], &all, false).unassigned.is_empty());
             let verdict = compare(&all[1], &all);
             assert_eq!(
                 (verdict.unassigned, verdict.findings.notes.len(), verdict.banners.len()),

@@ -11,6 +11,7 @@ use model::Labels;
 use model::seam::Clock;
 use replication::duties::{Duties, Quorum};
 use ruler::Notice;
+use tokio::sync::watch;
 
 use super::Rules;
 use super::alertmanagers::Alertmanagers;
@@ -63,6 +64,8 @@ struct Watcher {
     alerting: Alerting,
     outside: Arc<Alertmanagers>,
     duties: Duties,
+    /// With a quorum, too, no rule is evaluated while this holds.
+    rules_unassigned: watch::Receiver<bool>,
     clock: Arc<dyn Clock>,
     external_url: String,
 }
@@ -72,11 +75,13 @@ pub(super) fn start(
     alerting: &Alerting,
     outside: &Arc<Alertmanagers>,
     duties: Duties,
+    rules_unassigned: watch::Receiver<bool>,
     clock: &Arc<dyn Clock>,
     external_url: String,
 ) {
     let (outside, clock) = (Arc::clone(outside), Arc::clone(clock));
-    let watcher = Watcher { alerting: alerting.clone(), outside, duties, clock, external_url };
+    let watcher =
+        Watcher { alerting: alerting.clone(), outside, duties, rules_unassigned, clock, external_url };
     tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watcher.run()));
 }
 
@@ -109,13 +114,18 @@ impl Watcher {
     async fn run(self) {
         let (built_in, mut debounce) = (self.alerting.served(), Debounce::default());
         let (mut firing, mut next_hold, mut next_resend) = (None::<Notice>, FALL_BACK, 0);
+        // Checks in a row in which no node had the role to evaluate rules.
+        let mut unassigned = 0u64;
         loop {
             tokio::time::sleep(CHECK).await;
             let Some(quorum) = self.duties.quorum() else { continue };
             let has_quorum = quorum.of_meta_group && quorum.lost_shards.is_empty();
             debounce.observe(has_quorum);
-            if has_quorum {
+            unassigned = if *self.rules_unassigned.borrow() { unassigned + 1 } else { 0 };
+            if has_quorum && unassigned == 0 {
                 built_in.note_quorum();
+            } else if has_quorum && unassigned % u64::from(RESEND) == 1 && built_in.is_here() {
+                self.hold_outside(self.clock.now_ms()).await;
             }
             if quorum.of_meta_group && built_in.shows_replica() {
                 built_in.show_replica(None).await;
