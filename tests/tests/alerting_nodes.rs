@@ -339,3 +339,18 @@ fn large_and_rejected_alerts_hold_up_no_others() -> Result<()> {
     ensure!(dropped >= GROUPS, "{dropped}");
     Ok(())
 }
+
+#[test]
+fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
+    let (receivers, folder) = (Receivers::start()?, tempfile::tempdir()?);
+    let config = write_files_with(folder.path(), &receivers.address, "groups: []")?;
+    let flags = [config.as_str(), "--cluster.shards=1"];
+    three::start(folder.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;
+    let (mut node, _) = three::spawn(folder.path(), "a", None, &flags)?;
+    // It first gives the others a minute to start.
+    let page =
+        node.eventually(2 * PATIENCE, "the built-in alert", |_| Ok(receivers.find("/team", |_| true)))?;
+    let summary = page["commonAnnotations"]["summary"].to_string();
+    ensure!(summary.contains("has lost its quorum: node a cannot reach"), "{page}");
+    Ok(())
+}

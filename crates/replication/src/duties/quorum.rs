@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use model::{NodeId, ShardId};
 
 use super::Duties;
+use crate::context::Context;
+use crate::folder::Standing;
 
 /// What this node knows of the cluster's quorums just now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +17,7 @@ pub struct Quorum {
     pub lost_shards: Vec<ShardId>,
     /// The other members that answer.
     pub reached: BTreeSet<NodeId>,
-    /// The names of the storing members that do not.
+    /// The names of the storing members that do not; their addresses while this node starts.
     pub unreachable: Vec<String>,
     /// The name of this node.
     pub node: String,
@@ -26,7 +28,8 @@ impl Duties {
     pub fn quorum(&self) -> Option<Quorum> {
         let state = self.state().ok()?;
         let context = &state.context;
-        let (cluster, meta) = (context.cluster.load_full()?, context.meta.load_full()?);
+        let Some(meta) = context.meta.load_full() else { return before_start(context) };
+        let cluster = context.cluster.load_full()?;
         let reached = context.reached();
         let answers = |node: NodeId| node == context.node || reached.contains(&node);
         let membership = meta.membership();
@@ -47,4 +50,26 @@ impl Duties {
             reached,
         })
     }
+}
+
+/// A restarted node starts no group until other members have confirmed its data directory. If most of the members that it
+/// remembers are silent, that is a lost quorum; any other delay is its own.
+fn before_start(context: &Context) -> Option<Quorum> {
+    let is_member = matches!(context.folder.identity().standing, Standing::Member { .. });
+    let others = context.peers.nodes().into_iter().filter(|node| *node != context.node);
+    let (reached, silent): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+        others.partition(|node| context.peers.silence(*node) < context.raft.times.silence);
+    (is_member && silent.len() > reached.len() && context.membership_failure.lock().is_none()).then(|| {
+        Quorum {
+            of_meta_group: false,
+            lost_shards: Vec::new(),
+            reached,
+            // Their names may be in the part of the log that is not applied yet.
+            unreachable: silent
+                .into_iter()
+                .filter_map(|node| Some(context.peers.address(node)?.to_string()))
+                .collect(),
+            node: context.me.name.clone(),
+        }
+    })
 }
