@@ -6,6 +6,7 @@ use model::{NodeId, ShardId};
 
 use super::Duties;
 use crate::context::Context;
+use crate::folder::Standing;
 
 /// What this node knows of the cluster's quorums just now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,7 +17,7 @@ pub struct Quorum {
     pub lost_shards: Vec<ShardId>,
     /// The other members that answer.
     pub reached: BTreeSet<NodeId>,
-    /// The names of the storing members that do not.
+    /// The names of the storing members that do not; their addresses while this node starts.
     pub unreachable: Vec<String>,
     /// The name of this node.
     pub node: String,
@@ -54,23 +55,21 @@ impl Duties {
 /// A restarted node starts no group until other members have confirmed its data directory. If most of the members that it
 /// remembers are silent, that is a lost quorum; any other delay is its own.
 fn before_start(context: &Context) -> Option<Quorum> {
-    // A table that cannot be read fails the start, which reports it.
-    let cluster = crate::meta::read(context.store.meta()).ok()??;
-    let is_silent =
-        |node: &NodeId| *node != context.node && context.peers.silence(*node) >= context.raft.times.silence;
-    let silent = cluster.storing().filter(|(node, _)| is_silent(node));
-    let unreachable: Vec<String> = silent.map(|(_, member)| member.name.clone()).collect();
-    let is_lost = unreachable.len() * 2 >= cluster.storing().count();
-    (is_lost && context.membership_failure.lock().is_none()).then(|| Quorum {
-        of_meta_group: false,
-        lost_shards: Vec::new(),
-        reached: cluster
-            .members
-            .keys()
-            .copied()
-            .filter(|node| *node != context.node && !is_silent(node))
-            .collect(),
-        unreachable,
-        node: context.me.name.clone(),
+    let is_member = matches!(context.folder.identity().standing, Standing::Member { .. });
+    let others = context.peers.nodes().into_iter().filter(|node| *node != context.node);
+    let (reached, silent): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+        others.partition(|node| context.peers.silence(*node) < context.raft.times.silence);
+    (is_member && silent.len() > reached.len() && context.membership_failure.lock().is_none()).then(|| {
+        Quorum {
+            of_meta_group: false,
+            lost_shards: Vec::new(),
+            reached,
+            // Their names may be in the part of the log that is not applied yet.
+            unreachable: silent
+                .into_iter()
+                .filter_map(|node| Some(context.peers.address(node)?.to_string()))
+                .collect(),
+            node: context.me.name.clone(),
+        }
     })
 }
