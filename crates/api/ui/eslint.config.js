@@ -9,7 +9,7 @@ const { configs } = createRequire(realpathSync(process.argv[1]))("@eslint/js");
 const browser = [
   "AbortController", "ResizeObserver", "TextDecoder", "TextEncoder", "URL", "URLSearchParams", "Node", "addEventListener", "clearTimeout", "document",
   "fetch", "getComputedStyle", "history", "localStorage", "location", "matchMedia", "navigator", "performance", "requestAnimationFrame",
-  "sessionStorage", "setTimeout", "window",
+  "sessionStorage", "setInterval", "setTimeout", "window",
 ];
 
 export default [

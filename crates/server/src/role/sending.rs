@@ -181,14 +181,20 @@ impl remote::Transport for Way {
                 answer_limit: ANSWER_LIMIT,
                 timeout: self.timeout,
             };
-            let reply =
-                self.caller.call(call).await.map_err(|error| self.redactor.redact(&error.to_string()))?;
+            let delivered = self.caller.deliver(call).await;
+            let (reply, credentials) = delivered.map_err(|error| self.redactor.redact(&error.to_string()))?;
+            let mut text = String::from_utf8_lossy(&reply.body).into_owned();
+            if !text.is_empty() {
+                let mut redactor = self.redactor.clone();
+                credentials.iter().for_each(|secret| redactor.add(secret.expose()));
+                text = redactor.redact(&text);
+            }
             let retry_after = reply.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             Ok(Reply {
                 status: reply.status,
                 retry_after: retry_after.unwrap_or_default().to_owned(),
                 written: written(&reply.headers),
-                text: self.redactor.redact(&String::from_utf8_lossy(&reply.body)),
+                text,
             })
         })
     }
