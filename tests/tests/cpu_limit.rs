@@ -35,7 +35,10 @@ fn long_queries_are_held_back_from_when_the_process_gets_a_limit_and_answer_the_
     ensure!(ask(&node)? == 0.0);
     group.set_cpu(10)?;
     node.eventually(PATIENCE, "queries are held back", |node| Ok((ask(node)? > 0.0).then_some(())))?;
-    let line = node.wait_for("long queries keep below the CPU limit")?;
+    // The wait above may have read the line already.
+    let text = "long queries keep below the CPU limit";
+    let read = node.log().iter().find(|line| line.contains(text)).cloned();
+    let line = read.map_or_else(|| node.wait_for(text), Ok)?;
     ensure!(line.ends_with("cores=0.1"), "{line}");
     Ok(())
 }
