@@ -1,33 +1,11 @@
 //! Counts and logs the alerts that are dropped.
 
-use std::time::Duration;
-
-use model::Labels;
 use model::text::{beginning, shortened};
-use parking_lot::Mutex;
+use model::{Labels, LogLimit};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-
-/// Between two log lines of one kind.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Limits how often a recurring event is logged.
-#[derive(Debug, Default)]
-pub struct LogLimit(Mutex<(Option<Instant>, usize)>);
-
-impl LogLimit {
-    /// Adds `count` events. When a line is due, returns how many there were since the last one.
-    pub fn due(&self, count: usize) -> Option<usize> {
-        let (last, unlogged) = &mut *self.0.lock();
-        *unlogged += count;
-        last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL).then(|| {
-            *last = Some(Instant::now());
-            std::mem::take(unlogged)
-        })
-    }
-}
 
 /// Why an alert was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +41,7 @@ impl Dropped {
         let Some(example) = alerts.first() else { return };
         let (counter, limit) = &self.0[reason as usize];
         counter.inc_by(alerts.len() as u64);
-        if let Some(count) = limit.due(alerts.len()) {
+        if let Some(count) = limit.due(alerts.len(), Instant::now().into_std()) {
             let label = |name| shortened(example.get(name).unwrap_or_default());
             let (alertname, tenant) = (label("alertname"), label("tenant"));
             let (reason, error) = (REASONS[reason as usize], beginning(error, 300));

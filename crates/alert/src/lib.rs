@@ -40,7 +40,7 @@ pub use alert::{Alert, Expiry, fingerprint};
 pub use config::{Config, ConfigError, Extras, Http, InhibitRule, Integration, Receiver, Service};
 pub use data::TemplateData;
 pub use deliver::{NoReply, Transport};
-pub use dropped::{DropReason, LogLimit};
+pub use dropped::DropReason;
 pub use interval::Interval;
 pub use manager::{Alerting, Around, Taken};
 pub use matcher::{matcher_text, matchers_text, parse_matcher, parse_matchers};

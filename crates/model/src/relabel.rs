@@ -1,7 +1,7 @@
 //! Relabelling: rules that rewrite a label set or drop it, with all of upstream's actions.
 //!
 //! Source of the semantics: Prometheus `model/relabel/relabel.go` and Go's `regexp` for replacement templates.
-//! Reading rules from YAML is `server::config`'s matter.
+//! Reading rules from YAML is `config`'s matter.
 
 mod md5;
 mod template;

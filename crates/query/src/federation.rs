@@ -4,6 +4,15 @@
 //! the table of `engine::distribute` is as exact over regions as it is over nodes. Regions that give their series the same
 //! label, or none, are copies of each other: their series travel raw, and are merged by sample.
 
+pub(crate) mod config;
+mod external;
+mod foreign;
+mod identity;
+mod link;
+mod metrics;
+pub(crate) mod regions;
+pub(crate) mod tenancy;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -312,7 +312,7 @@ mod tests {
             while waiting.is_runnable() {
                 std::thread::yield_now();
             }
-            assert_eq!([watchdog.progress(), watchdog.progress()], [[]; 2]);
+            assert_eq!([watchdog.progress(), watchdog.progress()], [[Duration::ZERO; 0]; 2]);
             drop(end);
         });
     }

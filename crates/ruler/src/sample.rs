@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use engine::Value;
+use model::{Code, Failure};
 use model::{Histogram, Labels};
 
 /// The value of a sample.
@@ -30,4 +32,24 @@ pub struct Sample {
     pub labels: Labels,
     /// Its value.
     pub value: SampleValue,
+}
+
+/// What a value is to a rule.
+pub fn vector(value: Value) -> Result<Vec<Sample>, Failure> {
+    let of = |value| match value {
+        engine::SampleValue::Float(value) => SampleValue::Float(value),
+        engine::SampleValue::Histogram(histogram) => SampleValue::Histogram(histogram),
+    };
+    match value {
+        Value::Vector(samples) => Ok(samples
+            .into_iter()
+            .map(|sample| Sample { labels: sample.labels, value: of(sample.value) })
+            .collect()),
+        Value::Scalar(point) => {
+            Ok(vec![Sample { labels: Labels::empty(), value: SampleValue::Float(point.value) }])
+        }
+        Value::String(..) | Value::Matrix(_) => {
+            Err(Failure::new(Code::Invalid, "rule result is not a vector or scalar"))
+        }
+    }
 }

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::manager::Shared;
 use crate::metrics::{DropReason, Metrics};
+use crate::shared::Shared;
 
 /// Between two attempts to store a scrape, and the same during a shutdown.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));

@@ -1,18 +1,15 @@
 //! What the scraper is told: plain structs, already checked and with all defaults filled in.
 //!
-//! Reading them from YAML is `server::config`'s matter. Field by field they follow upstream's `scrape_config`; each
+//! Reading them from YAML is `config`'s matter. Field by field they follow upstream's `scrape_config`; each
 //! may change by a reload.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
+use discovery::Discovery;
 use formats::negotiate::ScrapeProtocol;
+use http_client::HttpConfig;
 use model::relabel::{NameScheme, Rule};
-
-use crate::discovery::kubernetes::{Access, Kubernetes};
-use crate::discovery::{GroupLabels, Refreshed};
-use crate::secret::{Secret, Source};
 
 /// Everything that one reload replaces.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -172,189 +169,46 @@ impl Escaping {
     }
 }
 
-/// How to connect to a server and authenticate there.
-#[derive(Clone, Debug, PartialEq)]
-pub struct HttpConfig {
-    /// Credentials, sent to the configured host only.
-    pub auth: Auth,
-    /// TLS settings.
-    pub tls: TlsConfig,
-    /// Follow redirects.
-    pub follow_redirects: bool,
-    /// Offer HTTP/2 (over TLS).
-    pub enable_http2: bool,
-    /// Further headers, by name; sent to the configured host only.
-    pub headers: BTreeMap<String, Vec<Source>>,
-    /// Connect through this proxy.
-    pub proxy: Option<ProxyConfig>,
-    /// Connect to any one of the addresses that a name has, instead of to the first that answers.
-    pub any_address: bool,
-}
-
-impl Default for HttpConfig {
-    fn default() -> Self {
-        Self {
-            auth: Auth::None,
-            tls: TlsConfig::default(),
-            follow_redirects: true,
-            enable_http2: true,
-            headers: BTreeMap::new(),
-            proxy: None,
-            any_address: false,
-        }
+impl JobConfig {
+    /// Whether one node can find the targets for all. Where there are files too, each node reads its own.
+    pub(crate) fn is_found_once(&self) -> bool {
+        let is_static = |source: &&Discovery| matches!(source, Discovery::Static(_));
+        let mut others = self.discovery.iter().filter(|source| !is_static(source)).peekable();
+        others.peek().is_some() && others.all(Discovery::is_common)
     }
 }
 
-/// Credentials.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub enum Auth {
-    /// None.
-    #[default]
-    None,
-    /// HTTP basic authentication.
-    Basic {
-        /// User name.
-        username: Source,
-        /// Password.
-        password: Source,
-    },
-    /// An `Authorization` header of another type, for example `Bearer`.
-    Header {
-        /// The first word of the header.
-        kind: String,
-        /// The rest.
-        credentials: Source,
-    },
-    /// A token that a server gives for the client's credentials.
-    OAuth2(Box<OAuth2>),
-}
+#[cfg(test)]
+mod tests {
+    use http_client::Secret;
 
-/// Where and how tokens are asked for.
-#[derive(Clone, Debug, PartialEq)]
-pub struct OAuth2 {
-    /// The client's name.
-    pub client_id: String,
-    /// The client's secret.
-    pub client_secret: Source,
-    /// What the token shall be good for.
-    pub scopes: Vec<String>,
-    /// The token server.
-    pub token_url: Secret,
-    /// Further fields of the form that is sent there.
-    pub endpoint_params: BTreeMap<String, Secret>,
-    /// TLS to the token server.
-    pub tls: TlsConfig,
-    /// Reach the token server through this proxy.
-    pub proxy: Option<ProxyConfig>,
-}
+    use super::*;
 
-/// A proxy for outgoing connections.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ProxyConfig {
-    /// The URL of the proxy for `http` targets, which may hold a user and a password; without one they are reached
-    /// directly.
-    pub http: Option<Secret>,
-    /// The same for `https` targets.
-    pub https: Option<Secret>,
-    /// Hosts that are reached without it: names, `.suffixes`, addresses, networks, `*`, separated by commas. Where there are
-    /// some, loopback hosts are too.
-    pub no_proxy: String,
-    /// It comes from the environment: loopback hosts are always reached without it.
-    pub of_environment: bool,
-    /// Headers of the CONNECT request, by name.
-    pub connect_headers: BTreeMap<String, Vec<Secret>>,
-}
-
-/// TLS settings of a client.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct TlsConfig {
-    /// The certificate authorities to trust (PEM) instead of the system's.
-    pub ca: Option<Pem>,
-    /// The client's certificate chain (PEM).
-    pub cert: Option<Pem>,
-    /// The client's key (PEM).
-    pub key: Option<Source>,
-    /// The name to expect in the server's certificate, and to send as SNI; empty = the URL's host.
-    pub server_name: String,
-    /// Accept any certificate.
-    pub insecure_skip_verify: bool,
-    /// Lowest version; `None` = TLS 1.2.
-    pub min_version: Option<TlsVersion>,
-    /// Highest version; `None` = TLS 1.3.
-    pub max_version: Option<TlsVersion>,
-}
-
-/// PEM text that is no secret.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Pem {
-    /// It stands in the configuration.
-    Inline(String),
-    /// It is the content of a file, which may change.
-    File(PathBuf),
-}
-
-/// A version of TLS. Below 1.2 nothing is spoken; such a lower bound means 1.2.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TlsVersion {
-    /// TLS 1.0.
-    Tls10,
-    /// TLS 1.1.
-    Tls11,
-    /// TLS 1.2.
-    Tls12,
-    /// TLS 1.3.
-    Tls13,
-}
-
-/// Where targets come from.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Discovery {
-    /// The configuration itself.
-    Static(Vec<TargetGroup>),
-    /// Files with target groups, JSON or YAML by their ending.
-    File {
-        /// Paths; `*` and `?` may stand in the last part.
-        patterns: Vec<String>,
-        /// Read again at least this often; changes are noticed within seconds.
-        refresh: Duration,
-    },
-    /// An HTTP server that gives target groups as JSON.
-    Http {
-        /// Its URL, which may hold a user and a password.
-        url: Secret,
-        /// Asked this often.
-        refresh: Duration,
-        /// How to ask.
-        http: Box<HttpConfig>,
-    },
-    /// A Kubernetes cluster.
-    Kubernetes(Box<Kubernetes>),
-    /// A service that is asked for all its targets after each interval.
-    Refreshed(Box<Refreshed>),
-}
-
-impl Discovery {
-    /// How a server is asked, where there is one that the configuration names.
-    pub fn http(&self) -> Option<&HttpConfig> {
-        match self {
-            Self::Static(_) | Self::File { .. } => None,
-            Self::Http { http, .. } => Some(http),
-            Self::Kubernetes(cluster) => match &cluster.access {
-                Access::Server { http, .. } => Some(http),
-                Access::InCluster { .. } | Access::KubeConfig(_) => None,
-            },
-            Self::Refreshed(service) => Some(&service.http),
+    #[test]
+    fn one_node_asks_what_answers_all_alike() {
+        let http = |url: &str| Discovery::Http {
+            url: Secret::new(url),
+            refresh: Duration::from_secs(1),
+            http: Box::new(HttpConfig::default()),
+        };
+        let (fixed, file) = (
+            Discovery::Static(Vec::new()),
+            Discovery::File { patterns: Vec::new(), refresh: Duration::from_secs(1) },
+        );
+        let there = http("https://u:p@sd.example.org:80/targets?a=b");
+        for (sources, is_once) in [
+            (vec![], false),
+            (vec![fixed.clone()], false),
+            (vec![file.clone()], false),
+            (vec![there.clone()], true),
+            (vec![fixed.clone(), there.clone()], true),
+            (vec![there.clone(), file], false),
+            (vec![there, http("http://localhost:8080/")], false),
+            (vec![http("http://u:p@127.0.0.1/x")], false),
+        ] {
+            let mut job = JobConfig::new("j");
+            job.discovery = sources;
+            assert_eq!(job.is_found_once(), is_once, "{:?}", job.discovery);
         }
     }
-}
-
-/// Targets with labels in common.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TargetGroup {
-    /// Values of `__address__`.
-    pub targets: Vec<String>,
-    /// Labels of all of them.
-    pub labels: GroupLabels,
-    /// Where the group comes from, for messages.
-    pub source: String,
 }

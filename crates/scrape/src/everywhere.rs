@@ -11,54 +11,16 @@ use model::{Failure, Labels, MetricKind, MetricMetadata, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Manager;
+use crate::peer_request::{Question, VERSION};
 use crate::pool::findings::{Reply as Findings, Wanted};
 use crate::share::Board;
 use crate::wire::{Wire, decode, encode};
 
-/// Version of the answers.
-pub(crate) const VERSION: u8 = 1;
 /// How long another node may take to tell its targets.
 const ANSWER: Duration = Duration::from_secs(3);
 
-/// What nodes ask each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum Question {
-    /// What its targets cost: [`crate::share::Loads`].
-    Loads = 1,
-    /// Its targets: [`NodeTargets`].
-    Targets = 2,
-    /// What they expose: metadata by labels.
-    Metadata = 3,
-    /// What it finds for others, see [`Wanted`].
-    Found = 4,
-    /// What it finds for others and none of them shows: with what is shown ([`key`]).
-    Unshown = 5,
-    /// What relabelling drops of what it finds: [`Dropped`].
-    Dropped = 6,
-}
-
 /// Dropped targets of a job, and how many there are.
 type Dropped = (String, u64, Vec<TargetStatus>);
-
-impl Question {
-    pub(crate) fn encode(self) -> Vec<u8> {
-        vec![VERSION, self as u8]
-    }
-
-    /// The question with what belongs to it.
-    pub(crate) fn with(self, more: &impl Wire) -> Vec<u8> {
-        let mut question = self.encode();
-        more.put(&mut question);
-        question
-    }
-
-    /// What belongs to `question`, if it is this one.
-    fn of<T: Wire>(self, question: &[u8]) -> Option<T> {
-        let mut rest = question.strip_prefix(&*self.encode())?;
-        T::take(&mut rest).filter(|_| rest.is_empty())
-    }
-}
 
 /// What a node tells of its targets.
 #[derive(Debug, Default)]

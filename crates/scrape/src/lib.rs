@@ -11,39 +11,30 @@
 mod append;
 mod buffer;
 mod cache;
-mod client;
 mod config;
-pub mod discovery;
 mod error;
 mod everywhere;
+mod job;
 mod manager;
 mod metrics;
+mod options;
 mod own;
+mod peer_request;
 mod pool;
-mod redact;
 mod report;
 mod schedule;
-mod secret;
 mod share;
+mod shared;
 mod steady;
 mod target;
 mod target_loop;
-#[cfg(test)]
-mod test_server;
 mod wire;
 
-pub use client::{Call, CallError, Caller, Reply};
-pub use config::{
-    Auth, Config, DEFAULT_BODY_LIMIT, Discovery, Escaping, HttpConfig, JobConfig, OAuth2, Pem, ProxyConfig,
-    TargetGroup, TlsConfig, TlsVersion,
-};
-pub use error::{ClientError, ScrapeError};
+pub use config::{Config, DEFAULT_BODY_LIMIT, Escaping, JobConfig};
+pub use error::ScrapeError;
 pub use formats::negotiate::ScrapeProtocol;
-pub use manager::{ExternalUrl, Manager, Options};
+pub use manager::Manager;
+pub use options::{ExternalUrl, Options};
 pub use own::{OwnAnswer, OwnMetrics};
-pub use redact::{
-    MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,
-};
-pub use secret::{REDACTED, Secret, Source};
 pub use share::Board;
-pub use target::{check_address, populate_labels};
+pub use target::populate_labels;

@@ -1,175 +1,24 @@
 //! The scraper of a node: takes configurations, runs a pool a job, answers the targets page.
 
-use std::collections::{BTreeMap, HashMap};
-use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use model::TenantId;
 use model::relabel::Rule;
 use model::seam::{BoxFuture, Clock, ClusterTargets, SampleSink, TargetMetadata, TargetStatus, TargetsView};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use xxhash_rust::xxh3::xxh3_64;
 
-use crate::buffer::{self, Buffer};
-use crate::client::{self, BodyBudget};
+use crate::buffer;
 use crate::config::Config;
 use crate::error::ScrapeError;
-use crate::metrics::Metrics;
-use crate::own::OwnMetrics;
+use crate::options::Options;
 use crate::pool::{Pool, Prepared};
-use crate::share::{self, Board, Loads, Share, job_id};
-use crate::target::is_loopback;
-
-/// Memory for bodies larger than 1 MiB that are being read or parsed, all together.
-const BODY_BUDGET: usize = 512 << 20;
+use crate::share::{self, Board, Loads, job_id};
+use crate::shared::Shared;
 
 /// How long a stop waits for scrapes that are being stored.
 const PATIENCE: Duration = Duration::from_secs(2);
-
-/// Memory for scrapes that wait for storage: about 15 million samples.
-const BUFFER_BYTES: usize = 256 << 20;
-
-/// What does not change with a reload.
-#[derive(Clone)]
-pub struct Options {
-    /// Whose series the scraped ones are.
-    pub tenant: TenantId,
-    /// Moves the phases of targets that only this node scrapes, so that nodes do not at the same times: see
-    /// [`Options::seed_of`].
-    pub offset_seed: u64,
-    /// How this node is reached from outside, for links on the targets page.
-    pub external_url: Option<ExternalUrl>,
-    /// Value of the `User-Agent` header.
-    pub user_agent: String,
-    /// Series get the labels `__type__` and `__unit__` of their family.
-    pub type_and_unit_labels: bool,
-    /// This node's metrics, for jobs that are [`crate::JobConfig::own`].
-    pub own: Option<OwnMetrics>,
-    /// Gets each scrape once, whether storage is available or not: the queue of remote write.
-    pub forward: Option<Arc<dyn SampleSink>>,
-    /// Memory for scrapes that wait for storage, bytes.
-    pub buffer_bytes: usize,
-}
-
-/// How a node is reached from outside.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExternalUrl {
-    /// `http` or `https`.
-    pub scheme: String,
-    /// Host, with the port where it is not the scheme's.
-    pub host: String,
-    /// The port on which this node listens itself.
-    pub own_port: u16,
-}
-
-impl Default for Options {
-    /// The anonymous tenant, no seed, links as scraped, no metrics of one's own.
-    fn default() -> Self {
-        Self {
-            tenant: TenantId::anonymous(),
-            offset_seed: 0,
-            external_url: None,
-            user_agent: concat!("isobar/", env!("CARGO_PKG_VERSION")).into(),
-            type_and_unit_labels: false,
-            own: None,
-            forward: None,
-            buffer_bytes: BUFFER_BYTES,
-        }
-    }
-}
-
-impl Options {
-    /// A seed from a node's name: the same after each restart.
-    pub fn seed_of(node_name: &str) -> u64 {
-        xxh3_64(node_name.as_bytes())
-    }
-
-    /// `url` as reachable from outside: loopback names become the external host, as upstream's page does.
-    pub(crate) fn global_url(&self, url: &str) -> String {
-        let Some(external) = &self.external_url else { return url.to_owned() };
-        let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
-        let end = rest.find(['/', '?']).unwrap_or(rest.len());
-        let (authority, path) = rest.split_at(end);
-        let Some((host, port)) = authority.rsplit_once(':') else { return url.to_owned() };
-        if !is_loopback(host) {
-            return url.to_owned();
-        }
-        if port.parse() == Ok(external.own_port) {
-            return format!("{}://{}{path}", external.scheme, external.host);
-        }
-        let (external_host, _) = external.host.rsplit_once(':').unwrap_or((&external.host, ""));
-        format!("{scheme}://{external_host}:{port}{path}")
-    }
-}
-
-/// What pools and loops share.
-pub(crate) struct Shared {
-    pub(crate) options: Options,
-    pub(crate) sink: Arc<dyn SampleSink>,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) metrics: Metrics,
-    pub(crate) client: client::Shared,
-    /// Large bodies parsed at a time, and huge ones.
-    pub(crate) parse_slots: Semaphore,
-    pub(crate) huge_slots: Semaphore,
-    /// Cancelled at shutdown: everything stops where it is and writes nothing more.
-    pub(crate) shutdown: CancellationToken,
-    tasks: TaskTracker,
-    /// Scrapes that wait to be stored together, or are being stored.
-    pub(crate) storing: TaskTracker,
-    pub(crate) buffer: Buffer,
-    /// Cancelled before a stop: nothing waits any more.
-    pub(crate) hurry: CancellationToken,
-    /// Which targets are this node's.
-    pub(crate) share: Share,
-    /// How often each target is active, by `Target::id`.
-    active: Mutex<HashMap<u64, usize>>,
-    /// The other nodes, if there may be some.
-    pub(crate) board: OnceLock<Arc<dyn Board>>,
-}
-
-impl Shared {
-    /// Runs `task`; shutdown waits for it.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let shutdown = self.shutdown.clone();
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = task => {}
-                () = shutdown.cancelled() => {}
-            }
-        });
-    }
-
-    pub(crate) fn activate(&self, id: u64) {
-        *self.active.lock().entry(id).or_default() += 1;
-    }
-
-    pub(crate) fn deactivate(&self, id: u64) {
-        let mut active = self.active.lock();
-        if let Some(count) = active.get_mut(&id) {
-            *count -= 1;
-            if *count == 0 {
-                active.remove(&id);
-            }
-        }
-    }
-
-    /// What moves the phase of a target in `bucket`; of one that is this node's alone without.
-    pub(crate) fn seed(&self, bucket: Option<u16>) -> u64 {
-        let own = self.options.offset_seed;
-        bucket.map_or(own, |_| self.share.holds().seed(own))
-    }
-
-    /// Whether some loop scrapes that target.
-    pub(crate) fn is_active(&self, id: u64) -> bool {
-        self.active.lock().contains_key(&id)
-    }
-}
 
 /// The scraper of a node. Must be used inside a tokio runtime.
 pub struct Manager {
@@ -187,32 +36,7 @@ impl Manager {
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        let metrics = Metrics::new(registry);
-        let user_agent = client::user_agent(&options.user_agent);
-        let client = client::Shared {
-            common: client::Common { user_agent, clock: Arc::clone(&clock) },
-            budget: Arc::new(BodyBudget::new(BODY_BUDGET)),
-            metrics: metrics.clone(),
-            clusters: Arc::default(),
-        };
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let shared = Shared {
-            options,
-            sink,
-            clock,
-            metrics,
-            client,
-            parse_slots: Semaphore::new(cpus),
-            huge_slots: Semaphore::new(1),
-            shutdown: CancellationToken::new(),
-            tasks: TaskTracker::new(),
-            storing: TaskTracker::new(),
-            buffer: Buffer::default(),
-            hurry: CancellationToken::new(),
-            share: Share::default(),
-            active: Mutex::default(),
-            board: OnceLock::new(),
-        };
+        let shared = Shared::new(options, sink, clock, registry);
         Self { shared: Arc::new(shared), pools: Mutex::default(), applying: tokio::sync::Mutex::new(()) }
     }
 
@@ -224,6 +48,11 @@ impl Manager {
             self.shared.spawn(share::follow(Arc::clone(&self.shared), Arc::clone(&board)));
             self.shared.spawn(share::divide(Arc::clone(&self.shared), board));
         }
+    }
+
+    /// The discovery context, for others that discover targets: they share its Kubernetes watches.
+    pub fn discovery(&self) -> &discovery::Context {
+        &self.shared.discovery
     }
 
     pub(crate) fn board(&self) -> Option<&Arc<dyn Board>> {
@@ -304,11 +133,6 @@ impl Manager {
         if let Some(board) = self.board() {
             share::leave(&self.shared, &**board).await;
         }
-    }
-
-    /// What jobs share.
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.shared
     }
 
     #[cfg(test)]

@@ -8,9 +8,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-use crate::append::AppendError;
-use crate::discovery;
-
 /// The label of figures kept per job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct JobLabel {
@@ -62,9 +59,6 @@ pub(crate) struct Metrics {
     pub(crate) targets: Family<JobLabel, Gauge>,
     pub(crate) syncs: Family<JobLabel, Counter>,
     pub(crate) sync_failures: Family<JobLabel, Counter>,
-    pub(crate) http_sd_failures: Counter,
-    pub(crate) file_sd_errors: Counter,
-    pub(crate) discovery: discovery::Metrics,
 }
 
 impl Metrics {
@@ -92,9 +86,6 @@ impl Metrics {
             targets: Family::default(),
             syncs: Family::default(),
             sync_failures: Family::default(),
-            http_sd_failures: Counter::default(),
-            file_sd_errors: Counter::default(),
-            discovery: discovery::Metrics::new(registry),
         };
         metrics.register(registry);
         for reason in [DropReason::BufferFull, DropReason::Rejected, DropReason::Shutdown] {
@@ -159,12 +150,6 @@ impl Metrics {
                 "How many times a scrape cache was flushed due to getting big while scrapes are failing",
                 &self.cache_flushes,
             ),
-            (
-                "prometheus_sd_http_failures",
-                "Number of HTTP service discovery refresh failures",
-                &self.http_sd_failures,
-            ),
-            ("prometheus_sd_file_read_errors", "The number of File-SD read errors", &self.file_sd_errors),
         ];
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());
@@ -221,15 +206,5 @@ impl Metrics {
                 _ => 0,
             };
         }
-    }
-
-    /// Counts a scrape that was not stored, where a limit was the reason.
-    pub(crate) fn count_append_error(&self, error: &AppendError) {
-        match error {
-            AppendError::SampleLimit => self.sample_limit.inc(),
-            AppendError::BucketLimit => self.bucket_limit.inc(),
-            AppendError::LabelLimit(_) => self.label_limit.inc(),
-            _ => 0,
-        };
     }
 }

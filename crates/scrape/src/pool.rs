@@ -9,56 +9,22 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use model::text::without_passwords;
+use discovery::{Condition, Source, TargetGroup, Update};
 use model::{Labels, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use topology::buckets::bucket;
 use topology::placement_key;
-use xxhash_rust::xxh3::xxh3_64;
 
-use crate::client::HttpClient;
-use crate::config::{Discovery, JobConfig, TargetGroup};
-use crate::discovery::{Condition, Source, Update};
-use crate::manager::Shared;
+use crate::config::JobConfig;
+use crate::job::{PoolShared, Runtime};
 use crate::metrics::JobLabel;
 use crate::share::{Whose, job_id};
+use crate::shared::Shared;
 use crate::target::{Outcome, Target, targets_of};
 use crate::target_loop::{Health, TargetLoop, Tenure, end};
 use findings::Ended;
-
-/// What changes with a reload of a job.
-pub(crate) struct Runtime {
-    pub(crate) job: Arc<JobConfig>,
-    pub(crate) client: HttpClient,
-    /// Tells what the job says from what it says elsewhere.
-    fingerprint: u64,
-}
-
-/// What the loops of a job's targets see of it.
-pub(crate) struct PoolShared {
-    pub(crate) name: String,
-    pub(crate) runtime: ArcSwap<Runtime>,
-    forced_error: ArcSwapOption<String>,
-}
-
-impl PoolShared {
-    #[cfg(test)]
-    pub(crate) fn for_tests(job: &JobConfig, shared: &Shared) -> Arc<Self> {
-        let prepared = Prepared::new(job, shared);
-        Arc::new(Self {
-            name: job.job_name.clone(),
-            runtime: ArcSwap::from_pointee(prepared.runtime),
-            forced_error: ArcSwapOption::empty(),
-        })
-    }
-
-    /// Why all scrapes of the job fail just now.
-    pub(crate) fn forced_error(&self) -> Option<String> {
-        self.forced_error.load().as_deref().cloned()
-    }
-}
 
 /// A job's new configuration, with its clients made.
 pub(crate) struct Prepared {
@@ -70,21 +36,13 @@ impl Prepared {
     /// Builds the clients of `job`, which reads the files that they need. What cannot be used is told and fails the scrapes
     /// later, so that one job's mistake stops no other.
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
-        let client = HttpClient::new(&job.http, &shared.client);
-        let sources: Vec<Source> = job.discovery.iter().map(|d| Source::new(d, &shared.client)).collect();
-        let checks = sources.iter().filter_map(|source| match source {
-            Source::Http(http) => Some(http.check()),
-            _ => None,
-        });
-        for error in std::iter::once(client.check()).chain(checks).filter_map(Result::err) {
+        let runtime = Runtime::new(job, shared);
+        let sources: Vec<Source> = job.discovery.iter().map(|d| Source::new(d, &shared.discovery)).collect();
+        let checks = sources.iter().map(Source::check);
+        for error in std::iter::once(runtime.client.check()).chain(checks).filter_map(Result::err) {
             tracing::error!(job = %job.job_name, %error, "the job's scrapes or discovery fail until this is mended");
         }
-        // Secrets are not in it, nor what follows from the node.
-        let everywhere = JobConfig { loopback_name: None, ..job.clone() };
-        let servers = job.discovery.iter().flat_map(Discovery::servers).map(without_passwords);
-        let servers: Vec<_> = servers.collect();
-        let fingerprint = xxh3_64(format!("{everywhere:?} {servers:?}").as_bytes());
-        Self { runtime: Runtime { job: Arc::new(job.clone()), client, fingerprint }, sources }
+        Self { runtime, sources }
     }
 }
 

@@ -26,7 +26,7 @@ pub use board::Board;
 use table::Table;
 pub(crate) use table::{LEAD_MS, Since};
 
-use crate::manager::Shared;
+use crate::shared::Shared;
 
 /// The key of the table.
 const TABLE: &str = "owners";

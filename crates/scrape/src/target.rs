@@ -6,17 +6,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use discovery::{GroupLabels, TargetGroup, check_address, is_loopback, is_loopback_address};
 use formats::protobuf::Histograms;
+use http_client::{
+    MASK, Redactor, is_secret_label, is_secret_parameter, redact_url, redact_urls, redacted_address,
+};
 use model::relabel::relabel;
 use model::time::{format_duration, parse_duration};
 use model::{Labels, LabelsBuilder};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{JobConfig, TargetGroup};
-use crate::discovery::GroupLabels;
-use crate::redact::{MASK, Redactor, is_secret_label, is_secret_parameter, redact_url, redact_urls};
-use crate::secret::redacted_address;
+use crate::config::JobConfig;
 
 const ADDRESS: &str = "__address__";
 const SCHEME: &str = "__scheme__";
@@ -146,16 +147,6 @@ pub fn populate_labels(
     builder.build().map(|labels| (discovered, Some(labels))).map_err(|e| e.to_string())
 }
 
-/// Whether `host` is this machine's loopback, as configurations write it.
-pub(crate) fn is_loopback(host: &str) -> bool {
-    ["127.0.0.1", "localhost", "::1", "[::1]"].contains(&host)
-}
-
-/// Whether `address` is on this machine's loopback.
-pub(crate) fn is_loopback_address(address: &str) -> bool {
-    is_loopback(address) || address.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host))
-}
-
 /// The label `instance` of a target that got none: its address, with the node's name for a loopback host.
 fn instance_of(address: &str, node: Option<&str>) -> String {
     let Some(node) = node else { return address.to_owned() };
@@ -164,24 +155,6 @@ fn instance_of(address: &str, node: Option<&str>) -> String {
         Some((host, port)) if is_loopback(host) => format!("{node}:{port}"),
         _ => address.to_owned(),
     }
-}
-
-/// Fails on an address that cannot be one: upstream refuses those with a slash, since people paste URLs. A user or password in
-/// it is refused too, since addresses are shown and become labels.
-pub fn check_address(address: &str) -> Result<(), String> {
-    if address.is_empty() {
-        return Err("no address".into());
-    }
-    let shown = redacted_address(address);
-    if address.contains('/') {
-        return Err(format!("{shown:?} is not a valid hostname"));
-    }
-    if address.contains('@') {
-        return Err(format!(
-            "the address {shown:?} has a user or password, which everybody would see; they belong into basic_auth of the job"
-        ));
-    }
-    Ok(())
 }
 
 fn discovered_labels(address: &str, group: &GroupLabels, job: &JobConfig) -> LabelsBuilder {

@@ -12,22 +12,22 @@ use formats::negotiate::{accept_header, scrape_format};
 use futures::FutureExt as _;
 use http::header::{ACCEPT, ACCEPT_ENCODING};
 use http::{HeaderName, HeaderValue};
+use http_client::{Answer, Fetch, FetchError, Url};
 use model::MetricMetadata;
 use model::seam::{FencingToken, RejectReason, ScrapeMark, WriteReport};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::append::{Appended, Scraped, append};
+use crate::append::{AppendError, Appended, Scraped, append};
 use crate::buffer::{Delivery, deliver};
 use crate::cache::SeriesCache;
-use crate::client::{Answer, Fetch, FetchError, Url};
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
-use crate::manager::Shared;
+use crate::job::{PoolShared, Runtime};
 use crate::own::{OwnAnswer, OwnMetrics};
-use crate::pool::{PoolShared, Runtime};
 use crate::report::{Extra, Report, ReportLabels, batch, ended_batch};
 use crate::schedule::Schedule;
 use crate::share::{LEAD_MS, Since, Whose, job_id};
+use crate::shared::Shared;
 use crate::target::Target;
 
 /// Bodies up to this size are parsed where they arrive (about a millisecond); larger ones on a blocking thread.
@@ -488,7 +488,12 @@ impl Scraper {
             };
             let (appended, result) = append(&scraped, &job, cache);
             let error = result.err().map(|error| {
-                metrics.count_append_error(&error);
+                match error {
+                    AppendError::SampleLimit => metrics.sample_limit.inc(),
+                    AppendError::BucketLimit => metrics.bucket_limit.inc(),
+                    AppendError::LabelLimit(_) => metrics.label_limit.inc(),
+                    _ => 0,
+                };
                 error.to_string()
             });
             (appended, error)

@@ -14,5 +14,5 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR_SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 
 fn main() -> ExitCode {
-    server::cli::run(&std::env::args().collect::<Vec<_>>())
+    cli::run(&std::env::args().collect::<Vec<_>>(), server::role::run)
 }

@@ -78,7 +78,7 @@ pub(crate) fn config(data: &[u8]) {
     if text.contains("scrape_config_files") {
         return;
     }
-    let load = |text: &str| server::config::load_str(text, "f.yml", Path::new("/nowhere"), &|_| None);
+    let load = |text: &str| config::load_str(text, "f.yml", Path::new("/nowhere"), &|_| None);
     match load(text) {
         Ok(loaded) => {
             let again = load(loaded.to_yaml());
@@ -93,7 +93,7 @@ pub(crate) fn config(data: &[u8]) {
 pub(crate) fn web_config(data: &[u8]) {
     let Ok(file) = tempfile::NamedTempFile::new() else { return };
     if std::fs::write(file.path(), data).is_ok() {
-        let _ = server::config::load_web(file.path());
+        let _ = config::load_web(file.path());
     }
 }
 

@@ -8,7 +8,8 @@ use model::{Labels, Sample, TenantId};
 use prometheus_client::registry::Registry;
 
 use super::*;
-use crate::manager::{Manager, Options};
+use crate::manager::Manager;
+use crate::options::Options;
 
 /// Storage that takes 10 s to fail while it is down, as a shard without a leader does.
 #[derive(Default)]
@@ -54,17 +55,17 @@ impl World {
             let labels = Labels::from_pairs([("__name__", format!("m{number}"))]).unwrap();
             batch.push(&labels, [Sample { timestamp, value: 1.0 }], []);
         }
-        deliver(self.manager.shared(), target, batch, Duration::from_secs(1)).await
+        deliver(&self.manager.shared_for_tests(), target, batch, Duration::from_secs(1)).await
     }
 
     async fn recover(&self) {
         self.storage.is_down.store(false, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(self.manager.shared().metrics.buffer_bytes.get(), 0);
+        assert_eq!(self.manager.shared_for_tests().metrics.buffer_bytes.get(), 0);
     }
 
     fn dropped(&self, reason: DropReason) -> u64 {
-        self.manager.shared().metrics.dropped(reason).get()
+        self.manager.shared_for_tests().metrics.dropped(reason).get()
     }
 }
 
@@ -87,7 +88,8 @@ async fn held_scrapes_are_forwarded_at_once_and_stored_later_in_order() {
     let (all, forwarded): (Vec<i64>, _) = ((0..30).collect(), world.receiver.take());
     assert_eq!((timestamps(&forwarded, 1), timestamps(&forwarded, 2)), (all.clone(), all.clone()));
     assert!(
-        world.storage.stored.take().is_empty() && world.manager.shared().metrics.write_failures.get() > 0
+        world.storage.stored.take().is_empty()
+            && world.manager.shared_for_tests().metrics.write_failures.get() > 0
     );
     world.recover().await;
     let stored = world.storage.stored.take();
@@ -101,7 +103,7 @@ async fn what_overflows_is_counted_and_the_end_of_a_target_is_kept() {
     for timestamp in 0..50 {
         world.scrape(1, timestamp, 20).await;
     }
-    assert!(world.manager.shared().metrics.buffer_bytes.get() <= 20_000);
+    assert!(world.manager.shared_for_tests().metrics.buffer_bytes.get() <= 20_000);
     world.scrape(1, 50, 0).await;
     assert_eq!(world.receiver.take().len(), 51);
     world.recover().await;

@@ -3,6 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use discovery::{Discovery, TargetGroup};
+use http_client::test_server::{Server, answer, text};
+use http_client::{Pem, Secret};
 use model::Failure;
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::fake::RecordingSink;
@@ -10,9 +13,8 @@ use model::seam::{BoxFuture, SystemClock, WriteBatch, WriteReport};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::{Discovery, JobConfig, Pem, TargetGroup};
-use crate::secret::Secret;
-use crate::test_server::{Server, answer, text};
+use crate::ExternalUrl;
+use crate::config::JobConfig;
 
 /// Sends each batch to the test.
 struct Sent(mpsc::UnboundedSender<WriteBatch>);

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use discovery::Source;
 use model::{Code, Failure, NodeId};
 use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
 use super::findings::{self, Changes, Ended, Reply, Wanted, hash_own, sum};
 use super::{Pool, State};
-use crate::discovery::Source;
-use crate::everywhere::{Question, VERSION};
+use crate::peer_request::{Question, VERSION};
 use crate::share::Board;
 use crate::target::found_again;
 use crate::wire::decode;
@@ -223,10 +223,10 @@ impl Pool {
         }
         tracing::info!(job = %job.job_name, "this node finds the targets of the job");
         // It reads files.
-        let (client, runtime) = (self.shared.client.clone(), tokio::runtime::Handle::current());
+        let (context, runtime) = (self.shared.discovery.clone(), tokio::runtime::Handle::current());
         let sources = tokio::task::spawn_blocking(move || {
             let _entered = runtime.enter();
-            job.discovery.iter().map(|discovery| Source::new(discovery, &client)).collect()
+            job.discovery.iter().map(|discovery| Source::new(discovery, &context)).collect()
         });
         // It fails only when the process ends.
         if let Ok(sources) = sources.await {

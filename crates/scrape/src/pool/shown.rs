@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use http_client::redact_replacement;
 use model::relabel::{NameScheme, RelabelConfig, Rule};
 use model::seam::TargetStatus;
 use model::{Labels, MetricMetadata, NodeId};
 
 use super::{Active, Known, Pool};
-use crate::redact::redact_replacement;
 use crate::share::Whose;
 use crate::target::{Target, shown_labels};
 use crate::target_loop::Health;

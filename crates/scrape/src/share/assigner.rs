@@ -10,8 +10,8 @@ use topology::buckets::BUCKETS;
 
 use super::table::{Jobs, Table};
 use super::{Board, GATHER, JOBS, TABLE, VERSION};
-use crate::everywhere::Question;
-use crate::manager::Shared;
+use crate::peer_request::Question;
+use crate::shared::Shared;
 use crate::wire::decode;
 
 /// How often nodes are asked what their targets cost.
@@ -99,7 +99,7 @@ async fn told(board: &dyn Board, before: &[u64]) -> Option<Vec<u64>> {
     let asks = board.peers().into_iter().map(|node| async move {
         let answer =
             tokio::time::timeout(ANSWER, board.ask(node, Question::Loads.encode())).await.ok()?.ok()?;
-        decode::<Loads>(crate::everywhere::VERSION, &answer)
+        decode::<Loads>(crate::peer_request::VERSION, &answer)
     });
     let all: Vec<Loads> = join_all(asks).await.into_iter().collect::<Option<_>>()?;
     let mut loads = vec![0; BUCKETS];

@@ -3,6 +3,8 @@
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use discovery::{Discovery, TargetGroup};
+use http_client::test_server::{Server, text};
 use model::seam::{
     BoxFuture, FencingToken, SampleSink, SystemClock, TargetsView as _, WriteBatch, WriteReport,
 };
@@ -11,8 +13,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::{Config, Discovery, JobConfig, TargetGroup};
-use crate::test_server::{Server, text};
+use crate::config::{Config, JobConfig};
 use crate::{Manager, Options};
 
 pub(crate) const NODES: [NodeId; 3] = [NodeId(0xa1b2_c3d4), NodeId(0xb5a6_9788), NodeId(0xc0ff_ee11)];

@@ -2,17 +2,18 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use discovery::TargetGroup;
 use formats::negotiate::ScrapeProtocol;
+use http_client::test_server::{self, Server, answer, endless, gzip, stuck, text};
 use model::Labels;
 use model::seam::WriteBatch;
 use model::seam::fake::{ManualClock, RecordingSink};
 use prometheus_client::registry::Registry;
 
 use super::*;
-use crate::config::TargetGroup;
-use crate::manager::{Manager, Options};
+use crate::manager::Manager;
+use crate::options::Options;
 use crate::target::{Outcome as TargetOutcome, targets_of};
-use crate::test_server::{self, Server, answer, endless, gzip, stuck, text};
 
 struct Check {
     sink: Arc<RecordingSink>,

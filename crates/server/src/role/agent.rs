@@ -10,6 +10,8 @@ use anyhow::{Context as _, Result};
 use api::web::WebSource;
 use api::{ApiMetrics, ApiState, Notifications, Readiness, ReadyState, RuntimeInfo, WritePlaces};
 use arc_swap::ArcSwap;
+use config::Loaded;
+use config::flags::ServeFlags;
 use model::seam::{Clock, SystemClock};
 use prometheus_client::registry::Registry;
 use query::Frontend;
@@ -25,8 +27,6 @@ use super::sending::Sending;
 use super::start::{self, Opened, config_file, load};
 use super::storeless::Storeless;
 use super::{notify, web};
-use crate::config::{self, Loaded};
-use crate::flags::ServeFlags;
 
 /// The configuration in force, and how another takes its place.
 struct Agent {

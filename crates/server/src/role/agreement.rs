@@ -10,6 +10,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use api::{Notifications, Readiness};
+use config::Loaded;
+use config::flags::ServeFlags;
 use futures::future::join_all;
 use model::seam::{BoxFuture, Clock};
 use model::{Failure, Labels, NodeId};
@@ -25,8 +27,6 @@ use tokio::time::{sleep, timeout};
 use self::compare::{Member, NodeSettings, Verdict, WORK, compare};
 use super::roles::Roles;
 use super::rules::Rules;
-use crate::config::Loaded;
-use crate::flags::ServeFlags;
 
 /// Nodes that take part offer this, so that the meta group notes which of them are up.
 const NAME: &str = "settings";
@@ -72,8 +72,7 @@ pub(super) fn alertmanager_digest(loaded: &Loaded, templates: &[String]) -> Opti
     if file.is_none() && loaded.alerting_parts.is_empty() {
         return None;
     }
-    let templates =
-        templates.iter().flat_map(|pattern| scrape::discovery::glob::glob(pattern).unwrap_or_default());
+    let templates = templates.iter().flat_map(|pattern| discovery::glob::glob(pattern).unwrap_or_default());
     let texts: Vec<String> = file
         .into_iter()
         .chain(templates)

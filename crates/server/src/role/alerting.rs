@@ -9,11 +9,12 @@ mod senders;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use alert::{Alert, Around, Config, Texts};
 use arc_swap::ArcSwapOption;
+use config::Loaded;
+use config::flags::ServeFlags;
 use model::seam::Clock;
 use model::{Failure, Labels, NodeId};
 use prometheus_client::registry::Registry;
@@ -24,8 +25,6 @@ use self::cluster::There;
 use self::inbox::Inbox;
 use self::memory::Replicated;
 use self::senders::{Callers, Senders};
-use crate::config::Loaded;
-use crate::flags::ServeFlags;
 
 /// The alerting of this node; cloning shares it.
 #[derive(Clone)]
@@ -103,7 +102,8 @@ impl Alerting {
 
     /// Reads the files that a configuration names. Fails with everything that is wrong with them. Blocks.
     pub(super) fn prepare(&self, loaded: &Loaded) -> Result<Prepared, String> {
-        let (config, texts) = read(loaded.isobar.alertmanager_file.as_deref(), &loaded.alerting_parts)?;
+        let (config, texts) =
+            config::alertmanager::read(loaded.isobar.alertmanager_file.as_deref(), &loaded.alerting_parts)?;
         let config = config.with(loaded.isobar.alerting.clone())?;
         for what in &config.not_active {
             tracing::warn!(setting = %what, "not active yet in the alertmanager file");
@@ -179,31 +179,6 @@ fn link_base(flag: &str) -> String {
     } else {
         format!("http://{url}")
     }
-}
-
-/// Reads an alertmanager file with `parts` that others add, and the templates that it names. Other files that it names need not be
-/// there.
-pub(crate) fn read(file: Option<&Path>, parts: &[String]) -> Result<(Config, Texts), String> {
-    let config = Config::load_with(file, parts).map_err(|error| error.to_string())?;
-    senders::check(&config)?;
-    let texts = texts(&config.templates)?;
-    Ok((config, texts))
-}
-
-/// Reads the templates of files; `*` may stand in the last part of a pattern.
-pub(crate) fn texts(patterns: &[String]) -> Result<Texts, String> {
-    let mut templates: Vec<(String, String)> = Vec::new();
-    for pattern in patterns {
-        let paths = scrape::discovery::glob::glob(pattern)
-            .map_err(|error| format!("templates: {pattern}: {error}"))?;
-        for path in paths {
-            let text =
-                std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-            templates.push((path.to_string_lossy().into_owned(), text));
-        }
-    }
-    let texts = Texts::new(templates.iter().map(|(name, text)| (name.as_str(), text.as_str())));
-    texts.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -4,8 +4,6 @@ mod agent;
 mod agreement;
 mod alerting;
 mod availability;
-pub(crate) mod features;
-mod federation;
 mod node;
 mod notify;
 mod operator;
@@ -19,16 +17,8 @@ mod start;
 mod storeless;
 mod web;
 
-pub(crate) use alerting::{read as alertmanager_file, texts as templates};
-pub(crate) use rules::vector;
-
-use crate::flags::ServeFlags;
-
-/// The level of Prometheus whose interfaces this version matches.
-pub const PROMETHEUS_VERSION: &str = "3.16.0";
-
-/// Our version.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+use cli::{PROMETHEUS_VERSION, VERSION};
+use config::flags::ServeFlags;
 
 /// Both, as the API shows them.
 fn build_info() -> api::BuildInfo {
@@ -38,11 +28,6 @@ fn build_info() -> api::BuildInfo {
         compiler: "rustc".into(),
         ..api::BuildInfo::default()
     }
-}
-
-/// One line with our version and the level of Prometheus.
-pub fn version_text() -> String {
-    format!("isobar {VERSION} (matches Prometheus {PROMETHEUS_VERSION})")
 }
 
 /// What `ISOBAR_SEEDED_BUG` says.

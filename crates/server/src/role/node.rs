@@ -13,6 +13,8 @@ use anyhow::{Context as _, Result};
 use api::web::WebSource;
 use api::{Notifications, Readiness, ReadyState, RuntimeInfo, Settings};
 use arc_swap::ArcSwap;
+use config::flags::{Millis, ServeFlags};
+use config::{Loaded, features};
 use ingest::Ingest;
 use model::regex::Regex;
 use model::seam::{Clock, ShardReader, ShardWriter, SystemClock};
@@ -20,12 +22,12 @@ use model::{Labels, TenantId};
 use prometheus_client::registry::Registry;
 use query::Frontend;
 use replication::Replication;
+use replication::folder::Standing;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::agreement::Agreement;
 use super::availability::Availability;
-use super::federation::Regions;
 use super::operator::Operator;
 use super::process::ReloadState;
 use super::roles::Roles;
@@ -33,9 +35,7 @@ use super::rules::{Cluster, Rules};
 use super::scraping::Scraping;
 use super::sending::Sending;
 use super::start::{self, Opened, config_file, load};
-use super::{features, web};
-use crate::config::{self, Loaded};
-use crate::flags::{Millis, ServeFlags};
+use super::web;
 
 mod interface;
 mod rejections;
@@ -56,7 +56,7 @@ struct Configuration {
     rules: Arc<Rules>,
     sending: Arc<Sending>,
     frontend: Frontend,
-    regions: Regions,
+    regions: query::Regions,
     operator: Operator,
     replication: Arc<Replication>,
     state: Arc<ReloadState>,
@@ -241,7 +241,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         rules_unassigned: agreement.rules_unassigned(),
     };
     let tenant = settings.default_tenant.clone();
-    let regions = Regions::new(&replication, frontend.config(), &settings, &clock, &mut registry);
+    let regions = regions(&replication, frontend.config(), &settings, &clock, &mut registry);
     let queries = frontend.for_rules(regions.reader());
     let rules = Rules::new(&flags, roles, queries, Arc::clone(&sink), cluster, tenant, &mut registry);
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
@@ -401,6 +401,24 @@ async fn wait_for_stop(
         () = stopped => Ok(()),
         never = reloads => never,
     }
+}
+
+/// The regions that this node queries: only its own cluster, until a configuration names others.
+fn regions(
+    own: &Arc<Replication>,
+    queries: &query::Config,
+    settings: &api::Settings,
+    clock: &Arc<dyn Clock>,
+    registry: &mut Registry,
+) -> query::Regions {
+    let replication = Arc::downgrade(own);
+    let id = Arc::new(move || match replication.upgrade()?.identity().standing {
+        Standing::Member { cluster_id, .. } => Some(cluster_id),
+        Standing::Empty | Standing::Forming(_) => None,
+    });
+    let local = query::LocalCluster { name: settings.region.clone(), id };
+    let tenancy = query::Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() };
+    query::Regions::new(Arc::clone(own) as _, local, tenancy, queries, clock, registry)
 }
 
 /// `global.external_labels` as a set of labels. None where the node answers for several regions: their series are not of this cluster.

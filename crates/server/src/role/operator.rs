@@ -5,6 +5,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use config::{Loaded, OperatorConfig};
+use discovery::kubernetes::{Custom, CustomKind, Watch};
 use operator::{Kind, Made, Object, Place, Secrets, Store};
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -12,10 +14,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
-use scrape::discovery::kubernetes::{Custom, CustomKind, Watch};
 use tokio::sync::watch;
-
-use crate::config::{Loaded, OperatorConfig};
 
 /// Kinds that make scrape jobs: all that matters to who has no rules.
 pub(super) const JOBS: [Kind; 4] = [Kind::ServiceMonitor, Kind::PodMonitor, Kind::Probe, Kind::ScrapeConfig];
@@ -92,7 +91,7 @@ impl Operator {
                 }
                 Made::Alerting(text) => {
                     let file = loaded.isobar.alertmanager_file.as_deref();
-                    super::alerting::read(file, std::slice::from_ref(&text))?;
+                    config::alertmanager::read(file, std::slice::from_ref(&text))?;
                     loaded.alerting_parts.push(text);
                     Ok(())
                 }
@@ -161,9 +160,14 @@ impl Operator {
             }
             let kinds: Vec<CustomKind> = self.kinds.iter().map(|kind| kind.resource()).collect();
             // What is followed already goes on; kinds that are new are followed too.
-            let begun =
-                Watch::begin(&self.scraper, &config.access, &kinds, &config.namespaces, &config.selector)
-                    .await;
+            let begun = Watch::begin(
+                self.scraper.discovery(),
+                &config.access,
+                &kinds,
+                &config.namespaces,
+                &config.selector,
+            )
+            .await;
             match begun {
                 Ok(watch) => {
                     if objects.is_none() && watch.kinds().is_empty() {

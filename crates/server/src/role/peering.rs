@@ -1,11 +1,9 @@
 //! The port for other nodes: binding it, and the rules about what may be said in plain text.
 
 use anyhow::{Context as _, Result, bail};
+use config::flags::{Bytes, ClusterFlags, ServeFlags};
 use replication::{PeerSecret, PeerTls, Peering};
 use tokio::net::TcpListener;
-
-use crate::config;
-use crate::flags::{Bytes, ClusterFlags, ServeFlags};
 
 /// Binds the peer port and says where the secret is. Beyond this machine a secret is needed, and TLS unless the flags say that
 /// it is not wanted.

@@ -1,6 +1,6 @@
 //! `--role`: what a node does for its cluster. Every node answers queries.
 
-use crate::flags::ServeFlags;
+use config::flags::ServeFlags;
 
 /// What a node does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

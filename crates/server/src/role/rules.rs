@@ -3,7 +3,6 @@
 //!
 //! `crates/ruler` decides what a rule gives. Here it meets queries and storage, and the other nodes (`board`).
 
-mod alertmanagers;
 mod board;
 mod identity;
 mod quorum_alert;
@@ -14,15 +13,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use config::Loaded;
+use config::flags::ServeFlags;
 use model::seam::{BoxFuture, Clock, SampleSink};
-use model::{Code, Failure, Labels, Matcher, TenantId, TimeRange};
+use model::{Failure, Labels, Matcher, TenantId, TimeRange};
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
 use query::{Frontend, Options, Value, Wanted};
 use replication::duties::Duties;
-use ruler::{Defaults, Group, LastSample, Notice, Sample, SampleValue, Settings, Surroundings};
+use ruler::notifier::Alertmanagers;
+use ruler::{Defaults, Group, LastSample, Notice, Sample, Settings, Surroundings, vector};
+use tokio::sync::watch;
 
-use self::alertmanagers::Alertmanagers;
 use self::board::Board;
 use self::identity::{RuleFile, Spellings};
 use self::stored::Stored;
@@ -31,13 +34,6 @@ use super::alerting::{self, Alerting, external_url};
 use super::availability::Availability;
 use super::roles::Roles;
 use super::start::config_file;
-use crate::config::Loaded;
-use crate::flags::ServeFlags;
-use parking_lot::Mutex;
-use tokio::sync::watch;
-
-/// The `User-Agent` of requests to alertmanagers.
-const USER_AGENT: &str = concat!("isobar/", env!("CARGO_PKG_VERSION"));
 
 /// How long a configuration waits for the cluster to record the identities of new rule files.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -180,7 +176,7 @@ impl Running {
 /// Everything read and checked; nothing of it is in force yet.
 pub(super) struct Prepared {
     files: Files,
-    outside: alertmanagers::Prepared,
+    outside: ruler::notifier::Prepared,
     alerting: alerting::Prepared,
 }
 
@@ -209,7 +205,8 @@ impl Rules {
         let alerting = Alerting::new(flags, roles.alert, may_alert, duties.clone(), &clock, registry);
         let options = frontend.config().parser;
         let queries = Arc::new(Queries(frontend));
-        let outside = Arc::new(Alertmanagers::new(flags, Arc::clone(&clock), registry));
+        let limits = ruler::notifier::Limits { capacity: flags.alert_queue, batch: flags.alert_batch };
+        let outside = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
         quorum_alert::start(
             &alerting,
             &outside,
@@ -273,7 +270,7 @@ impl Rules {
     pub(super) fn prepare(&self, loaded: &Loaded) -> Result<Prepared, String> {
         let mut files = Vec::new();
         for pattern in &loaded.rule_files {
-            let found = scrape::discovery::glob::glob(pattern);
+            let found = discovery::glob::glob(pattern);
             files.extend(
                 found.map_err(|error| format!("error retrieving rule files for {pattern}: {error}"))?,
             );
@@ -312,7 +309,7 @@ impl Rules {
     /// Makes a configuration the one in force.
     pub(super) async fn apply(&self, prepared: Prepared, scraper: &scrape::Manager) {
         // First who is told, then what there is to tell.
-        self.outside.apply(prepared.outside, scraper);
+        self.outside.apply(prepared.outside, scraper.discovery());
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
         self.alerting.apply(prepared.alerting);
         let mut files = self.running.files.lock().await;
@@ -396,26 +393,6 @@ impl ruler::Queries for Queries {
             );
             Ok(found.await?)
         })
-    }
-}
-
-/// What a value is to a rule.
-pub(crate) fn vector(value: Value) -> Result<Vec<Sample>, Failure> {
-    let of = |value| match value {
-        query::SampleValue::Float(value) => SampleValue::Float(value),
-        query::SampleValue::Histogram(histogram) => SampleValue::Histogram(histogram),
-    };
-    match value {
-        Value::Vector(samples) => Ok(samples
-            .into_iter()
-            .map(|sample| Sample { labels: sample.labels, value: of(sample.value) })
-            .collect()),
-        Value::Scalar(point) => {
-            Ok(vec![Sample { labels: Labels::empty(), value: SampleValue::Float(point.value) }])
-        }
-        Value::String(..) | Value::Matrix(_) => {
-            Err(Failure::new(Code::Invalid, "rule result is not a vector or scalar"))
-        }
     }
 }
 

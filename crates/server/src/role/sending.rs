@@ -8,21 +8,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use config::RemoteWrite;
+use config::flags::ServeFlags;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http_client::{Call, Caller, Redactor, Secret};
 use model::TenantId;
 use model::seam::{BoxFuture, Clock, SampleSink};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use remote::{Destination, Forwarder, Limits, Remote, Reply, Request, Tap};
 use replication::Replication;
-use scrape::{Call, Caller, Redactor, Secret};
 
-use crate::config::RemoteWrite;
-use crate::flags::ServeFlags;
-
-/// The `User-Agent` of requests.
-const USER_AGENT: &str = concat!("isobar/", env!("CARGO_PKG_VERSION"));
 /// Bytes of an answer's body that are read: as many as upstream shows.
 const ANSWER_LIMIT: usize = 1024;
 
@@ -117,7 +114,7 @@ struct Way {
 
 impl Way {
     fn new(to: &RemoteWrite, clock: &Arc<dyn Clock>) -> Result<Self, String> {
-        let caller = Caller::new(&to.http, USER_AGENT, Arc::clone(clock));
+        let caller = Caller::new(&to.http, http_client::USER_AGENT, Arc::clone(clock));
         // A store goes on without its receivers: what is for them waits.
         if let Err(error) = caller.check() {
             tracing::error!(url = %to.settings.url, %error, "nothing gets to this receiver until that is mended");

@@ -9,13 +9,13 @@ use anyhow::{Context as _, Result};
 use api::listen::TlsSource;
 use api::web::WebSource;
 use api::{ApiMetrics, ApiState, ListenLimits};
+use config::flags::ServeFlags;
+use config::{ConfigError, Loaded, features};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{features, process, web};
-use crate::config::{self, ConfigError, Loaded};
-use crate::flags::ServeFlags;
+use super::{process, web};
 
 /// What was found at start.
 pub(super) struct Opened {

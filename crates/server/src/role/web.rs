@@ -11,8 +11,6 @@ use api::web::{Web, WebSettings, WebSource};
 use arc_swap::ArcSwap;
 use tokio_util::sync::CancellationToken;
 
-use crate::config;
-
 /// How often the files are looked at.
 const RECHECK: Duration = Duration::from_secs(1);
 

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use discovery::Discovery;
+use http_client::test_server::{Server, answer, text};
+use http_client::{HttpConfig, Secret};
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::TargetsView as _;
 
 use super::*;
 use crate::share::tests::{Check, NODES, TARGETS};
-use crate::test_server::{Server, answer, text};
-use crate::{Discovery, HttpConfig, JobConfig, Manager, Secret};
+use crate::{JobConfig, Manager};
 
 /// Targets of the service that a rule drops, after the others.
 const DROPPED: usize = 4;

@@ -1,21 +1,16 @@
 //! Sends notifications: one HTTP client for each `http_config`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use alert::{NoReply, Reply, Request};
 use arc_swap::ArcSwap;
+use config::alertmanager::{clients, settings};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http_client::{Call, CallError, Caller, Secret};
 use model::seam::{BoxFuture, Clock};
-use scrape::{Call, CallError, Caller, Secret};
-
-use crate::config;
-
-/// The `User-Agent` of notifications.
-const USER_AGENT: &str = concat!("isobar/", env!("CARGO_PKG_VERSION"));
 
 pub(super) type Callers = BTreeMap<alert::Http, Arc<Caller>>;
 
@@ -53,31 +48,10 @@ impl Senders {
     }
 
     fn caller(&self, http: &alert::Http) -> Result<Caller, String> {
-        let caller = Caller::new(&settings(http)?, USER_AGENT, Arc::clone(&self.clock));
+        let caller = Caller::new(&settings(http)?, http_client::USER_AGENT, Arc::clone(&self.clock));
         caller.check().map_err(|error| error.to_string())?;
         Ok(caller)
     }
-}
-
-/// Fails when an `http_config` cannot be what it says. Looks at none of the files that it names.
-pub(super) fn check(config: &alert::Config) -> Result<(), String> {
-    clients(config)
-        .try_for_each(|(name, http)| settings(http).map(drop).map_err(|error| format!("{name}: {error}")))
-}
-
-/// How each integration that speaks HTTP reaches its server, with its name.
-fn clients(config: &alert::Config) -> impl Iterator<Item = (String, &alert::Http)> {
-    config.receivers.values().flat_map(|receiver| {
-        let speaks = |one: &&alert::Integration| !matches!(one.service, alert::Service::Email(_));
-        let name = |one: &alert::Integration| format!("receiver {:?}, {}", receiver.name, one.name);
-        receiver.integrations.iter().filter(speaks).map(move |one| (name(one), &one.http))
-    })
-}
-
-fn settings(http: &alert::Http) -> Result<scrape::HttpConfig, String> {
-    #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
-    let env = |name: &str| std::env::var(name).ok();
-    config::load_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())
 }
 
 impl alert::Transport for Senders {

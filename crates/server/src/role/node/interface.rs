@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiMetrics, ApiState, Readiness, ReadyState, RuntimeInfo, Settings, WritePlaces};
+use config::Loaded;
 use model::seam::SampleSink;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::{Configuration, external_labels, flag_values, process_info};
-use crate::config::Loaded;
 use crate::role::build_info;
 use crate::role::process::ProcessMetrics;
 

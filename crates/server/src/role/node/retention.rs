@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use config::Loaded;
+use config::flags::ServeFlags;
 use ingest::Ingest;
 use model::seam::Clock;
 use model::{size, time};
 use replication::Replication;
-
-use crate::config::Loaded;
-use crate::flags::ServeFlags;
 
 /// How often ingest is told what is too old.
 const LOOK: Duration = Duration::from_secs(1);
@@ -85,7 +84,7 @@ mod tests {
 
     fn check(flags: &[&str], file: &str, want: &[(&str, &str)]) {
         let flags = ServeFlags::try_parse_from(["isobar"].iter().chain(flags)).unwrap();
-        let loaded = crate::config::load_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
+        let loaded = config::load_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
         let want = want.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         assert_eq!(asked(&flags, &loaded), want, "{flags:?} {file}");
     }

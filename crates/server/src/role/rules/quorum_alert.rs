@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use alert::{Alert, Expiry};
 use arc_swap::ArcSwap;
+use config::Loaded;
 use model::Labels;
 use model::seam::Clock;
 use replication::duties::{Duties, Quorum};
 use ruler::Notice;
+use ruler::notifier::Alertmanagers;
 use tokio::sync::watch;
 
 use super::Rules;
-use super::alertmanagers::Alertmanagers;
-use crate::config::Loaded;
 use crate::role::alerting::Alerting;
 
 const NAME: &str = "IsobarQuorumLost";
@@ -96,7 +96,7 @@ impl Rules {
         let loaded = loaded.load_full();
         match self.outside.prepare(&loaded.alerting).and_then(|a| Ok((a, self.alerting.prepare(&loaded)?))) {
             Ok((outside, alerting)) => {
-                self.outside.apply(outside, scraper);
+                self.outside.apply(outside, scraper.discovery());
                 self.alerting.apply_to_built_in(alerting);
             }
             Err(error) => tracing::error!(%error, "{NAME} cannot be sent before this node is ready"),

@@ -1,0 +1,311 @@
+//! `isobar alert`: alerts, silences and routes from the command line. Subcommands, flags, output and exit codes are amtool's
+//! (`amtool alert query` is `isobar alert query`), against Isobar or an Alertmanager.
+
+mod client;
+mod print;
+mod routes;
+mod silences;
+mod template;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use golang::Time;
+use http::Method;
+use model::MatchOp;
+use model::seam::{Clock as _, SystemClock};
+use model::time::parse_rfc3339;
+use promql::quote::printable;
+use serde_json::{Map, Value, json};
+
+use self::client::Client;
+use crate::query::escape;
+
+#[derive(Parser, Debug)]
+#[command(
+    name = "isobar alert",
+    about = "View and change alerts, silences and routes",
+    disable_version_flag = true
+)]
+struct AlertCommand {
+    #[command(flatten)]
+    common: Common,
+    #[command(subcommand)]
+    what: What,
+}
+
+/// Flags of all subcommands.
+#[derive(Args, Debug)]
+struct Common {
+    /// Isobar or an Alertmanager.
+    #[arg(
+        long = "alertmanager.url",
+        value_name = "URL",
+        default_value = "http://localhost:9090",
+        global = true
+    )]
+    url: String,
+    /// What is printed.
+    #[arg(short = 'o', long, value_enum, default_value_t = Output::Simple, global = true)]
+    output: Output,
+    /// Layout of times, as Go writes them.
+    #[arg(
+        long = "date.format",
+        value_name = "LAYOUT",
+        default_value = "2006-01-02 15:04:05 MST",
+        global = true
+    )]
+    date_format: String,
+    /// How long the server may take.
+    #[arg(long, default_value = "30s", global = true)]
+    timeout: String,
+    /// File with TLS, credentials and headers for the server, in the form of Prometheus's http_config.
+    #[arg(long = "http.config.file", value_name = "FILE", global = true)]
+    http_config: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Output {
+    Simple,
+    Extended,
+    Json,
+}
+
+#[derive(Subcommand, Debug)]
+enum What {
+    /// Show alerts: active ones, unless flags say which.
+    Query {
+        /// Show inhibited alerts.
+        #[arg(short, long)]
+        inhibited: bool,
+        /// Show silenced alerts.
+        #[arg(short, long)]
+        silenced: bool,
+        /// Show active alerts.
+        #[arg(short, long)]
+        active: bool,
+        /// Show alerts of receivers that match this expression.
+        #[arg(short, long, default_value = "")]
+        receiver: String,
+        /// Matchers such as severity=critical; the first may be the name of an alert.
+        matchers: Vec<String>,
+    },
+    /// Send an alert.
+    Add {
+        /// A link to where it comes from.
+        #[arg(long, default_value = "")]
+        generator_url: String,
+        /// Since when it fires (RFC 3339).
+        #[arg(long)]
+        start: Option<String>,
+        /// When it ends (RFC 3339).
+        #[arg(long)]
+        end: Option<String>,
+        /// An annotation, as name=value; may be repeated.
+        #[arg(long)]
+        annotation: Vec<String>,
+        /// Labels as name=value; the first may be the name of the alert.
+        #[arg(required = true)]
+        labels: Vec<String>,
+    },
+    /// Show and change silences.
+    #[command(subcommand)]
+    Silence(silences::Silences),
+    /// Show the configuration in force, and its routes.
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Show routes and test them: short for `config routes`.
+    #[command(alias = "route")]
+    Routes(routes::Routes),
+    /// Check alertmanager files with their templates.
+    CheckConfig {
+        /// The files.
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+    },
+    /// Try templates.
+    #[command(subcommand)]
+    Template(template::Templates),
+    /// Show who was told of which alerts, latest first.
+    Log {
+        /// Show only what was not delivered.
+        #[arg(long)]
+        failed: bool,
+        /// Most lines.
+        #[arg(long, default_value_t = 100)]
+        limit: usize,
+        /// Words that must all stand in a line: receivers, groups, reasons, errors.
+        words: Vec<String>,
+    },
+}
+
+#[derive(Subcommand, Debug)]
+enum ConfigCommand {
+    /// Show the configuration.
+    Show,
+    /// Show routes and test them.
+    Routes(routes::Routes),
+}
+
+/// Runs the command with the arguments after `alert`. Exit codes: 0 done, 1 failed or wrong usage.
+#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+pub fn run(args: Vec<String>) -> ExitCode {
+    let command = match AlertCommand::try_parse_from(std::iter::once("isobar alert".to_owned()).chain(args)) {
+        Ok(command) => command,
+        Err(error) => {
+            eprint!("{error}");
+            return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+        }
+    };
+    let mut out = String::new();
+    let done = crate::block_on(execute(command, &mut out));
+    print!("{out}");
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(message) => {
+            eprintln!("isobar alert: error: {}", printable(&message));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn execute(command: AlertCommand, out: &mut String) -> Result<(), String> {
+    let AlertCommand { common, what } = command;
+    let client = Client::new(&common)?;
+    match what {
+        What::Query { inhibited, silenced, active, receiver, matchers } => {
+            let active = active || !(inhibited || silenced);
+            let mut path = format!(
+                "/api/v2/alerts?active={active}&inhibited={inhibited}&silenced={silenced}&unprocessed=false&receiver={}",
+                escape(&receiver)
+            );
+            push_filter(&mut path, matchers);
+            let alerts = client.get(&path).await?;
+            print::alerts(out, &common, alerts)?;
+        }
+        What::Add { generator_url, start, end, annotation, labels } => {
+            let alert = json!({
+                "labels": pairs(named(labels), "labels")?,
+                "annotations": pairs(annotation, "annotations")?,
+                "startsAt": moment(start.as_deref())?,
+                "endsAt": moment(end.as_deref())?,
+                "generatorURL": generator_url,
+            });
+            client.send(Method::POST, "/api/v2/alerts", Some(&json!([alert]))).await?;
+        }
+        What::Silence(silences) => silences::run(silences, &client, &common, out).await?,
+        What::Config(ConfigCommand::Show) => {
+            let status = client.get("/api/v2/status").await?;
+            print::config(out, common.output, &status);
+        }
+        What::Config(ConfigCommand::Routes(routes)) | What::Routes(routes) => {
+            routes::run(routes, &client, out).await?;
+        }
+        What::CheckConfig { files } => routes::check(&files, out)?,
+        What::Template(command) => template::run(command, now(), out)?,
+        What::Log { failed, limit, words } => {
+            let search = escape(&words.join(" "));
+            let path = format!("/api/v1/notification_log?limit={limit}&failed={failed}&search={search}");
+            let log = client.get(&path).await?;
+            print::log(out, &common, &log["data"]);
+        }
+    }
+    Ok(())
+}
+
+/// Adds matchers as a filter; the first may be the name of an alert.
+fn push_filter(path: &mut String, matchers: Vec<String>) {
+    for matcher in named(matchers) {
+        path.push_str("&filter=");
+        path.push_str(&escape(&matcher));
+    }
+}
+
+/// The first text may be a bare name of an alert. One with an operator is a matcher, if a wrong one.
+fn named(mut texts: Vec<String>) -> Vec<String> {
+    if let Some(first) = texts.first_mut()
+        && !first.contains(['=', '~'])
+        && alert::parse_matcher(first).is_err()
+    {
+        *first = format!("alertname={}", golang::quote(first));
+    }
+    texts
+}
+
+/// Texts such as `a=b`.
+fn pairs(texts: Vec<String>, what: &str) -> Result<Map<String, Value>, String> {
+    let mut pairs = Map::new();
+    for text in texts {
+        let matcher = alert::parse_matcher(&text)?;
+        if matcher.op() != MatchOp::Equal {
+            return Err(format!("{what} must be specified as key=value pairs"));
+        }
+        pairs.insert(matcher.name().to_owned(), matcher.value().into());
+    }
+    Ok(pairs)
+}
+
+/// A time as it is sent; Go's zero time for none.
+fn moment(text: Option<&str>) -> Result<String, String> {
+    let Some(text) = text else { return Ok("0001-01-01T00:00:00.000Z".into()) };
+    parse_rfc3339(text)
+        .map(model::time::format_rfc3339)
+        .ok_or_else(|| format!("cannot parse {text:?} as a time of RFC 3339"))
+}
+
+/// A time of an answer, ms.
+fn ms_of(value: &Value) -> i64 {
+    value.as_str().and_then(parse_rfc3339).unwrap_or_default()
+}
+
+fn now() -> i64 {
+    SystemClock::new().now_ms()
+}
+
+impl Common {
+    fn date(&self, value: &Value) -> String {
+        Time::from_ms(ms_of(value)).format(&self.date_format)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_amtools() {
+        let parse = |args: &[&str]| {
+            AlertCommand::try_parse_from(std::iter::once("isobar alert").chain(args.iter().copied()))
+        };
+        for args in [
+            &["query", "-s", "-r", "team.*", "Down", "job=~a.*", "-o", "extended"][..],
+            &["add", "Down", "job=a", "--annotation=summary=it is", "--end=2030-01-01T00:00:00Z"],
+            &["silence", "add", "-c", "work", "-d", "2h", "Down", "--alertmanager.url=http://x"],
+            &["silence", "query", "--expired", "--within=2h", "-q"],
+            &["silence", "expire", "a", "b"],
+            &["silence", "update", "-d", "1h", "a"],
+            &["silence", "import", "-f", "file"],
+            &["config", "show"],
+            &["config", "routes", "show", "--config.file=a.yml"],
+            &["config", "routes", "test", "--tree", "--verify.receivers=a,b", "job=a"],
+            &["route", "test", "job=a"],
+            &["check-config", "a.yml"],
+            &[
+                "template",
+                "render",
+                "--template.glob=a/*.tmpl",
+                "--template.text={{ .Status }}",
+                "--template.type=html",
+            ],
+            &["log", "--failed", "pager"],
+        ] {
+            if let Err(error) = parse(args) {
+                panic!("{args:?}: {error}");
+            }
+        }
+        assert!(parse(&["add"]).is_err() && parse(&["silence", "nothing"]).is_err());
+        assert_eq!(named(vec!["Down".into(), "a=b".into()]), ["alertname=\"Down\"", "a=b"]);
+        assert!(pairs(vec!["a=~b".into()], "labels").is_err());
+    }
+}

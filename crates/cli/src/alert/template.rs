@@ -1,0 +1,127 @@
+//! `isobar alert template render`: what a template gives for a notification, without sending one.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use alert::{Alert, TemplateData, Texts};
+use clap::{Subcommand, ValueEnum};
+use config::alertmanager;
+use model::Labels;
+use model::time::parse_rfc3339;
+use serde_json::{Value, json};
+
+#[derive(Subcommand, Debug)]
+pub(super) enum Templates {
+    /// Show what a template gives.
+    Render {
+        /// Files with templates; `*` may stand in the last part.
+        #[arg(long = "template.glob", value_name = "GLOB")]
+        files: Vec<PathBuf>,
+        /// The template, such as '{{ template "slack.default.title" . }}'.
+        #[arg(long = "template.text", value_name = "TEMPLATE")]
+        text: String,
+        /// Whether values are escaped for a page.
+        #[arg(long = "template.type", value_enum, default_value_t = Kind::Text)]
+        kind: Kind,
+        /// File with the notification: the JSON that a webhook gets. Without it, one alert that fires.
+        #[arg(long = "template.data", value_name = "FILE")]
+        data: Option<PathBuf>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Kind {
+    Text,
+    Html,
+}
+
+pub(super) fn run(command: Templates, now: i64, out: &mut String) -> Result<(), String> {
+    let Templates::Render { files, text, kind, data } = command;
+    let patterns: Vec<String> = files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
+    let texts = alertmanager::texts(&patterns)?;
+    let data = data.as_deref().map_or_else(|| Ok(example()), read)?;
+    out.push_str(&render(&texts, &text, kind, &data, now)?);
+    out.push('\n');
+    Ok(())
+}
+
+fn read(file: &Path) -> Result<Value, String> {
+    let named = |error: String| format!("{}: {error}", file.display());
+    let text = std::fs::read_to_string(file).map_err(|error| named(error.to_string()))?;
+    serde_json::from_str(&text).map_err(|error| named(error.to_string()))
+}
+
+fn example() -> Value {
+    let labels =
+        json!({"alertname": "InstanceDown", "instance": "web-1:9100", "job": "node", "severity": "page"});
+    json!({
+        "receiver": "team",
+        "groupLabels": {"alertname": "InstanceDown"},
+        "externalURL": "http://localhost:9090",
+        "alerts": [{"labels": labels, "annotations": {"summary": "web-1:9100 has been down for more than 5 minutes"}}],
+    })
+}
+
+fn render(texts: &Texts, text: &str, kind: Kind, data: &Value, now: i64) -> Result<String, String> {
+    let text_of = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let labels = |value: &Value| {
+        let pairs = value.as_object().into_iter().flatten();
+        Labels::from_pairs(pairs.map(|(name, value)| (name, text_of(value))))
+            .map_err(|error| error.to_string())
+    };
+    let time = |value: &Value| value.as_str().and_then(parse_rfc3339);
+    let alert = |one: &Value| {
+        let resolved = one["status"] == "resolved";
+        Ok(Alert {
+            labels: labels(&one["labels"])?,
+            annotations: labels(&one["annotations"])?,
+            starts_at: time(&one["startsAt"]).unwrap_or(now),
+            ends_at: if resolved { time(&one["endsAt"]).unwrap_or(now).min(now) } else { i64::MAX },
+            updated_at: now,
+            timeout: false,
+            expiry: alert::Expiry::Unknown,
+            generator_url: text_of(&one["generatorURL"]),
+        })
+    };
+    let alerts = data["alerts"].as_array().into_iter().flatten().map(alert);
+    let alerts: Vec<Alert> = alerts.collect::<Result<_, String>>()?;
+    let route_labels: BTreeMap<String, String> =
+        labels(&data["routeLabels"])?.iter().map(|(name, value)| (name.into(), value.into())).collect();
+    let (receiver, external_url) = (text_of(&data["receiver"]), text_of(&data["externalURL"]));
+    let told = TemplateData {
+        receiver: &receiver,
+        group_labels: &labels(&data["groupLabels"])?,
+        route_labels: &route_labels,
+        reason: data["notification_reason"].as_str().unwrap_or("first notification"),
+        external_url: &external_url,
+        alerts: &alerts,
+        now,
+        since: now,
+        message: "",
+    };
+    texts.render(text, kind == Kind::Html, &told)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_template_gives_what_a_notification_would_have() {
+        let texts = Texts::new([(
+            "own",
+            "{{ define \"mine\" }}{{ .CommonLabels.job }} {{ len .Alerts.Resolved }}{{ end }}",
+        )]);
+        let texts = texts.unwrap();
+        let shown = |text, kind, data: &Value| render(&texts, text, kind, data, 1_700_000_000_000);
+        assert_eq!(
+            shown("{{ template \"slack.default.title\" . }}", Kind::Text, &example()).unwrap(),
+            "[FIRING:1] InstanceDown (web-1:9100 node page)"
+        );
+        let data =
+            json!({"alerts": [{"labels": {"job": "<a>"}, "status": "resolved"}, {"labels": {"job": "<a>"}}]});
+        assert_eq!(shown("{{ template \"mine\" . }}", Kind::Text, &data).unwrap(), "<a> 1");
+        assert_eq!(shown("{{ template \"mine\" . }}", Kind::Html, &data).unwrap(), "&lt;a&gt; 1");
+        assert!(shown("{{ nope }}", Kind::Text, &data).unwrap_err().contains("nope"));
+    }
+}

@@ -1,0 +1,312 @@
+//! `isobar check config FILE…` and `isobar check web-config FILE…`: checks configuration files and the files that they
+//! name, rules among them, with promtool's arguments, output and exit codes (0 good, 1 not, 2 wrong usage, 3 lint findings with
+//! `--lint-fatal`).
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Parser;
+use config::{Loaded, features};
+use promql::ParseOptions;
+
+const USAGE: &str = "\
+isobar check config [--syntax-only] FILE...   check configuration files and the files that they name
+isobar check rules [FILE...]                  check rule files
+isobar check web-config FILE...               check web configuration files, certificates and keys among them
+";
+
+/// The exit code for lint findings where they are fatal.
+const LINT: u8 = 3;
+
+#[derive(Parser, Debug)]
+#[command(
+    name = "isobar check config",
+    about = "Check configuration files and the files that they name",
+    disable_version_flag = true
+)]
+struct Options {
+    /// The configuration files.
+    #[arg(required = true)]
+    files: Vec<PathBuf>,
+    /// Look at no file but these.
+    #[arg(long)]
+    syntax_only: bool,
+    /// Check them for an agent.
+    #[arg(long)]
+    agent: bool,
+    /// What to look for in rule files beyond mistakes: all, duplicate-rules, none; separated by commas.
+    #[arg(long, default_value = "duplicate-rules", value_delimiter = ',')]
+    lint: Vec<String>,
+    /// Exit with 3 when the lint finds something.
+    #[arg(long)]
+    lint_fatal: bool,
+    /// Pass over fields of rule files that are not known.
+    #[arg(long)]
+    ignore_unknown_fields: bool,
+    /// Feature names as for the server.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    enable_feature: Vec<String>,
+}
+
+/// Runs `isobar check` with the arguments after it.
+#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+pub fn run(args: Vec<String>) -> ExitCode {
+    let mut args = args.into_iter();
+    match args.next().as_deref() {
+        Some("config") => {}
+        Some("rules") => return crate::rules::check(args.collect()),
+        Some("web-config") => return check_web(&args.collect::<Vec<_>>()),
+        _ => {
+            eprint!("isobar: there is no such check\n\n{USAGE}");
+            return ExitCode::from(2);
+        }
+    }
+    let options = match Options::try_parse_from(std::iter::once("isobar check config".to_owned()).chain(args))
+    {
+        Ok(options) => options,
+        Err(error) => {
+            eprint!("{error}");
+            return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
+        }
+    };
+    let (enabled, warnings) = features::enable(&options.enable_feature);
+    for warning in warnings {
+        eprintln!("isobar: {warning}");
+    }
+    #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
+    let env = |name: &str| std::env::var(name).ok();
+    let (mut good, mut linted) = (true, false);
+    for file in &options.files {
+        let checked = check(file, &options, &enabled.parser, &env);
+        print!("{}", checked.out);
+        eprint!("{}", checked.err);
+        good &= checked.good;
+        linted |= checked.linted;
+    }
+    match (good, linted && options.lint_fatal) {
+        (false, _) => ExitCode::FAILURE,
+        (true, true) => ExitCode::from(LINT),
+        (true, false) => ExitCode::SUCCESS,
+    }
+}
+
+/// Checks web configuration files.
+#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+fn check_web(files: &[String]) -> ExitCode {
+    if files.is_empty() || files.iter().any(|file| file.starts_with('-')) {
+        eprint!("{USAGE}");
+        return ExitCode::from(2);
+    }
+    let mut good = true;
+    for file in files {
+        match config::load_web(Path::new(file)) {
+            Ok(_) => println!("{file} SUCCESS"),
+            Err(error) => {
+                eprintln!("{file} FAILED: {error}");
+                good = false;
+            }
+        }
+    }
+    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// What a check of one file says.
+#[derive(Debug, Default)]
+struct Checked {
+    good: bool,
+    /// The lint found something.
+    linted: bool,
+    out: String,
+    err: String,
+}
+
+/// Checks one file, and what it names.
+fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env<'_>) -> Checked {
+    let mut checked =
+        Checked { good: true, out: format!("Checking {}\n", path.display()), ..Checked::default() };
+    let loaded = match config::load_file(path, env) {
+        Ok(loaded) => loaded,
+        Err(error) => {
+            checked.fail(&error.to_string());
+            checked.say("");
+            return checked;
+        }
+    };
+    if let Some(error) = options.agent.then(|| config::check_agent(&loaded).err()).flatten() {
+        checked.fail(&error);
+    }
+    let mut rule_files = Vec::new();
+    if !options.syntax_only {
+        // That it is missing is said of all named files alike.
+        let there = |file: &&Path| file.try_exists().unwrap_or(true);
+        if let Some(file) = loaded.isobar.alertmanager_file.as_deref().filter(there) {
+            let extras = loaded.isobar.alerting.clone();
+            match config::alertmanager::read(Some(file), &[]).and_then(|(config, _)| config.with(extras)) {
+                Ok(config) => config.not_active.iter().for_each(|what| checked.note(what)),
+                Err(error) => checked.fail(&error),
+            }
+        }
+        rule_files = check_named_files(&loaded, &mut checked);
+        let (problems, warnings) = config::check_targets(&loaded);
+        for warning in warnings {
+            checked.say(&format!("  WARNING: {warning}"));
+        }
+        for problem in problems {
+            checked.fail(&problem);
+        }
+    }
+    for what in &loaded.unsupported {
+        checked.fail(what);
+    }
+    loaded.not_active.iter().for_each(|what| checked.note(what));
+    if checked.good {
+        checked.say(&format!(" SUCCESS: {} is valid prometheus config file syntax", path.display()));
+    }
+    checked.say("");
+    for file in rule_files {
+        check_rules(&file, options, parser, &mut checked);
+    }
+    checked
+}
+
+/// Checks a rule file, its expressions and templates.
+fn check_rules(path: &Path, options: &Options, parser: &ParseOptions, checked: &mut Checked) {
+    let name = path.to_string_lossy();
+    let lint = options.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
+    let found =
+        ruler::check_text(&name, &name, config::read(path), lint, options.ignore_unknown_fields, parser);
+    checked.out.push_str(&found.out);
+    checked.err.push_str(&found.err);
+    checked.good &= !found.broken;
+    checked.linted |= found.linted;
+}
+
+/// Checks that the files that a configuration names can be read, and gives those with rules.
+fn check_named_files(loaded: &Loaded, checked: &mut Checked) -> Vec<PathBuf> {
+    for (what, path) in &loaded.files {
+        if let Err(error) = std::fs::metadata(path) {
+            checked.fail(&format!("error checking {what} file {:?}: {error}", path.display()));
+        }
+    }
+    let mut found = Vec::new();
+    for pattern in &loaded.rule_files {
+        match discovery::glob::glob(pattern) {
+            Ok(paths) if paths.is_empty() && !discovery::glob::has_meta(pattern) => {
+                checked.fail(&format!("{pattern:?} does not point to an existing file"));
+            }
+            Ok(paths) => found.extend(paths),
+            Err(error) => checked.fail(&format!("error checking rule file {pattern:?}: {error}")),
+        }
+    }
+    if !found.is_empty() {
+        checked.say(&format!("  SUCCESS: {} rule files found", found.len()));
+    }
+    found
+}
+
+impl Checked {
+    fn say(&mut self, line: &str) {
+        // Writing into a String cannot fail.
+        let _ = writeln!(self.out, "{line}");
+    }
+
+    fn note(&mut self, what: &str) {
+        self.say(&format!("  NOTE: {what} is accepted but has no effect yet"));
+    }
+
+    fn fail(&mut self, message: &str) {
+        self.good = false;
+        let _ = writeln!(self.err, "  FAILED: {message}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_check(dir: &Path, text: &str) -> Checked {
+        let path = dir.join("prometheus.yml");
+        std::fs::write(&path, text).unwrap();
+        let options = Options::try_parse_from(["check", "prometheus.yml"]).unwrap();
+        check(&path, &options, &ParseOptions::default(), &|_| None)
+    }
+
+    #[test]
+    fn rules_are_parsed_with_their_expressions() {
+        let dir = tempfile::tempdir().unwrap();
+        let rules = |text: &str| {
+            std::fs::write(dir.path().join("rules.yml"), text).unwrap();
+            run_check(dir.path(), "rule_files: ['*rules.yml']\n")
+        };
+        let rule = |expr: &str| format!("groups: [{{name: g, rules: [{{record: a, expr: '{expr}'}}]}}]\n");
+        let good = rules(&rule("sum(up)"));
+        assert!(good.good && good.out.contains("SUCCESS: 1 rules found"), "{good:?}");
+        let bad = rules(&rule("sum(up"));
+        assert!(!bad.good && bad.err.contains("rules.yml") && bad.err.contains("parse"), "{bad:?}");
+        let unknown = rules("groups: [{name: g, rule: []}]\n");
+        assert!(!unknown.good && unknown.err.contains("field rule not found"), "{unknown:?}");
+        let twice = rules("groups: [{name: g, rules: [{record: a, expr: up}, {record: a, expr: down}]}]\n");
+        assert!(twice.good && twice.linted, "{twice:?}");
+    }
+
+    #[test]
+    fn files_that_are_named_must_be_there() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["a:1"]}]"#).unwrap();
+        std::fs::write(dir.path().join("rules.yml"), "groups: []\n").unwrap();
+        let good = "rule_files: [rules.yml]\nscrape_configs:\n- job_name: a\n  file_sd_configs:\n  - files: [targets.json, none.json]\n";
+        let checked = run_check(dir.path(), good);
+        assert!(checked.good, "{checked:?}");
+        for part in ["SUCCESS: 1 rule files found", "WARNING: file ", "is valid prometheus config"] {
+            assert!(checked.out.contains(part), "{part}: {}", checked.out);
+        }
+
+        let alerting = "isobar: {alertmanager_file: am.yml, alerting: {fallback: {a: [b]}}}\n";
+        for (receivers, words) in [
+            ("[{name: c}]", "undefined receiver \"a\""),
+            ("[{name: a, webhook_configs: [{url: 'http://x', http_config: {nope: 1}}]}]", "webhook[0]: "),
+            ("[{name: a}]", "there is no receiver \"b\""),
+        ] {
+            let text = format!("route: {{receiver: a}}\nreceivers: {receivers}\ntracing: {{}}\n");
+            std::fs::write(dir.path().join("am.yml"), text).unwrap();
+            let checked = run_check(dir.path(), alerting);
+            assert!(!checked.good && checked.err.contains(words), "{checked:?}");
+        }
+        let checked = run_check(dir.path(), "isobar: {alertmanager_file: am.yml}\n");
+        assert!(checked.good && checked.out.contains("NOTE: tracing"), "{checked:?}");
+
+        let missing = "scrape_configs:\n- job_name: a\n  authorization: {credentials_file: nope}\n";
+        let checked = run_check(dir.path(), missing);
+        assert!(
+            !checked.good && checked.err.contains("error checking authorization credentials file"),
+            "{checked:?}"
+        );
+
+        std::fs::write(dir.path().join("ca.pem"), "no certificate").unwrap();
+        for (http, words) in [
+            ("tls_config: {ca_file: ca.pem}", "CA cert"),
+            ("proxy_url: 'ftp://a'", "must be one of http, https"),
+        ] {
+            let unusable = format!("scrape_configs:\n- job_name: a\n  {http}\n");
+            let checked = run_check(dir.path(), &unusable);
+            assert!(!checked.good && checked.err.contains(words), "{checked:?}");
+        }
+
+        std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["http://a/"]}]"#).unwrap();
+        let checked = run_check(dir.path(), good);
+        assert!(!checked.good && checked.err.contains("is not a valid hostname"), "{checked:?}");
+    }
+
+    #[test]
+    fn mistakes_name_their_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let checked = run_check(dir.path(), "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n");
+        assert!(!checked.good);
+        assert!(
+            checked.err.contains("prometheus.yml:3:3: field scrap_interval not found"),
+            "{}",
+            checked.err
+        );
+    }
+}

@@ -1,0 +1,344 @@
+//! `isobar cluster status|targets|settings|move|drain|rebalance|…`: asks a node about its cluster over its HTTP API;
+//! `isobar cluster recover` works on the data folder of a stopped node. Exit codes: 0 done, 1 failed, 2 wrong usage.
+//!
+//! Here: the command line and the requests. Not here: how the answers are drawn (`cluster/draw.rs`,
+//! `cluster/targets.rs`), and waiting for copies (`cluster/moves.rs`).
+
+mod draw;
+pub mod federation;
+mod moves;
+mod targets;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Parser, Subcommand};
+use http::{Method, StatusCode};
+use model::seam::{Clock as _, SystemClock};
+use replication::{Replication, ReplicationConfig};
+use serde_json::Value;
+
+use crate::query::{Server, escape};
+
+/// Between two pictures of `--watch`.
+const WATCH: Duration = Duration::from_secs(1);
+
+#[derive(Parser, Debug)]
+#[command(name = "isobar cluster", about = "See and change a cluster", disable_version_flag = true)]
+struct ClusterCommand {
+    #[command(subcommand)]
+    what: What,
+}
+
+#[derive(Args, Debug, Clone)]
+struct At {
+    /// A node of the cluster.
+    #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
+    server: String,
+    /// Header to send, name=value; may be repeated.
+    #[arg(long = "header", value_name = "NAME=VALUE")]
+    headers: Vec<String>,
+}
+
+#[derive(Subcommand, Debug)]
+enum What {
+    /// Show nodes, shards, leaders, replicas, lag and settings.
+    Status {
+        #[command(flatten)]
+        at: At,
+        /// Draw again every second.
+        #[arg(long)]
+        watch: bool,
+        /// The API's answer.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show what is scraped, by which node and why, and how it goes.
+    Targets {
+        #[command(flatten)]
+        at: At,
+        /// Only those whose last scrape failed, lost samples, or has not been yet.
+        #[arg(long)]
+        unhealthy: bool,
+        /// Only those of a job.
+        #[arg(long, value_name = "NAME", default_value = "")]
+        job: String,
+        /// The API's answer.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the settings that must agree, or change some: KEY=VALUE.
+    Settings {
+        #[command(flatten)]
+        at: At,
+        /// What to change.
+        #[arg(value_name = "KEY=VALUE", value_parser = assignment)]
+        changes: Vec<(String, String)>,
+    },
+    /// Hand the leadership of a shard to a node.
+    TransferLeader {
+        #[command(flatten)]
+        at: At,
+        /// Number of the shard.
+        shard: u32,
+        /// Name or id of the node.
+        node: String,
+    },
+    /// Move the copy of a shard from one node to another, and wait for it.
+    Move {
+        #[command(flatten)]
+        at: At,
+        /// Number of the shard.
+        shard: u32,
+        /// Name or id of the node that has it.
+        from: String,
+        /// Name or id of the node that gets it.
+        to: String,
+    },
+    /// Move all copies of a node to others, and wait for that and for its remote write queue. It gets no more until it is taken back (undrain). Can be interrupted
+    /// and repeated.
+    Drain {
+        #[command(flatten)]
+        at: At,
+        /// Name or id of the node.
+        node: String,
+        /// The copies of a shard may be in fewer zones afterwards.
+        #[arg(long)]
+        fewer_zones: bool,
+    },
+    /// Give a drained node copies again.
+    Undrain {
+        #[command(flatten)]
+        at: At,
+        /// Name or id of the node.
+        node: String,
+    },
+    /// Move copies now so that load is even, which the cluster does by itself a minute after it has changed.
+    Rebalance {
+        #[command(flatten)]
+        at: At,
+        /// Only say what would move.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// For so long (2h), or until `off`, copies neither move by themselves nor are those of silent nodes made anew.
+    Maintenance {
+        #[command(flatten)]
+        at: At,
+        /// A duration, or `off`.
+        #[arg(value_name = "DURATION", value_parser = maintenance)]
+        duration: i64,
+    },
+    /// Let a node that starts with an empty data folder under this name take the place of the one that is lost.
+    Replace {
+        #[command(flatten)]
+        at: At,
+        /// Name or id of the node.
+        node: String,
+    },
+    /// Make a stopped node a cluster of its own, when the others are lost for good. What only they had is missing then.
+    Recover {
+        /// Data folder of the node.
+        #[arg(long = "storage.tsdb.path", value_name = "DIR", default_value = "data/")]
+        data_dir: PathBuf,
+        /// Needed: the other nodes can never come back with what they have.
+        #[arg(long)]
+        accept_data_loss: bool,
+    },
+    /// Remove a node without copies (drain) for good: it can never come back under its id.
+    Remove {
+        #[command(flatten)]
+        at: At,
+        /// Name or id of the node.
+        node: String,
+    },
+}
+
+/// Milliseconds; 0 = none.
+fn maintenance(text: &str) -> Result<i64, String> {
+    match text {
+        "off" => Ok(0),
+        _ => model::time::parse_duration(text).map_err(|error| error.to_string()),
+    }
+}
+
+fn assignment(text: &str) -> Result<(String, String), String> {
+    let (key, value) =
+        text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form KEY=VALUE"))?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Runs `isobar cluster` with the arguments after it.
+pub fn run(args: Vec<String>) -> ExitCode {
+    run_as("isobar cluster", args, async |command: ClusterCommand| carry_out(&command.what).await)
+}
+
+/// Reads the arguments of command `name`, and prints what `work` gives.
+#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+fn run_as<C: Parser>(
+    name: &str,
+    args: Vec<String>,
+    work: impl AsyncFnOnce(C) -> Result<String, String>,
+) -> ExitCode {
+    let command = match C::try_parse_from(std::iter::once(name.to_owned()).chain(args)) {
+        Ok(command) => command,
+        Err(error) => {
+            eprint!("{error}");
+            return if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS };
+        }
+    };
+    match crate::block_on(work(command)) {
+        Ok(text) => {
+            print!("{text}");
+            ExitCode::SUCCESS
+        }
+        Err(message) => {
+            eprintln!("isobar: {message}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+#[allow(clippy::print_stdout, reason = "this is the command line")]
+async fn carry_out(what: &What) -> Result<String, String> {
+    match what {
+        What::Status { at, watch: true, .. } => loop {
+            let picture = match call(at, &Method::GET, "cluster/status", "").await {
+                Ok(status) => draw::status(&status),
+                Err(message) => format!("{message}\n"),
+            };
+            // Clears the screen and goes to its beginning.
+            print!("\x1b[2J\x1b[H{picture}");
+            tokio::time::sleep(WATCH).await;
+        },
+        What::Status { at, json, .. } => {
+            let status = call(at, &Method::GET, "cluster/status", "").await?;
+            Ok(if *json { format!("{status:#}\n") } else { draw::status(&status) })
+        }
+        What::Targets { at, unhealthy, job, json } => {
+            let query = format!("targets?own=true&state=active&scrapePool={}", escape(job));
+            let answer = ask(at, &Method::GET, &query, "").await?;
+            Ok(if *json { format!("{:#}\n", answer["data"]) } else { targets::draw(&answer, *unhealthy) })
+        }
+        What::Settings { at, changes } if changes.is_empty() => {
+            let status = call(at, &Method::GET, "cluster/status", "").await?;
+            Ok(draw::settings(&status))
+        }
+        What::Settings { at, changes } => {
+            let form: Vec<_> = changes.iter().map(|(k, v)| format!("{}={}", escape(k), escape(v))).collect();
+            call(at, &Method::POST, "cluster/settings", &form.join("&")).await?;
+            let status = call(at, &Method::GET, "cluster/status", "").await?;
+            Ok(draw::settings(&status))
+        }
+        What::TransferLeader { at, shard, node } => {
+            let form = format!("shard={shard}&node={}", escape(node));
+            call(at, &Method::POST, "cluster/transfer_leader", &form).await?;
+            Ok(format!("shard {shard} is led by another node now\n"))
+        }
+        What::Move { at, shard, from, to } => moves::move_copy(at, *shard, from, to).await,
+        What::Drain { at, node, fewer_zones } => moves::drain(at, node, *fewer_zones).await,
+        What::Undrain { at, node } => {
+            call(at, &Method::POST, "cluster/undrain", &format!("node={}", escape(node))).await?;
+            Ok(format!("{node} gets copies again\n"))
+        }
+        What::Rebalance { at, dry_run } => moves::rebalance(at, *dry_run).await,
+        What::Maintenance { at, duration } => {
+            let until = match duration {
+                0 => "0".to_owned(),
+                ms => model::time::format_rfc3339(SystemClock::new().now_ms().saturating_add(*ms)),
+            };
+            call(at, &Method::POST, "cluster/settings", &format!("maintenance-until={}", escape(&until)))
+                .await?;
+            Ok(match duration {
+                0 => "copies move by themselves again\n".to_owned(),
+                _ => format!("until {until} copies move only when you say so\n"),
+            })
+        }
+        What::Replace { at, node } => {
+            call(at, &Method::POST, "cluster/replace", &format!("node={}", escape(node))).await?;
+            Ok(format!(
+                "{node} counts as lost: a node that joins with an empty data folder and --node.name={node} takes its place\n"
+            ))
+        }
+        What::Recover { data_dir, accept_data_loss } => recover(data_dir, *accept_data_loss).await,
+        What::Remove { at, node } => moves::remove(at, node).await,
+    }
+}
+
+async fn recover(data_dir: &Path, accepted: bool) -> Result<String, String> {
+    let dir = data_dir.display();
+    if !accepted {
+        return Err(format!(
+            "this makes the node on {dir} a cluster of its own: what only other nodes have is lost, and they can never come back \
+             with it. Nothing was done. If they are lost for good, say it again with --accept-data-loss"
+        ));
+    }
+    crate::logging::init("warn", "logfmt");
+    let config = ReplicationConfig { data_dir: data_dir.to_path_buf(), ..ReplicationConfig::default() };
+    let recovered = tokio::task::spawn_blocking(move || Replication::recover(&config)).await;
+    let told = recovered.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    Ok(told.iter().map(|line| format!("{line}\n")).collect())
+}
+
+/// The `data` of the answer, or what the server says is wrong.
+async fn call(at: &At, method: &Method, path: &str, form: &str) -> Result<Value, String> {
+    Ok(ask(at, method, path, form).await?["data"].take())
+}
+
+/// The answer, or what the server says is wrong.
+async fn ask(at: &At, method: &Method, path: &str, form: &str) -> Result<Value, String> {
+    let server = Server { server: at.server.clone(), headers: at.headers.clone(), ..Server::default() };
+    let base = at.server.trim_end_matches('/');
+    let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+    let url = format!("{base}/api/v1/{path}");
+    let (status, body) = server.send(method, &url, form).await?;
+    let answer: Value = serde_json::from_slice(&body)
+        .map_err(|_| format!("{url}: {status}: {}", String::from_utf8_lossy(&body).trim()))?;
+    if status != StatusCode::OK {
+        return Err(answer["error"].as_str().unwrap_or("the server gave no reason").to_owned());
+    }
+    Ok(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(args: &[&str]) -> Result<ClusterCommand, String> {
+        let all = std::iter::once("isobar cluster").chain(args.iter().copied());
+        ClusterCommand::try_parse_from(all).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn arguments() {
+        assert!(matches!(parse(&["status", "--watch"]).unwrap().what, What::Status { watch: true, .. }));
+        let settings = parse(&["settings", "replication-factor=3", "--server=http://x:1"]).unwrap();
+        assert!(matches!(&settings.what, What::Settings { changes, at }
+            if changes[0].1 == "3" && at.server == "http://x:1"));
+        assert!(parse(&["settings", "replication-factor"]).is_err());
+        assert!(matches!(
+            parse(&["transfer-leader", "3", "b"]).unwrap().what,
+            What::TransferLeader { shard: 3, .. }
+        ));
+        assert!(parse(&["transfer-leader", "x", "b"]).is_err());
+        let targets = parse(&["targets", "--unhealthy", "--job=node"]).unwrap().what;
+        assert!(matches!(targets, What::Targets { unhealthy: true, json: false, job, .. } if job == "node"));
+        assert!(parse(&["remove"]).is_err());
+        assert!(matches!(parse(&["move", "3", "a", "d"]).unwrap().what, What::Move { shard: 3, .. }));
+        assert!(matches!(parse(&["drain", "b"]).unwrap().what, What::Drain { fewer_zones: false, .. }));
+        assert!(matches!(
+            parse(&["rebalance", "--dry-run"]).unwrap().what,
+            What::Rebalance { dry_run: true, .. }
+        ));
+        let quiet = |text: &str| match parse(&["maintenance", text])?.what {
+            What::Maintenance { duration, .. } => Ok(duration),
+            other => Err(format!("{other:?}")),
+        };
+        assert_eq!((quiet("2h"), quiet("off")), (Ok(7_200_000), Ok(0)));
+        assert!(quiet("soon").is_err());
+        assert!(matches!(parse(&["replace", "b"]).unwrap().what, What::Replace { node, .. } if node == "b"));
+        let recover = parse(&["recover", "--storage.tsdb.path=x", "--accept-data-loss"]).unwrap();
+        assert!(matches!(recover.what, What::Recover { accept_data_loss: true, .. }));
+    }
+}

@@ -1,0 +1,105 @@
+//! The commands of `isobar`: `serve` (the default), `query`, `alert`, `cluster`, `federation`, `check`, `test`, `backfill`,
+//! `tsdb`, `version`.
+
+pub mod alert;
+pub mod backfill;
+pub mod check;
+pub mod cluster;
+mod logging;
+pub mod query;
+pub mod rules;
+pub mod tsdb;
+
+use std::process::ExitCode;
+
+use clap::Parser as _;
+use config::flags::{ServeFlags, split_ignored};
+
+/// The level of Prometheus whose interfaces this version matches.
+pub const PROMETHEUS_VERSION: &str = "3.16.0";
+
+/// Our version.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// One line with our version and the level of Prometheus.
+pub fn version_text() -> String {
+    format!("isobar {VERSION} (matches Prometheus {PROMETHEUS_VERSION})")
+}
+
+/// Runs a node until it stops.
+pub type Serve = fn(ServeFlags) -> anyhow::Result<()>;
+
+const USAGE: &str = "\
+isobar [serve] [flags]             run a node (isobar serve --help lists the flags)
+isobar query instant SERVER EXPR   evaluate an expression (also: range, series, labels)
+isobar alert query                 show alerts (also: silence, routes, add, log, check-config; amtool's arguments)
+isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, remove)
+isobar federation status           show the regions that a node asks, and whether they answer
+isobar check config FILE...        check configuration files (also: web-config, rules)
+isobar test rules FILE...          run unit tests of rules
+isobar backfill rules FILE...      record what rules would have recorded in the past
+isobar tsdb salvage DIR            move damaged records of a stopped node aside, so that it starts
+isobar version                     print the version
+";
+
+/// Works on this thread until `work` is done.
+fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| format!("starting: {error}"))?.block_on(work)
+}
+
+/// Runs the program with its arguments (the first is its name) and gives the exit code: 0 done, 1 failed, 2 wrong
+/// usage (serve), 3 for wrong usage of checks as promtool.
+#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+pub fn run(args: &[String], node: Serve) -> ExitCode {
+    let command = args.get(1).map_or("serve", String::as_str).to_owned();
+    let rest = |skip: usize| args.iter().skip(skip).cloned().collect::<Vec<_>>();
+    match command.as_str() {
+        "query" => query::run(rest(2)),
+        "alert" => alert::run(rest(2)),
+        "cluster" => cluster::run(rest(2)),
+        "federation" => cluster::federation::run(rest(2)),
+        "check" => check::run(rest(2)),
+        "tsdb" => tsdb::run(&rest(2)),
+        "test" if args.get(2).is_some_and(|what| what == "rules") => rules::test(rest(3)),
+        "backfill" if args.get(2).is_some_and(|what| what == "rules") => backfill::run(rest(3)),
+        "version" | "--version" => {
+            println!("{}", version_text());
+            ExitCode::SUCCESS
+        }
+        "help" | "-h" | "--help" => {
+            print!("{USAGE}");
+            ExitCode::SUCCESS
+        }
+        "serve" => serve(rest(2), node),
+        flag if flag.starts_with('-') => serve(rest(1), node),
+        other => {
+            eprint!("isobar: there is no command {other:?}\n\n{USAGE}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+#[allow(clippy::print_stderr, reason = "this is the command line")]
+fn serve(args: Vec<String>, node: Serve) -> ExitCode {
+    let (kept, warnings) = split_ignored(args);
+    let flags = match ServeFlags::try_parse_from(std::iter::once("isobar serve".to_owned()).chain(kept)) {
+        Ok(flags) => flags,
+        Err(error) => {
+            let code = if error.use_stderr() { 2 } else { 0 };
+            eprint!("{error}");
+            return ExitCode::from(code);
+        }
+    };
+    logging::init(&flags.log_level, &flags.log_format);
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    match node(flags) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("isobar: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Loads an Alertmanager configuration with its templates and HTTP client settings.
+
+use std::path::Path;
+
+use alert::{Config, Texts};
+
+/// Reads an alertmanager file with `parts` that others add, and the templates that it names. Other files that it names need not be
+/// there.
+pub fn read(file: Option<&Path>, parts: &[String]) -> Result<(Config, Texts), String> {
+    let config = Config::load_with(file, parts).map_err(|error| error.to_string())?;
+    check(&config)?;
+    let texts = texts(&config.templates)?;
+    Ok((config, texts))
+}
+
+/// Reads the templates of files; `*` may stand in the last part of a pattern.
+pub fn texts(patterns: &[String]) -> Result<Texts, String> {
+    let mut templates: Vec<(String, String)> = Vec::new();
+    for pattern in patterns {
+        let paths =
+            discovery::glob::glob(pattern).map_err(|error| format!("templates: {pattern}: {error}"))?;
+        for path in paths {
+            let text =
+                std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            templates.push((path.to_string_lossy().into_owned(), text));
+        }
+    }
+    let texts = Texts::new(templates.iter().map(|(name, text)| (name.as_str(), text.as_str())));
+    texts.map_err(|error| error.to_string())
+}
+
+/// Fails when an `http_config` cannot be what it says. Looks at none of the files that it names.
+fn check(config: &Config) -> Result<(), String> {
+    clients(config)
+        .try_for_each(|(name, http)| settings(http).map(drop).map_err(|error| format!("{name}: {error}")))
+}
+
+/// How each integration that speaks HTTP reaches its server, with its name.
+pub fn clients(config: &Config) -> impl Iterator<Item = (String, &alert::Http)> {
+    config.receivers.values().flat_map(|receiver| {
+        let speaks = |one: &&alert::Integration| !matches!(one.service, alert::Service::Email(_));
+        let name = |one: &alert::Integration| format!("receiver {:?}, {}", receiver.name, one.name);
+        receiver.integrations.iter().filter(speaks).map(move |one| (name(one), &one.http))
+    })
+}
+
+/// The client settings that an `http_config` describes.
+pub fn settings(http: &alert::Http) -> Result<http_client::HttpConfig, String> {
+    #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
+    let env = |name: &str| std::env::var(name).ok();
+    crate::load_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())
+}

@@ -1,0 +1,94 @@
+//! `isobar.federation`: the regions that the queries of this node are about.
+
+use std::time::Duration;
+
+use http_client::{Secret, redact_url};
+use query::{RegionConfig, StoreKind};
+
+use crate::http;
+use crate::out::Out;
+use crate::sd_configs::ms;
+use crate::section::Section;
+
+/// Of a region that names no timeout, or zero.
+const TIMEOUT_MS: i64 = 30_000;
+
+/// Reads the section.
+pub(crate) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
+    let mut all: Vec<RegionConfig> = Vec::new();
+    let Some(mut federation) = block.section("federation") else { return all };
+    let region_label = federation.text_or("region_label", query::REGION_LABEL);
+    if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
+        // Stored series may have any other name.
+        federation.not_active("region_label");
+    }
+    federation.sections("regions", "empty or null section in regions", |mut region| {
+        region.not_active("policy");
+        let name = region.text("name").unwrap_or_default();
+        if name.is_empty() {
+            region.problem("name", "a region needs a name");
+        } else if all.iter().any(|other| other.name == name) {
+            region.problem("name", format!("found multiple regions with the name {name:?}"));
+        }
+        let kind = region.one_of("kind", &StoreKind::NAMES.map(|(name, _)| name));
+        let kind = StoreKind::NAMES.into_iter().find(|(name, _)| kind.as_deref() == Some(name));
+        let endpoints = region.raw_texts("endpoints");
+        region.put("endpoints", Out::texts(endpoints.iter().map(|url| redact_url(url))));
+        if endpoints.is_empty() {
+            region.problem("endpoints", "a region needs endpoints");
+        }
+        for endpoint in &endpoints {
+            if !["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme)) {
+                let shown = redact_url(endpoint);
+                region.problem(
+                    "endpoints",
+                    format!("{shown:?} is no URL: it begins with neither http:// nor https://"),
+                );
+            }
+        }
+        let timeout =
+            ms(Some(region.duration_or("timeout", TIMEOUT_MS)).filter(|ms| *ms > 0).unwrap_or(TIMEOUT_MS));
+        let required = region.bool_or("required", true);
+        region.text("policy");
+        let hedge_after = ms(region.duration_or("hedge_after", 500));
+        let digest_max_age = ms(region.duration_or("digest_max_age", 0));
+        let kind = kind.map_or(StoreKind::Isobar, |(_, kind)| kind);
+        if hedge_after.is_zero() {
+            region.problem("hedge_after", "hedge_after must be longer than 0s");
+        }
+        if !digest_max_age.is_zero() && (!kind.is_isobar() || digest_max_age < Duration::from_secs(1)) {
+            region.problem("digest_max_age", "digest_max_age is for regions of Isobar, and at least 1s");
+        }
+        let label = original(&mut region, kind, &all).unwrap_or_else(|| name.clone());
+        let label = (kind != StoreKind::Federation && !region_label.is_empty()).then_some(label);
+        let http = http::client(&mut region, true);
+        let endpoints = endpoints.iter().map(|url| Secret::new(url.as_str())).collect();
+        all.push(RegionConfig {
+            name,
+            kind,
+            endpoints,
+            http,
+            timeout,
+            required,
+            label,
+            hedge_after,
+            digest_max_age,
+        });
+        region.finish()
+    });
+    let out = federation.finish();
+    block.put("federation", out);
+    all
+}
+
+/// The label of the region that `copies_of` names. It is not active unless that is one of those `before`: of a copy it cannot be told
+/// from which of several it is.
+fn original(region: &mut Section<'_>, kind: StoreKind, before: &[RegionConfig]) -> Option<String> {
+    let names = region.texts("copies_of");
+    let named = before.iter().find(|other| names == [other.name.as_str()]);
+    let named = named.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
+    if named.is_none() && !names.is_empty() {
+        region.not_active("copies_of");
+    }
+    named?.label.clone()
+}

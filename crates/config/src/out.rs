@@ -1,0 +1,81 @@
+//! The effective configuration as a tree, and its YAML. Secrets never get in: whoever reads one puts `<secret>`.
+//! Those of URLs can be in any text, and are masked when it is written.
+
+use http_client::{MASK, is_secret_label, is_secret_parameter, redact_replacement, redact_urls};
+use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
+
+/// A value of the effective configuration.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Out {
+    /// A text.
+    Text(String),
+    /// A boolean.
+    Bool(bool),
+    /// A whole number.
+    Number(u64),
+    /// Another number.
+    Float(f64),
+    /// Keys in order.
+    Map(Vec<(String, Out)>),
+    /// Items.
+    List(Vec<Out>),
+}
+
+impl Out {
+    /// A list of texts.
+    pub(crate) fn texts<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
+        Self::List(texts.into_iter().map(|t| Self::Text(t.as_ref().to_owned())).collect())
+    }
+
+    /// The YAML of the tree.
+    pub(crate) fn to_yaml(&self) -> String {
+        // Serialising texts, numbers, lists and maps has no way to fail.
+        serde_saphyr::to_string(self).unwrap_or_default()
+    }
+}
+
+/// `value` with the secret parameters of a scrape URL masked, where it can have any: `params`, a `__param_` label, or a constant that
+/// a relabelling rule (`siblings`) puts into one.
+fn without_parameters(siblings: &[(String, Out)], key: &str, value: &Out) -> Option<Out> {
+    match (key, value) {
+        ("params", Out::Map(params)) => {
+            let one = |(name, values): &(String, Out)| {
+                (name.clone(), if is_secret_parameter(name) { Out::texts([MASK]) } else { values.clone() })
+            };
+            Some(Out::Map(params.iter().map(one).collect()))
+        }
+        ("replacement", Out::Text(text)) => match siblings.iter().find(|(key, _)| key == "target_label")? {
+            (_, Out::Text(label)) => Some(Out::Text(redact_replacement(label, text).into_owned())),
+            _ => None,
+        },
+        _ => is_secret_label(key).then(|| Out::Text(MASK.into())),
+    }
+}
+
+impl Serialize for Out {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Text(text) => serializer.serialize_str(&redact_urls(text)),
+            Self::Bool(value) => serializer.serialize_bool(*value),
+            Self::Number(value) => serializer.serialize_u64(*value),
+            Self::Float(value) => serializer.serialize_f64(*value),
+            Self::Map(pairs) => {
+                let mut map = serializer.serialize_map(Some(pairs.len()))?;
+                for (key, value) in pairs {
+                    map.serialize_entry(
+                        key,
+                        without_parameters(pairs, key, value).as_ref().unwrap_or(value),
+                    )?;
+                }
+                map.end()
+            }
+            Self::List(items) => {
+                let mut list = serializer.serialize_seq(Some(items.len()))?;
+                for item in items {
+                    list.serialize_element(item)?;
+                }
+                list.end()
+            }
+        }
+    }
+}

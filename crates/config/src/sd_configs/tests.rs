@@ -1,0 +1,164 @@
+//! Each kind with the least that it needs, and what is said where something is wrong.
+
+use std::path::Path;
+
+use discovery::kubernetes::{Access, Role};
+use discovery::{Discovery, Kind};
+
+use crate::{ConfigError, Loaded, load_str};
+
+fn load(items: &str) -> Result<Loaded, ConfigError> {
+    let text = format!("scrape_configs:\n- job_name: a\n  {items}\n");
+    let env = |name: &str| (name == "KUBERNETES_SERVICE_HOST").then(|| "10.0.0.1".to_owned());
+    load_str(&text, "p.yml", Path::new("/etc/p"), &env)
+}
+
+fn source(items: &str) -> Discovery {
+    let loaded = load(items).unwrap_or_else(|error| panic!("{items}: {error}"));
+    assert!(loaded.not_active.is_empty() && loaded.unsupported.is_empty(), "{items}");
+    loaded.scrape.jobs[0].discovery[0].clone()
+}
+
+#[test]
+fn each_kind_is_read_with_its_defaults() {
+    let least = [
+        ("azure", 300, "{subscription_id: s, tenant_id: t, client_id: c, client_secret: x}"),
+        ("consul", 30, "{}"),
+        ("digitalocean", 60, "{}"),
+        ("dns", 30, "{names: [a]}"),
+        ("docker", 60, "{host: 'unix:///var/run/docker.sock'}"),
+        ("dockerswarm", 60, "{host: 'tcp://h:2375', role: tasks}"),
+        ("ec2", 60, "{}"),
+        ("eureka", 30, "{server: 'http://h/eureka'}"),
+        ("gce", 60, "{project: p, zone: z}"),
+        ("hetzner", 60, "{role: hcloud}"),
+        ("ionos", 60, "{datacenter_id: d}"),
+        ("kuma", 15, "{server: 'http://h'}"),
+        ("lightsail", 60, "{}"),
+        ("linode", 60, "{}"),
+        ("marathon", 30, "{servers: ['http://h']}"),
+        ("nomad", 60, "{}"),
+        ("openstack", 60, "{role: instance, region: r, identity_endpoint: 'http://h/v3'}"),
+        ("ovhcloud", 60, "{application_key: a, application_secret: b, consumer_key: c, service: vps}"),
+        ("puppetdb", 60, "{url: 'http://h', query: 'resources {}'}"),
+        ("scaleway", 60, "{project_id: p, access_key: a, secret_key: s, role: instance}"),
+        ("triton", 60, "{account: a, dns_suffix: d, endpoint: e}"),
+        ("uyuni", 60, "{server: 'http://h', username: u, password: p}"),
+        ("vultr", 60, "{}"),
+    ];
+    for (name, seconds, item) in least {
+        let Discovery::Refreshed(found) = source(&format!("{name}_sd_configs: [{item}]")) else {
+            panic!("{name}")
+        };
+        assert_eq!((found.kind.name(), found.refresh.as_secs()), (name, seconds));
+        let Discovery::Refreshed(found) =
+            source(&format!("{name}_sd_configs: [{{refresh_interval: 7s, {}]", &item[1..]))
+        else {
+            panic!("{name}")
+        };
+        assert_eq!(found.refresh.as_secs(), 7, "{name}");
+    }
+    let Discovery::Refreshed(found) = source("aws_sd_configs: [{role: ec2, region: r}]") else { panic!() };
+    assert!(matches!(found.kind, Kind::Ec2(_)));
+}
+
+#[test]
+fn consul_is_asked_as_configured() {
+    let consul = |item: &str| match source(&format!("consul_sd_configs: [{item}]")) {
+        Discovery::Refreshed(found) => match found.kind {
+            Kind::Consul(consul) => consul,
+            _ => panic!("consul"),
+        },
+        _ => panic!("consul"),
+    };
+    assert_eq!(consul("{}").server, "http://localhost:8500");
+    let other = consul("{server: 'c:1', scheme: https, path_prefix: /p/, datacenter: d, allow_stale: false}");
+    assert_eq!((other.server.as_str(), other.options), ("https://c:1/p", vec![("dc".into(), "d".into())]));
+}
+
+#[test]
+fn kubernetes_is_read() {
+    let kubernetes = |item: &str| match source(&format!("kubernetes_sd_configs: [{item}]")) {
+        Discovery::Kubernetes(kubernetes) => *kubernetes,
+        _ => panic!("kubernetes"),
+    };
+    let inside = kubernetes(
+        "{role: pod, namespaces: {own_namespace: true, names: [a]}, attach_metadata: {node: true}}",
+    );
+    assert_eq!((inside.role, inside.own_namespace, inside.attach.node), (Role::Pod, true, true));
+    assert_eq!((inside.namespaces, inside.access), (vec!["a".into()], Access::InCluster { service: None }));
+    let outside = kubernetes(
+        "{role: endpointslice, kubeconfig_file: k, selectors: [{role: service, label: 'a in (b, c)', field: 'x=y'}]}",
+    );
+    assert_eq!(outside.access, Access::KubeConfig("/etc/p/k".into()));
+    assert_eq!((outside.selectors[0].role, outside.selectors[0].field.as_str()), (Role::Service, "x=y"));
+    let given = kubernetes("{role: node, api_server: 'https://k', authorization: {credentials: t}}");
+    assert!(matches!(given.access, Access::Server { .. }));
+}
+
+#[test]
+fn what_is_wrong_is_named_with_its_place() {
+    for (items, want) in [
+        (
+            "kubernetes_sd_configs: [{}]",
+            "role missing (one of: node, pod, service, ingress, endpoints, endpointslice)",
+        ),
+        ("kubernetes_sd_configs: [{role: pods}]", "role must be one of node, pod"),
+        (
+            "kubernetes_sd_configs: [{role: pod, api_server: 'http://k', kubeconfig_file: k}]",
+            "cannot use 'kubeconfig_file' and 'api_server' simultaneously",
+        ),
+        (
+            "kubernetes_sd_configs: [{role: pod, bearer_token: t}]",
+            "to use custom HTTP client configuration please provide the 'api_server' URL explicitly",
+        ),
+        (
+            "kubernetes_sd_configs: [{role: service, selectors: [{role: pod}]}]",
+            "service role supports only service selectors",
+        ),
+        (
+            "kubernetes_sd_configs: [{role: pod, selectors: [{role: pod, label: 'a b'}]}]",
+            "invalid label selector",
+        ),
+        ("dns_sd_configs: [{names: [a], type: A}]", "a port is required"),
+        ("dns_sd_configs: [{names: [a], type: TXT}]", "invalid DNS-SD records type TXT"),
+        ("docker_sd_configs: [{}]", "host missing"),
+        ("docker_sd_configs: [{host: 'h:2375'}]", "host must begin with one of http://"),
+        ("dockerswarm_sd_configs: [{host: 'http://h', role: x}]", "unknown role \"x\" (one of: tasks"),
+        ("azure_sd_configs: [{subscription_id: s}]", "azure SD configuration requires a tenant_id"),
+        ("openstack_sd_configs: [{role: instance, region: r}]", "OS_AUTH_URL is not set"),
+        (
+            "scaleway_sd_configs: [{project_id: p, access_key: a, role: instance}]",
+            "one of secret_key & secret_key_file",
+        ),
+        ("ec2_sd_configs: [{port: 70000}]", "70000 is no port"),
+    ] {
+        let error = load(items).unwrap_err();
+        assert!(
+            error.problems.iter().any(|one| one.message.contains(want) && one.line == 3),
+            "{items}: {error}"
+        );
+    }
+}
+
+#[test]
+fn kinds_that_find_nothing_are_refused_by_checks_only() {
+    let loaded = load("rds_sd_configs: [{region: r}]").unwrap();
+    let what = "scrape_configs[job_name=\"a\"].rds_sd_configs";
+    assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {what} is not supported: it finds no targets")]);
+    assert_eq!(loaded.not_active, [what]);
+    let loaded = load("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
+    assert!(
+        loaded.unsupported[0].ends_with("aws_sd_configs[0]: role msk is not supported: it finds no targets")
+    );
+}
+
+#[test]
+fn alertmanagers_are_found_by_every_kind() {
+    let text = "alerting:\n  alertmanagers:\n  - kubernetes_sd_configs: [{role: pod}]\n    dns_sd_configs: [{names: [a]}]\n";
+    let loaded =
+        load_str(text, "p.yml", Path::new("/etc/p"), &|_| None).unwrap_or_else(|error| panic!("{error}"));
+    let [set] = loaded.alerting.sets.as_slice() else { panic!("one set") };
+    assert!(matches!(set.discovery.as_slice(), [Discovery::Kubernetes(_), Discovery::Refreshed(_)]));
+    assert!(loaded.not_active.is_empty());
+}

@@ -1,0 +1,114 @@
+//! `--config.auto-reload`: notices that the configuration changed.
+//!
+//! Source: upstream `config/reload.go`.
+
+use std::future::Future;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::section::{Reader, Section, parse};
+
+/// Calls `reload` after each change of the configuration file `path`, of the rule files or of the further files of jobs that it
+/// names, which are looked at every `interval`. `known` is the [`fingerprint`] of what is in force, from before it was read.
+/// Never ends.
+pub async fn reload_on_change<F: Future<Output = Result<(), String>>>(
+    path: PathBuf,
+    mut known: Option<u64>,
+    interval: Duration,
+    reload: impl Fn() -> F,
+) {
+    let mut ticks = tokio::time::interval(interval.max(Duration::from_millis(100)));
+    loop {
+        ticks.tick().await;
+        let file = path.clone();
+        let look = tokio::task::spawn_blocking(move || fingerprint(&file)).await;
+        let now = match look.unwrap_or_else(|error| Err(error.to_string())) {
+            Ok(now) => now,
+            Err(error) => {
+                let file = path.display();
+                tracing::error!(%file, %error, "cannot look for changes of the configuration; the one before stays in force");
+                continue;
+            }
+        };
+        if known != Some(now) {
+            tracing::info!(file = %path.display(), "the configuration changed and is loaded again");
+            // Success and failure are told where the loading is.
+            let _ = reload().await;
+        }
+        known = Some(now);
+    }
+}
+
+/// A hash of the content of the configuration and of the files whose content belongs to it.
+pub fn fingerprint(path: &Path) -> Result<u64, String> {
+    let text = crate::read(path)?;
+    let mut hasher = DefaultHasher::new();
+    hasher.write(text.as_bytes());
+    let tree = parse(&text).map_err(|problem| format!("line {}: {}", problem.line, problem.message))?;
+    let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
+    let mut top = Section::new(&reader, &tree, "");
+    for key in ["rule_files", "scrape_config_files"] {
+        for pattern in top.raw_texts(key) {
+            let pattern = reader.join(&pattern);
+            let found = discovery::glob::glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())?;
+            for file in found {
+                let content = std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?;
+                for part in [key.as_bytes(), file.as_os_str().as_encoded_bytes(), &content] {
+                    hasher.write_usize(part.len());
+                    hasher.write(part);
+                }
+            }
+        }
+    }
+    Ok(hasher.finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_of_named_files_show() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+        write("p.yml", "rule_files: [r.yml]\nscrape_config_files: ['more*.yml']\n");
+        let look = || fingerprint(&dir.path().join("p.yml")).unwrap();
+        let mut seen = vec![look()];
+        for (name, text) in [
+            ("r.yml", "groups: []\n"),
+            ("more1.yml", "scrape_configs: []\n"),
+            ("more1.yml", "#\n"),
+            ("other", "x"),
+        ] {
+            write(name, text);
+            seen.push(look());
+        }
+        assert!(seen[..4].windows(2).all(|pair| pair[0] != pair[1]) && seen[3] == seen[4]);
+        write("p.yml", "a: [\n");
+        assert!(fingerprint(&dir.path().join("p.yml")).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_change_loads_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("p.yml");
+        std::fs::write(&path, "global:\n").unwrap();
+        let (sender, mut reloads) = tokio::sync::mpsc::unbounded_channel();
+        let reload = move || {
+            sender.send(()).unwrap();
+            std::future::ready(Err("no matter".to_owned()))
+        };
+        let known = fingerprint(&path).ok();
+        std::fs::write(&path, "global:\n# changed before anybody looked\n").unwrap();
+        let task = tokio::spawn(reload_on_change(path.clone(), known, Duration::from_millis(100), reload));
+        reloads.recv().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(350)).await;
+        assert!(reloads.try_recv().is_err());
+        std::fs::write(&path, "global: {}\n").unwrap();
+        reloads.recv().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(350)).await;
+        assert!(reloads.try_recv().is_err(), "what failed is not tried again until the next change");
+        task.abort();
+    }
+}

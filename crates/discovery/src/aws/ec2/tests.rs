@@ -1,0 +1,153 @@
+//! Machines, and each way to the keys, against a server that plays all of Amazon's services.
+
+use http_client::Secret;
+use http_client::test_server::{Answer, Asked, Server, answer};
+
+use super::*;
+use crate::refresh::Kind;
+use crate::refresh::tests::found;
+
+const MACHINES: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
+<DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
+  <reservationSet><item><ownerId>111</ownerId><instancesSet>
+    <item>
+      <instanceId>i-1</instanceId><imageId>ami-1</imageId><instanceState><code>16</code><name>running</name></instanceState>
+      <privateDnsName>ip-10-0-0-1.internal</privateDnsName><dnsName>ec2-1.example</dnsName><instanceType>t3.micro</instanceType>
+      <placement><availabilityZone>eu-1a</availabilityZone></placement><privateIpAddress>10.0.0.1</privateIpAddress>
+      <ipAddress>192.0.2.1</ipAddress><vpcId>vpc-1</vpcId><subnetId>subnet-1</subnetId><architecture>x86_64</architecture>
+      <tagSet><item><key>Name</key><value>web &amp; more</value></item><item><key>aws:team</key><value>t</value></item></tagSet>
+      <networkInterfaceSet><item><subnetId>subnet-1</subnetId><attachment><deviceIndex>1</deviceIndex></attachment>
+        <ipv6AddressesSet><item><ipv6Address>2001:db8::1</ipv6Address><isPrimaryIpv6>true</isPrimaryIpv6></item></ipv6AddressesSet>
+      </item><item><subnetId>subnet-1</subnetId><ipv6AddressesSet/></item></networkInterfaceSet>
+    </item>
+    <item><instanceId>i-stopped</instanceId></item>
+  </instancesSet></item></reservationSet>
+  <nextToken>more</nextToken>
+</DescribeInstancesResponse>"#;
+const SECOND: &str = "<R><reservationSet><item><instancesSet><item><instanceId>i-2</instanceId>\
+                      <privateIpAddress>10.0.0.2</privateIpAddress></item></instancesSet></item></reservationSet></R>";
+const ZONES: &str = "<R><availabilityZoneInfo><item><zoneName>eu-1a</zoneName><zoneId>eu-az1</zoneId></item></availabilityZoneInfo></R>";
+const STS: &str = "<R><Result><Credentials><AccessKeyId>STS</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+                   <SessionToken>t</SessionToken></Credentials></Result></R>";
+
+fn respond(asked: &Asked) -> Answer {
+    let form = String::from_utf8_lossy(&asked.body).into_owned();
+    let action = form.split('&').find_map(|pair| pair.strip_prefix("Action=")).unwrap_or_default();
+    let xml = |body: &str| answer("text/xml", body.to_owned());
+    let json = |id: &str| {
+        let keys = format!(r#"{{"AccessKeyId": "{id}", "SecretAccessKey": "s", "Token": "t"}}"#);
+        answer("application/json", keys)
+    };
+    match (asked.uri.as_str(), action) {
+        ("/", "DescribeInstances") if form.contains("NextToken=more") => xml(SECOND),
+        ("/", "DescribeInstances") => xml(MACHINES),
+        ("/", "DescribeAvailabilityZones") => xml(ZONES),
+        ("/sts/", "AssumeRole" | "AssumeRoleWithWebIdentity") => xml(STS),
+        ("/latest/api/token", _) => answer("text/plain", "session"),
+        ("/latest/meta-data/placement/region", _) => answer("text/plain", "eu-1"),
+        ("/latest/meta-data/iam/security-credentials/", _) => answer("text/plain", "role-a"),
+        ("/latest/meta-data/iam/security-credentials/role-a", _) => json("MACHINE"),
+        ("/container", _) => json("CONTAINER"),
+        _ => {
+            let mut unknown = xml("");
+            *unknown.status_mut() = http::StatusCode::NOT_FOUND;
+            unknown
+        }
+    }
+}
+
+/// An account whose services are all played by `server`.
+fn account(server: &Server, variables: &[(&str, &str)]) -> Account {
+    let look_up = |name: &str| match name {
+        "AWS_ENDPOINT_URL_STS" => Some(server.url("/sts")),
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(server.url("")),
+        _ => variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned()),
+    };
+    Account { endpoint: server.url(""), ..Account::new(&look_up) }
+}
+
+#[tokio::test]
+async fn machines_are_found_page_by_page() {
+    let server = Server::start(respond).await;
+    let keys = Some((Secret::new("KEY"), Secret::new("CANARY")));
+    let account = Account { region: "eu-1".into(), keys, ..account(&server, &[]) };
+    let filters = vec![Filter { name: "tag:a".into(), values: vec!["b".into(), "c".into()] }];
+    let got = found(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
+    assert_eq!(
+        got.replace("ec2_", ""),
+        "10.0.0.1:9100 ami=ami-1 architecture=x86_64 availability_zone=eu-1a availability_zone_id=eu-az1 \
+         default_ipv6_address=2001:db8::1 instance_id=i-1 instance_state=running instance_type=t3.micro \
+         ipv6_addresses=,2001:db8::1, owner_id=111 primary_ipv6_addresses=,,2001:db8::1, primary_subnet_id=subnet-1 \
+         private_dns_name=ip-10-0-0-1.internal private_ip=10.0.0.1 public_dns_name=ec2-1.example public_ip=192.0.2.1 \
+         region=eu-1 subnet_id=,subnet-1, tag_Name=web & more tag_aws_team=t vpc_id=vpc-1\n\
+         10.0.0.2:9100 instance_id=i-2 private_ip=10.0.0.2 region=eu-1\n"
+    );
+    let asked = server.take();
+    let form = String::from_utf8_lossy(&asked[1].body).into_owned();
+    assert!(form.contains("Filter.1.Name=tag%3Aa&Filter.1.Value.1=b&Filter.1.Value.2=c"), "{form}");
+    assert!(asked[1].header("authorization").starts_with("AWS4-HMAC-SHA256 Credential=KEY/"));
+    assert!(asked.iter().all(|asked| !format!("{asked:?}").contains("CANARY")));
+}
+
+/// The access key that requests are signed with.
+async fn key_of(change: impl FnOnce(&mut Account), variables: &[(&str, &str)]) -> String {
+    let server = Server::start(respond).await;
+    let mut account = account(&server, variables);
+    change(&mut account);
+    let got = found(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
+    let asked = server.take();
+    let signed = asked.iter().rfind(|asked| asked.uri == "/").map(|asked| asked.header("authorization"));
+    let credential = signed.and_then(|header| header.split("Credential=").nth(1)?.split('/').next());
+    credential.map_or(got, str::to_owned)
+}
+
+#[tokio::test]
+async fn keys_are_found_where_the_clouds_own_tools_find_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str, content: &str| {
+        std::fs::write(dir.path().join(name), content).unwrap();
+        dir.path().join(name).to_str().unwrap().to_owned()
+    };
+    let profiles = file(
+        "credentials",
+        "[default]\naws_access_key_id = DEFAULT\n[other]\naws_access_key_id=OTHER\naws_secret_access_key=s\n",
+    );
+    let token = file("token", "jwt\n");
+    let region = ("AWS_REGION", "eu-1");
+    let of_environment = [region, ("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "s")];
+    assert_eq!(key_of(|_| (), &of_environment).await, "ENV");
+    let of_file = [region, ("AWS_SHARED_CREDENTIALS_FILE", &profiles)];
+    assert_eq!(key_of(|_| (), &of_file).await, "DEFAULT");
+    assert_eq!(key_of(|account| account.profile = "other".into(), &of_file).await, "OTHER");
+    assert!(
+        key_of(|account| account.profile = "none".into(), &of_file)
+            .await
+            .contains("\"none\" has no access key")
+    );
+    let of_token = [region, ("AWS_WEB_IDENTITY_TOKEN_FILE", &token), ("AWS_ROLE_ARN", "arn:r")];
+    assert_eq!(key_of(|_| (), &of_token).await, "STS");
+    assert_eq!(key_of(|account| account.role_arn = "arn:r".into(), &of_environment).await, "STS");
+    assert_eq!(key_of(|_| (), &[]).await, "MACHINE");
+}
+
+#[tokio::test]
+async fn a_containers_host_has_keys() {
+    let server = Server::start(respond).await;
+    let url = server.url("/container");
+    let variables = [
+        ("AWS_REGION", "eu-1"),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "pod"),
+    ];
+    let kind = Kind::Ec2(Ec2 { account: account(&server, &variables), port: 80, filters: Vec::new() });
+    assert_eq!(found(kind).await.lines().count(), 2);
+    let asked = server.take();
+    assert_eq!((asked[0].uri.as_str(), asked[0].header("authorization")), ("/container", "pod"));
+}
+
+#[test]
+fn servers_are_the_regions() {
+    use http_client::auth::aws::default_endpoint;
+    assert_eq!(default_endpoint("ec2", "eu-west-1"), "https://ec2.eu-west-1.amazonaws.com");
+    assert_eq!(default_endpoint("ec2", "cn-north-1"), "https://ec2.cn-north-1.amazonaws.com.cn");
+}

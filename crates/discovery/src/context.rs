@@ -1,0 +1,30 @@
+//! The state that all sources of a process share.
+
+use std::sync::Arc;
+
+use http_client::Shared;
+use prometheus_client::registry::Registry;
+
+use crate::kubernetes::Clusters;
+use crate::metrics::Metrics;
+
+/// HTTP resources, metrics and Kubernetes watches of all sources; cloning shares them.
+#[derive(Clone)]
+pub struct Context {
+    pub(crate) client: Shared,
+    pub(crate) metrics: Metrics,
+    pub(crate) clusters: Arc<Clusters>,
+}
+
+impl Context {
+    /// Registers the metrics of discovery.
+    pub fn new(client: Shared, registry: &mut Registry) -> Self {
+        Self { client, metrics: Metrics::new(registry), clusters: Arc::default() }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_tests() -> Self {
+        let budget = Arc::new(http_client::BodyBudget::new(1 << 20));
+        Self::new(Shared { common: http_client::test_server::common(), budget }, &mut Registry::default())
+    }
+}

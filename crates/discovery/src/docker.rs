@@ -1,0 +1,215 @@
+//! Containers of a Docker daemon (`docker_sd_configs`), and what a swarm runs (`dockerswarm_sd_configs`, in `swarm`).
+//!
+//! Source: upstream `discovery/moby`.
+
+mod socket;
+pub mod swarm;
+
+use std::collections::BTreeMap;
+
+use http_client::Secret;
+use http_client::api::{Api, ApiError, escape, text};
+use serde_json::{Map, Value, json};
+
+use crate::config::TargetGroup;
+use crate::found::{Found, join_host_port};
+use crate::refresh::Filter;
+
+/// Where and what to ask.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Docker {
+    /// The daemon: `http(s)://…`, `tcp://…` or `unix:///path`.
+    pub host: Secret,
+    /// The port of containers that expose none.
+    pub port: u16,
+    /// Only containers that satisfy all of these.
+    pub filters: Vec<Filter>,
+    /// The address of containers in the network of their host.
+    pub host_networking_host: String,
+    /// Of a container in several networks only the first one counts, by name.
+    pub match_first_network: bool,
+}
+
+impl Default for Docker {
+    fn default() -> Self {
+        Self {
+            host: Secret::default(),
+            port: 80,
+            filters: Vec::new(),
+            host_networking_host: "localhost".into(),
+            match_first_network: true,
+        }
+    }
+}
+
+/// What the daemon at `host` says of `path`.
+async fn ask(api: &Api, host: &Secret, path: &str, filters: &[Filter]) -> Result<Vec<Value>, ApiError> {
+    let mut wanted: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
+    for filter in filters {
+        let values = filter.values.iter().map(|value| (value.clone(), Value::Bool(true)));
+        wanted.entry(&filter.name).or_default().extend(values);
+    }
+    let path = match wanted.is_empty() {
+        true => path.to_owned(),
+        false => format!("{path}?filters={}", escape(&json!(wanted).to_string())),
+    };
+    let host = host.expose().trim_end_matches('/');
+    match host.strip_prefix("unix://") {
+        Some(file) => socket::get(file, &path).await,
+        None => api.get(&format!("{}{path}", host.replacen("tcp://", "http://", 1))).await,
+    }
+}
+
+/// Labels of all networks, by their ids.
+async fn networks(
+    api: &Api,
+    host: &Secret,
+    prefix: &'static str,
+) -> Result<BTreeMap<String, Found>, ApiError> {
+    let networks = ask(api, host, "/networks", &[]).await?;
+    let labels = |network: &Value| {
+        let mut labels = Found::new(prefix);
+        let is = |name: &str| network[name].as_bool().unwrap_or(false).to_string();
+        labels
+            .read(network, &[("network_id", "/Id"), ("network_name", "/Name"), ("network_scope", "/Scope")])
+            .set("network_internal", is("Internal"))
+            .set("network_ingress", is("Ingress"))
+            .read_map("network_label_", &network["Labels"]);
+        (text(&network["Id"]), labels)
+    };
+    Ok(networks.iter().map(labels).collect())
+}
+
+impl Docker {
+    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let containers = ask(api, &self.host, "/containers/json", &self.filters).await?;
+        let networks = networks(api, &self.host, "__meta_docker_").await?;
+        let by_id: BTreeMap<String, &Value> = containers.iter().map(|one| (text(&one["Id"]), one)).collect();
+        let mut found = Vec::new();
+        for container in containers.iter().filter(|one| !one["Names"][0].is_null()) {
+            for attached in self.attached(container, &by_id) {
+                self.container(container, attached, &networks, &mut found);
+            }
+        }
+        Ok(found)
+    }
+
+    /// The networks of a container, or of the one whose network it uses.
+    fn attached<'a>(&self, container: &'a Value, by_id: &BTreeMap<String, &'a Value>) -> Vec<&'a Value> {
+        let mut owner = container;
+        let mut seen = 0;
+        while owner["NetworkSettings"]["Networks"].as_object().is_none_or(Map::is_empty) {
+            let mode = text(&owner["HostConfig"]["NetworkMode"]);
+            let next = mode.strip_prefix("container:").and_then(|id| by_id.get(id));
+            seen += 1;
+            match next {
+                // Containers that point at each other have none.
+                Some(next) if seen <= by_id.len() => owner = next,
+                _ => return Vec::new(),
+            }
+        }
+        let networks = owner["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+        let mut networks: Vec<(&String, &Value)> = networks.filter(|(_, one)| one.is_object()).collect();
+        networks.sort_by_key(|(name, _)| *name);
+        if self.match_first_network {
+            networks.truncate(1);
+        }
+        networks.into_iter().map(|(_, network)| network).collect()
+    }
+
+    fn container(
+        &self,
+        container: &Value,
+        attached: &Value,
+        networks: &BTreeMap<String, Found>,
+        found: &mut Vec<TargetGroup>,
+    ) {
+        let mut common = Found::new("__meta_docker_");
+        common
+            .read(
+                container,
+                &[
+                    ("container_id", "/Id"),
+                    ("container_name", "/Names/0"),
+                    ("container_network_mode", "/HostConfig/NetworkMode"),
+                    ("container_image", "/Image"),
+                    ("container_image_id", "/ImageID"),
+                ],
+            )
+            .read_map("container_label_", &container["Labels"]);
+        let v4 = text(&attached["IPAddress"]);
+        let ip = if v4.is_empty() { text(&attached["GlobalIPv6Address"]) } else { v4 };
+        common.set("network_ip", &*ip);
+        if let Some(network) = networks.get(&text(&attached["NetworkID"])) {
+            common.merge(network);
+        }
+        let before = found.len();
+        let ports = container["Ports"].as_array().into_iter().flatten();
+        for port in ports.filter(|port| port["Type"] == "tcp") {
+            let mut labels = common.clone();
+            labels.read(port, &[("port_private", "/PrivatePort")]);
+            if port["PublicPort"].as_u64().is_some_and(|port| port > 0) {
+                labels.read(port, &[("port_public", "/PublicPort"), ("port_public_ip", "/IP")]);
+            }
+            found.push(labels.target(join_host_port(&ip, text(&port["PrivatePort"])), "Docker"));
+        }
+        if found.len() == before {
+            let address = match container["HostConfig"]["NetworkMode"] == "host" {
+                true => self.host_networking_host.clone(),
+                false => join_host_port(&ip, self.port),
+            };
+            found.push(common.target(address, "Docker"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::refresh::Kind;
+    use super::super::refresh::tests::{found, service};
+    use super::*;
+
+    const CONTAINERS: &str = r#"[
+        {"Id": "c1", "Names": ["/web"], "Image": "web:1", "ImageID": "sha256:1", "Labels": {"com.x": "y"},
+         "Ports": [{"IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"}, {"PrivatePort": 53, "Type": "udp"},
+                   {"PrivatePort": 81, "Type": "tcp"}],
+         "HostConfig": {"NetworkMode": "b"},
+         "NetworkSettings": {"Networks": {"b": {"NetworkID": "n2", "IPAddress": "10.2.0.1"}, "a": {"NetworkID": "n1", "IPAddress": "10.1.0.1"}}}},
+        {"Id": "c2", "Names": ["/side"], "HostConfig": {"NetworkMode": "container:c1"}, "NetworkSettings": {"Networks": {}}},
+        {"Id": "c3", "Names": ["/host"], "HostConfig": {"NetworkMode": "host"},
+         "NetworkSettings": {"Networks": {"host": {"NetworkID": "n3", "IPAddress": ""}}}},
+        {"Id": "c4", "Names": ["/loop"], "HostConfig": {"NetworkMode": "container:c4"}}
+    ]"#;
+    const NETWORKS: &str =
+        r#"[{"Id": "n1", "Name": "a", "Scope": "local", "Internal": true, "Labels": {"k": "v"}}]"#;
+    const PAGES: &[(&str, &str)] = &[
+        ("/containers/json", CONTAINERS),
+        ("/containers/json?filters=%7B%22name%22%3A%7B%22a%22%3Atrue%2C%22b%22%3Atrue%7D%7D", "[]"),
+        ("/networks", NETWORKS),
+    ];
+
+    #[tokio::test]
+    async fn containers_are_found_by_their_ports_and_networks() {
+        let server = service(PAGES).await;
+        let host = Secret::new(format!("tcp://{}", server.host()));
+        let docker = Docker { host, ..Docker::default() };
+        let network = "docker_network_id=n1 docker_network_ingress=false docker_network_internal=true \
+                       docker_network_ip=10.1.0.1 docker_network_label_k=v docker_network_name=a docker_network_scope=local";
+        let web = "docker_container_id=c1 docker_container_image=web:1 docker_container_image_id=sha256:1 \
+                   docker_container_label_com_x=y docker_container_name=/web docker_container_network_mode=b";
+        let want = [
+            format!("10.1.0.1:80 {web} {network} docker_port_private=80 docker_port_public=8080 docker_port_public_ip=0.0.0.0\n"),
+            format!("10.1.0.1:81 {web} {network} docker_port_private=81\n"),
+            format!(
+                "10.1.0.1:80 docker_container_id=c2 docker_container_name=/side \
+                 docker_container_network_mode=container:c1 {network}\n"
+            ),
+            "localhost docker_container_id=c3 docker_container_name=/host docker_container_network_mode=host\n".into(),
+        ];
+        assert_eq!(found(Kind::Docker(docker.clone())).await, want.concat());
+        let all = Docker { match_first_network: false, ..docker.clone() };
+        assert_eq!(found(Kind::Docker(all)).await.matches("10.2.0.1:").count(), 3);
+        let filters = vec![Filter { name: "name".into(), values: vec!["a".into(), "b".into()] }];
+        assert_eq!(found(Kind::Docker(Docker { filters, ..docker })).await, "");
+    }
+}

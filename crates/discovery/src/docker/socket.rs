@@ -1,0 +1,87 @@
+//! Requests to a daemon that listens on a Unix socket.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use http_client::api::{ApiError, parse};
+use http_client::chain;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
+use tokio::net::UnixStream;
+
+use crate::groups::MAX_BYTES;
+
+/// Most time for an answer.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What the daemon behind `file` answers to `path`, as JSON.
+pub(super) async fn get<T: DeserializeOwned>(file: &str, path: &str) -> Result<T, ApiError> {
+    let failed = |reason: String| ApiError::Failed { url: format!("unix://{file}{path}"), reason };
+    let answer = async {
+        let stream = UnixStream::connect(file).await.map_err(|error| failed(error.to_string()))?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(chain(&error)))?;
+        let request = Request::get(path).header("host", "docker").body(Empty::<Bytes>::new());
+        let request = request.map_err(|error| failed(error.to_string()))?;
+        let exchange = async {
+            let response = sender.send_request(request).await.map_err(|error| failed(chain(&error)))?;
+            let (head, body) = response.into_parts();
+            let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
+            let body =
+                Limited::new(body, limit).collect().await.map_err(|error| failed(error.to_string()))?;
+            if !head.status.is_success() {
+                return Err(failed(format!("server returned HTTP status {}", head.status)));
+            }
+            parse(path, &body.to_bytes())
+        };
+        tokio::pin!(exchange);
+        // The connection has to be driven for the exchange to go on; it ends with it.
+        tokio::select! {
+            outcome = &mut exchange => outcome,
+            ended = connection => match ended {
+                Ok(()) => exchange.await,
+                Err(error) => Err(failed(chain(&error))),
+            },
+        }
+    };
+    tokio::time::timeout(TIMEOUT, answer)
+        .await
+        .unwrap_or_else(|_| Err(failed(format!("no answer within {TIMEOUT:?}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_daemon_answers_on_its_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("docker.sock");
+        let listener = UnixListener::bind(&path).unwrap();
+        tokio::spawn(async move {
+            for (status, body) in [("200 OK", "[1]"), ("500 Internal Server Error", "{}")] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut asked = [0; 1024];
+                let len = stream.read(&mut asked).await.unwrap();
+                assert!(asked[..len].starts_with(b"GET /networks HTTP/1.1\r\n"));
+                let reply = format!(
+                    "HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
+                    body.len()
+                );
+                stream.write_all(reply.as_bytes()).await.unwrap();
+            }
+        });
+        let file = path.to_str().unwrap();
+        assert_eq!(get::<Vec<u8>>(file, "/networks").await.unwrap(), [1]);
+        let error = get::<Vec<u8>>(file, "/networks").await.unwrap_err().to_string();
+        assert!(error.contains("docker.sock/networks") && error.contains("500"), "{error}");
+        let missing = get::<Vec<u8>>("/nonexistent/docker.sock", "/networks").await.unwrap_err();
+        assert!(missing.to_string().contains("No such file"), "{missing}");
+    }
+}

@@ -1,0 +1,158 @@
+//! Droplets and databases of DigitalOcean (`digitalocean_sd_configs`). Source: upstream `discovery/digitalocean`.
+
+use http_client::api::{Api, ApiError, text};
+use serde_json::Value;
+
+use super::{pages, set_list};
+use crate::config::TargetGroup;
+use crate::found::{Found, join_host_port, texts};
+
+/// The service's server.
+pub const SERVER: &str = "https://api.digitalocean.com";
+const PREFIX: &str = "__meta_digitalocean_";
+
+/// What becomes a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Machines.
+    Droplets,
+    /// Managed databases.
+    Databases,
+}
+
+/// What to ask.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DigitalOcean {
+    /// Where: [`SERVER`].
+    pub server: String,
+    /// What becomes a target.
+    pub role: Role,
+    /// The port of targets.
+    pub port: u16,
+}
+
+impl DigitalOcean {
+    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let (path, name) = match self.role {
+            Role::Droplets => ("droplets", "droplets"),
+            Role::Databases => ("databases", "databases"),
+        };
+        let url = format!("{}/v2/{path}?per_page=100&page=", self.server);
+        let all = pages(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string()).await?;
+        Ok(match self.role {
+            Role::Droplets => all.iter().filter_map(|droplet| self.droplet(droplet)).collect(),
+            Role::Databases => all.iter().filter_map(|database| self.database(database)).collect(),
+        })
+    }
+
+    fn droplet(&self, droplet: &Value) -> Option<TargetGroup> {
+        let address = |family: &str, kind: &str| {
+            let all = droplet["networks"][family].as_array().into_iter().flatten();
+            all.into_iter()
+                .find(|one| one["type"] == kind)
+                .map(|one| text(&one["ip_address"]))
+                .unwrap_or_default()
+        };
+        droplet["networks"]["v4"].as_array().filter(|all| !all.is_empty())?;
+        let public = address("v4", "public");
+        let mut labels = Found::new(PREFIX);
+        labels
+            .read(
+                droplet,
+                &[
+                    ("droplet_id", "/id"),
+                    ("droplet_name", "/name"),
+                    ("image", "/image/slug"),
+                    ("image_name", "/image/name"),
+                    ("region", "/region/slug"),
+                    ("size", "/size_slug"),
+                    ("status", "/status"),
+                    ("vpc", "/vpc_uuid"),
+                ],
+            )
+            .set("private_ipv4", address("v4", "private"))
+            .set("public_ipv4", &*public)
+            .set("public_ipv6", address("v6", "public"));
+        set_list(&mut labels, "features", &droplet["features"]);
+        set_list(&mut labels, "tags", &droplet["tags"]);
+        Some(labels.target(join_host_port(&public, self.port), "DigitalOcean"))
+    }
+
+    fn database(&self, database: &Value) -> Option<TargetGroup> {
+        let (private, public) =
+            (text(&database["private_connection"]["host"]), text(&database["connection"]["host"]));
+        let host =
+            Some(if private.is_empty() { &public } else { &private }).filter(|host| !host.is_empty())?;
+        let mut labels = Found::new(PREFIX);
+        labels
+            .read(
+                database,
+                &[
+                    ("db_id", "/id"),
+                    ("db_name", "/name"),
+                    ("db_engine", "/engine"),
+                    ("db_version", "/version"),
+                    ("db_status", "/status"),
+                    ("db_region", "/region"),
+                    ("db_size", "/size"),
+                    ("db_num_nodes", "/num_nodes"),
+                ],
+            )
+            .set("db_host", &*public)
+            .set("db_private_host", &*private);
+        for tag in texts(&database["tags"]) {
+            labels.set(&format!("db_tag_{tag}"), "true");
+        }
+        Some(labels.target(join_host_port(host, self.port), "DigitalOcean Databases"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::refresh::Kind;
+    use crate::refresh::tests::{found, service};
+
+    async fn check(role: Role, want: &str) {
+        let server = service(&[
+            (
+                "/v2/droplets?per_page=100&page=1",
+                r#"{"droplets": [{"id": 7, "name": "a", "status": "active", "size_slug": "s", "vpc_uuid": "v",
+                    "image": {"slug": "ubuntu", "name": "24.04"}, "region": {"slug": "fra1"}, "features": ["ipv6"], "tags": ["x", "y"],
+                    "networks": {"v4": [{"type": "private", "ip_address": "10.0.0.1"}, {"type": "public", "ip_address": "192.0.2.1"}],
+                                 "v6": [{"type": "public", "ip_address": "2001:db8::1"}]}}, {"id": 8, "networks": {"v4": []}}],
+                    "links": {"pages": {"next": "https://elsewhere/v2/droplets?page=2"}}}"#,
+            ),
+            (
+                "/v2/droplets?per_page=100&page=2",
+                r#"{"droplets": [{"id": 9, "networks": {"v4": [{"type": "public", "ip_address": "192.0.2.2"}]}}], "links": {}}"#,
+            ),
+            (
+                "/v2/databases?per_page=100&page=1",
+                r#"{"databases": [{"id": "d", "name": "db", "engine": "pg", "version": "18", "status": "online", "region": "fra1",
+                    "size": "s", "num_nodes": 2, "connection": {"host": "db.example"}, "private_connection": {"host": "p.example"},
+                    "tags": ["prod"]}, {"id": "starting"}]}"#,
+            ),
+        ])
+        .await;
+        let kind = Kind::DigitalOcean(DigitalOcean { server: server.url(""), role, port: 80 });
+        assert_eq!(found(kind).await.replace("digitalocean_", ""), want);
+    }
+
+    #[tokio::test]
+    async fn droplets_and_databases_are_found() {
+        check(
+            Role::Droplets,
+            "192.0.2.1:80 droplet_id=7 droplet_name=a features=,ipv6, image=ubuntu image_name=24.04 private_ipv4=10.0.0.1 \
+             public_ipv4=192.0.2.1 public_ipv6=2001:db8::1 region=fra1 size=s status=active tags=,x,y, vpc=v\n\
+             192.0.2.2:80 droplet_id=9 public_ipv4=192.0.2.2\n",
+        )
+        .await;
+        check(
+            Role::Databases,
+            "p.example:80 db_engine=pg db_host=db.example db_id=d db_name=db db_num_nodes=2 db_private_host=p.example \
+             db_region=fra1 db_size=s db_status=online db_tag_prod=true db_version=18\n",
+        )
+        .await;
+    }
+}

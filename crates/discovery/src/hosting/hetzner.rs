@@ -1,0 +1,190 @@
+//! Machines of Hetzner's cloud, and dedicated ones (`hetzner_sd_configs`). Source: upstream `discovery/hetzner`.
+
+use std::collections::BTreeMap;
+
+use http_client::api::{Api, ApiError, query, text};
+use serde_json::Value;
+
+use super::pages;
+use crate::config::TargetGroup;
+use crate::found::{Found, join_host_port};
+
+const PREFIX: &str = "__meta_hetzner_";
+
+/// What becomes a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Machines of the cloud.
+    Cloud,
+    /// Dedicated machines.
+    Robot,
+}
+
+impl Role {
+    /// The server that knows them.
+    pub fn server(self) -> &'static str {
+        match self {
+            Self::Cloud => "https://api.hetzner.cloud/v1",
+            Self::Robot => "https://robot-ws.your-server.de",
+        }
+    }
+}
+
+/// What to ask.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hetzner {
+    /// Where: [`Role::server`].
+    pub server: String,
+    /// What becomes a target.
+    pub role: Role,
+    /// The port of targets.
+    pub port: u16,
+    /// Only machines of the cloud with these labels; may be empty.
+    pub label_selector: String,
+}
+
+impl Hetzner {
+    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        if self.role == Role::Robot {
+            let servers: Vec<Value> = api.get(&format!("{}/server", self.server)).await?;
+            return Ok(servers.iter().map(|server| self.dedicated(&server["server"])).collect());
+        }
+        let selector = [("label_selector", &*self.label_selector)];
+        let selector = query(selector.into_iter().filter(|(_, value)| !value.is_empty()));
+        let and = if selector.is_empty() { "" } else { "&" };
+        let servers = self.list(api, "servers", &format!("{selector}{and}")).await?;
+        let networks = self.list(api, "networks", "").await?;
+        let networks = networks.iter().map(|one| (text(&one["id"]), text(&one["name"]))).collect();
+        Ok(servers.iter().map(|server| self.machine(server, &networks)).collect())
+    }
+
+    async fn list(&self, api: &Api, name: &str, filter: &str) -> Result<Vec<Value>, ApiError> {
+        let url = format!("{}/{name}?{filter}per_page=50&page=", self.server);
+        pages(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64()).await
+    }
+
+    fn machine(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {
+        let mut labels = Found::new(PREFIX);
+        labels.set("role", "hcloud").read(
+            server,
+            &[
+                ("server_id", "/id"),
+                ("server_name", "/name"),
+                ("server_status", "/status"),
+                ("public_ipv4", "/public_net/ipv4/ip"),
+                ("public_ipv6_network", "/public_net/ipv6/ip"),
+                ("hcloud_server_type", "/server_type/name"),
+                ("hcloud_cpu_cores", "/server_type/cores"),
+                ("hcloud_cpu_type", "/server_type/cpu_type"),
+                ("hcloud_disk_size_gb", "/server_type/disk"),
+                ("hcloud_image_name", "/image/name"),
+                ("hcloud_image_description", "/image/description"),
+                ("hcloud_image_os_version", "/image/os_version"),
+                ("hcloud_image_os_flavor", "/image/os_flavor"),
+            ],
+        );
+        // Older answers say it of the data centre.
+        let location = server.get("location").unwrap_or(&server["datacenter"]["location"]);
+        for name in ["location", "datacenter_location"] {
+            labels.set(&format!("hcloud_{name}"), text(&location["name"]));
+            labels.set(&format!("hcloud_{name}_network_zone"), text(&location["network_zone"]));
+        }
+        let memory = server["server_type"]["memory"].as_f64().unwrap_or(0.0);
+        labels.set("hcloud_memory_size_gb", format!("{}", memory.trunc()));
+        for attached in server["private_net"].as_array().into_iter().flatten() {
+            if let Some(name) = networks.get(&text(&attached["network"])) {
+                labels.set_key("hcloud_private_ipv4_", name, text(&attached["ip"]));
+            }
+        }
+        for (name, value) in server["labels"].as_object().into_iter().flatten() {
+            labels.set_key("hcloud_label_", name, text(value));
+            labels.set_key("hcloud_labelpresent_", name, "true");
+        }
+        labels.target(join_host_port(&text(&server["public_net"]["ipv4"]["ip"]), self.port), "hetzner")
+    }
+
+    fn dedicated(&self, server: &Value) -> TargetGroup {
+        let place = text(&server["dc"]).to_lowercase();
+        let mut labels = Found::new(PREFIX);
+        labels
+            .set("role", "robot")
+            .read(
+                server,
+                &[
+                    ("server_id", "/server_number"),
+                    ("server_name", "/server_name"),
+                    ("server_status", "/status"),
+                    ("public_ipv4", "/server_ip"),
+                    ("robot_product", "/product"),
+                ],
+            )
+            .set("datacenter", &*place)
+            .set("robot_datacenter", &*place)
+            .set("robot_cancelled", server["cancelled"].as_bool().unwrap_or(false).to_string());
+        let mut subnets = server["subnet"].as_array().into_iter().flatten();
+        if let Some(subnet) = subnets.find(|subnet| text(&subnet["ip"]).contains(':')) {
+            labels.set("public_ipv6_network", format!("{}/{}", text(&subnet["ip"]), text(&subnet["mask"])));
+        }
+        labels.target(join_host_port(&text(&server["server_ip"]), self.port), "hetzner")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::refresh::Kind;
+    use crate::refresh::tests::{found, service};
+
+    async fn check(role: Role, label_selector: &str, want: &str) {
+        let server = service(&[
+            (
+                "/servers?label_selector=a%3Db&per_page=50&page=1",
+                r#"{"servers": [{"id": 1, "name": "a", "status": "running", "labels": {"my/key": "v"},
+                    "public_net": {"ipv4": {"ip": "192.0.2.1"}, "ipv6": {"ip": "2001:db8::/64"}}, "private_net": [{"network": 4, "ip": "10.0.0.1"}],
+                    "server_type": {"name": "cx22", "cores": 2, "memory": 4.0, "disk": 40, "cpu_type": "shared"},
+                    "datacenter": {"location": {"name": "fsn1", "network_zone": "eu-central"}},
+                    "image": {"name": "debian-13", "description": "Debian 13", "os_version": "13", "os_flavor": "debian"}}],
+                    "meta": {"pagination": {"next_page": 2}}}"#,
+            ),
+            (
+                "/servers?label_selector=a%3Db&per_page=50&page=2",
+                r#"{"servers": [{"id": 2, "public_net": {"ipv4": {"ip": "192.0.2.2"}}, "image": null, "location": {"name": "nbg1"}}],
+                    "meta": {"pagination": {"next_page": null}}}"#,
+            ),
+            ("/networks?per_page=50&page=1", r#"{"networks": [{"id": 4, "name": "my net"}]}"#),
+            (
+                "/server",
+                r#"[{"server": {"server_ip": "192.0.2.9", "server_number": 321, "server_name": "d", "product": "AX41", "dc": "FSN1-DC1",
+                    "status": "ready", "cancelled": false, "subnet": [{"ip": "192.0.2.0", "mask": "29"}, {"ip": "2001:db8::", "mask": "64"}]}}]"#,
+            ),
+        ])
+        .await;
+        let label_selector = label_selector.to_owned();
+        let hetzner = Hetzner { server: server.url(""), role, port: 80, label_selector };
+        assert_eq!(found(Kind::Hetzner(hetzner)).await.replace("hetzner_", ""), want);
+    }
+
+    #[tokio::test]
+    async fn machines_of_the_cloud_and_dedicated_ones_are_found() {
+        check(
+            Role::Cloud,
+            "a=b",
+            "192.0.2.1:80 hcloud_cpu_cores=2 hcloud_cpu_type=shared hcloud_datacenter_location=fsn1 \
+             hcloud_datacenter_location_network_zone=eu-central hcloud_disk_size_gb=40 hcloud_image_description=Debian 13 \
+             hcloud_image_name=debian-13 hcloud_image_os_flavor=debian hcloud_image_os_version=13 hcloud_label_my_key=v \
+             hcloud_labelpresent_my_key=true hcloud_location=fsn1 hcloud_location_network_zone=eu-central \
+             hcloud_memory_size_gb=4 hcloud_private_ipv4_my_net=10.0.0.1 hcloud_server_type=cx22 public_ipv4=192.0.2.1 \
+             public_ipv6_network=2001:db8::/64 role=hcloud server_id=1 server_name=a server_status=running\n\
+             192.0.2.2:80 hcloud_datacenter_location=nbg1 hcloud_location=nbg1 hcloud_memory_size_gb=0 public_ipv4=192.0.2.2 \
+             role=hcloud server_id=2\n",
+        )
+        .await;
+        check(
+            Role::Robot,
+            "",
+            "192.0.2.9:80 datacenter=fsn1-dc1 public_ipv4=192.0.2.9 public_ipv6_network=2001:db8::/64 robot_cancelled=false \
+             robot_datacenter=fsn1-dc1 robot_product=AX41 role=robot server_id=321 server_name=d server_status=ready\n",
+        )
+        .await;
+    }
+}

@@ -1,0 +1,154 @@
+//! Machines of Linode (`linode_sd_configs`). Source: upstream `discovery/linode/linode.go`.
+
+use http_client::api::{Api, ApiError, Request, text};
+use serde_json::{Value, json};
+
+use super::take;
+use crate::config::TargetGroup;
+use crate::found::{Found, join_host_port, separated, texts};
+
+/// The service's server.
+pub const SERVER: &str = "https://api.linode.com";
+
+/// What to ask.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Linode {
+    /// Where: [`SERVER`].
+    pub server: String,
+    /// Only machines of this region; may be empty.
+    pub region: String,
+    /// The port of targets.
+    pub port: u16,
+    /// Stands around and between tags and addresses.
+    pub tag_separator: String,
+}
+
+impl Linode {
+    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let machines = self.list(api, "linode/instances").await?;
+        let addresses = self.list(api, "networking/ips").await?;
+        let ranges = self.list(api, "networking/ipv6/ranges").await?;
+        let has_address = |machine: &&Value| machine["ipv4"].as_array().is_some_and(|all| !all.is_empty());
+        let target = |machine| self.target(machine, &addresses, &ranges);
+        Ok(machines.iter().filter(has_address).map(target).collect())
+    }
+
+    async fn list(&self, api: &Api, path: &str) -> Result<Vec<Value>, ApiError> {
+        let mut items = Vec::new();
+        for number in 1_u64.. {
+            let mut request = Request::get(format!("{}/v4/{path}?page={number}&page_size=500", self.server));
+            if !self.region.is_empty() {
+                request = request.header("x-filter", &json!({"region": self.region}).to_string())?;
+            }
+            let mut page: Value = api.json(request).await?;
+            items.extend(take(&mut page, "data"));
+            if page["pages"].as_u64().unwrap_or(1) <= number {
+                break;
+            }
+        }
+        Ok(items)
+    }
+
+    fn target(&self, machine: &Value, addresses: &[Value], ranges: &[Value]) -> TargetGroup {
+        let known = |ip: &str| addresses.iter().find(|one| one["address"] == *ip);
+        let name_of =
+            |one: &Value| Some(text(&one["rdns"])).filter(|name| name != "null").unwrap_or_default();
+        let mut labels = Found::new("__meta_linode_");
+        let (mut public, mut private, mut others) = (String::new(), String::new(), Vec::new());
+        for ip in texts(&machine["ipv4"]) {
+            let Some(one) = known(&ip) else { continue };
+            let is_public = one["public"] == true;
+            let first = if is_public { &mut public } else { &mut private };
+            if first.is_empty() {
+                let kind = if is_public { "public" } else { "private" };
+                labels.set(&format!("{kind}_ipv4"), &*ip).set(&format!("{kind}_ipv4_rdns"), name_of(one));
+                *first = ip;
+            } else {
+                others.push(ip);
+            }
+        }
+        let ipv6 = text(&machine["ipv6"]);
+        let ipv6 = ipv6.split('/').next().unwrap_or_default();
+        if let Some(one) = known(ipv6) {
+            labels.set("public_ipv6", ipv6).set("public_ipv6_rdns", name_of(one));
+        }
+        let routed = ranges.iter().filter(|range| !ipv6.is_empty() && range["route_target"] == *ipv6);
+        let routed: Vec<String> =
+            routed.map(|range| format!("{}/{}", text(&range["range"]), text(&range["prefix"]))).collect();
+        labels.read(
+            machine,
+            &[
+                ("instance_id", "/id"),
+                ("instance_label", "/label"),
+                ("image", "/image"),
+                ("region", "/region"),
+                ("type", "/type"),
+                ("status", "/status"),
+                ("group", "/group"),
+                ("hypervisor", "/hypervisor"),
+                ("gpus", "/specs/gpus"),
+                ("specs_vcpus", "/specs/vcpus"),
+            ],
+        );
+        // The service counts in MiB.
+        for name in ["disk", "memory", "transfer"] {
+            let bytes = machine["specs"][name].as_u64().unwrap_or(0) << 20;
+            labels.set(&format!("specs_{name}_bytes"), bytes.to_string());
+        }
+        labels.set("backups", if machine["backups"]["enabled"] == true { "enabled" } else { "disabled" });
+        for (name, list) in
+            [("tags", texts(&machine["tags"])), ("extra_ips", others), ("ipv6_ranges", routed)]
+        {
+            if !list.is_empty() {
+                labels.set(name, separated(&list, &self.tag_separator));
+            }
+        }
+        labels.target(join_host_port(&public, self.port), "Linode")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::refresh::Kind;
+    use crate::refresh::tests::{found, service};
+
+    #[tokio::test]
+    async fn machines_are_found_with_their_addresses() {
+        let server = service(&[
+            (
+                "/v4/linode/instances?page=1&page_size=500",
+                r#"{"data": [{"id": 1, "label": "a", "group": "", "status": "running", "type": "g6", "region": "eu", "image": "linode/debian13",
+                    "ipv4": ["192.0.2.1", "10.0.0.1", "192.0.2.3"], "ipv6": "2001:db8::1/128", "hypervisor": "kvm", "tags": ["x"],
+                    "specs": {"disk": 1, "memory": 2, "vcpus": 1, "gpus": 0, "transfer": 3}, "backups": {"enabled": true}}], "page": 1, "pages": 2}"#,
+            ),
+            (
+                "/v4/linode/instances?page=2&page_size=500",
+                r#"{"data": [{"id": 2, "ipv4": ["192.0.2.2"], "ipv6": null}, {"id": 3, "ipv4": []}], "page": 2, "pages": 2}"#,
+            ),
+            (
+                "/v4/networking/ips?page=1&page_size=500",
+                r#"{"data": [{"address": "192.0.2.1", "public": true, "rdns": "a.example"}, {"address": "10.0.0.1", "public": false, "rdns": null},
+                    {"address": "192.0.2.3", "public": true}, {"address": "192.0.2.2", "public": true},
+                    {"address": "2001:db8::1", "public": true, "rdns": "six.example"}], "pages": 1}"#,
+            ),
+            (
+                "/v4/networking/ipv6/ranges?page=1&page_size=500",
+                r#"{"data": [{"range": "2001:db8:1::", "prefix": 64, "route_target": "2001:db8::1"}], "pages": 1}"#,
+            ),
+        ])
+        .await;
+        let linode =
+            Linode { server: server.url(""), region: "eu".into(), port: 80, tag_separator: ",".into() };
+        assert_eq!(
+            found(Kind::Linode(linode)).await.replace("linode_", ""),
+            "192.0.2.1:80 backups=enabled extra_ips=,192.0.2.3, gpus=0 hypervisor=kvm image=linode/debian13 instance_id=1 \
+             instance_label=a ipv6_ranges=,2001:db8:1::/64, private_ipv4=10.0.0.1 public_ipv4=192.0.2.1 \
+             public_ipv4_rdns=a.example public_ipv6=2001:db8::1 public_ipv6_rdns=six.example region=eu specs_disk_bytes=1048576 \
+             specs_memory_bytes=2097152 specs_transfer_bytes=3145728 specs_vcpus=1 status=running tags=,x, type=g6\n\
+             192.0.2.2:80 backups=disabled instance_id=2 public_ipv4=192.0.2.2 specs_disk_bytes=0 specs_memory_bytes=0 \
+             specs_transfer_bytes=0\n"
+        );
+        assert_eq!(server.take()[0].header("x-filter"), r#"{"region":"eu"}"#);
+    }
+}

@@ -1,0 +1,96 @@
+//! Machines of Vultr (`vultr_sd_configs`). Source: upstream `discovery/vultr/vultr.go`.
+
+use http_client::api::{Api, ApiError, escape, text};
+use serde_json::Value;
+
+use super::{set_list, take};
+use crate::config::TargetGroup;
+use crate::found::{Found, join_host_port};
+
+/// The service's server.
+pub const SERVER: &str = "https://api.vultr.com";
+
+/// What to ask.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vultr {
+    /// Where: [`SERVER`].
+    pub server: String,
+    /// The port of targets.
+    pub port: u16,
+}
+
+impl Vultr {
+    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let (mut found, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let after =
+                if cursor.is_empty() { String::new() } else { format!("&cursor={}", escape(&cursor)) };
+            let mut page: Value =
+                api.get(&format!("{}/v2/instances?per_page=100{after}", self.server)).await?;
+            found.extend(take(&mut page, "instances").iter().map(|machine| self.target(machine)));
+            cursor = text(&page["meta"]["links"]["next"]);
+            if cursor.is_empty() {
+                return Ok(found);
+            }
+        }
+    }
+
+    fn target(&self, machine: &Value) -> TargetGroup {
+        let mut labels = Found::new("__meta_vultr_instance_");
+        labels.read(
+            machine,
+            &[
+                ("id", "/id"),
+                ("label", "/label"),
+                ("os", "/os"),
+                ("os_id", "/os_id"),
+                ("region", "/region"),
+                ("plan", "/plan"),
+                ("vcpu_count", "/vcpu_count"),
+                ("ram_mb", "/ram"),
+                ("allowed_bandwidth_gb", "/allowed_bandwidth"),
+                ("disk_gb", "/disk"),
+                ("main_ip", "/main_ip"),
+                ("main_ipv6", "/v6_main_ip"),
+                ("internal_ip", "/internal_ip"),
+                ("hostname", "/hostname"),
+                ("server_status", "/server_status"),
+            ],
+        );
+        set_list(&mut labels, "features", &machine["features"]);
+        set_list(&mut labels, "tags", &machine["tags"]);
+        labels.target(join_host_port(&text(&machine["main_ip"]), self.port), "Vultr")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::refresh::Kind;
+    use crate::refresh::tests::{found, service};
+
+    #[tokio::test]
+    async fn machines_are_found_page_by_page() {
+        let server = service(&[
+            (
+                "/v2/instances?per_page=100",
+                r#"{"instances": [{"id": "i", "os": "Debian", "os_id": 2136, "ram": 1024, "disk": 25, "main_ip": "192.0.2.1", "vcpu_count": 1,
+                    "region": "fra", "plan": "vc2", "status": "active", "allowed_bandwidth": 1000, "v6_main_ip": "2001:db8::1",
+                    "hostname": "h", "label": "l", "internal_ip": "", "server_status": "ok", "features": ["ipv6"], "tags": ["a"]}],
+                    "meta": {"links": {"next": "bmV4dA==", "prev": ""}}}"#,
+            ),
+            (
+                "/v2/instances?per_page=100&cursor=bmV4dA%3D%3D",
+                r#"{"instances": [{"id": "j", "main_ip": "192.0.2.2"}], "meta": {"links": {"next": ""}}}"#,
+            ),
+        ])
+        .await;
+        let vultr = Kind::Vultr(Vultr { server: server.url(""), port: 80 });
+        assert_eq!(
+            found(vultr).await.replace("vultr_instance_", ""),
+            "192.0.2.1:80 allowed_bandwidth_gb=1000 disk_gb=25 features=,ipv6, hostname=h id=i label=l main_ip=192.0.2.1 \
+             main_ipv6=2001:db8::1 os=Debian os_id=2136 plan=vc2 ram_mb=1024 region=fra server_status=ok tags=,a, vcpu_count=1\n\
+             192.0.2.2:80 id=j main_ip=192.0.2.2\n"
+        );
+    }
+}

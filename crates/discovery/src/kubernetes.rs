@@ -1,0 +1,341 @@
+//! Targets from a Kubernetes cluster (`kubernetes_sd_configs`).
+//!
+//! `access` finds the API server, `client` lists and watches any resource of it, `cache` keeps the objects (in the form of
+//! `objects`) for all jobs together, and `labels` makes targets of them. Source of the behaviour: upstream
+//! `discovery/kubernetes`.
+
+mod access;
+mod cache;
+mod client;
+mod custom;
+mod labels;
+#[cfg(test)]
+mod mock;
+mod objects;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::select_all;
+use http_client::api::ApiError;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use crate::config::TargetGroup;
+use crate::context::Context;
+use crate::{Condition, Sender};
+pub use access::Access;
+pub(crate) use cache::Clusters;
+use cache::{Cluster, Followed, Follows};
+use client::Resource;
+pub use custom::{Custom, Kind as CustomKind, Watch};
+use labels::{View, Views};
+use objects::{Bare, EndpointSlice, Endpoints, Ingress, Node, Object, Pod, Service};
+
+/// How long to wait before credentials that cannot be used are looked at again.
+const RETRY: Duration = Duration::from_secs(10);
+/// Changes are collected for so long at least, and at most.
+const SETTLE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// Between two lists of targets it rests as many times longer than it takes to make one.
+const REST: u32 = 50;
+
+/// What becomes a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// The kubelet of each node.
+    Node,
+    /// Each port of each container.
+    Pod,
+    /// Each port of each service.
+    Service,
+    /// Each path of each ingress.
+    Ingress,
+    /// Each address behind a service.
+    Endpoints,
+    /// The same, for services of any size.
+    EndpointSlice,
+}
+
+impl Role {
+    /// All of them.
+    pub const ALL: [Self; 6] =
+        [Self::Node, Self::Pod, Self::Service, Self::Ingress, Self::Endpoints, Self::EndpointSlice];
+
+    /// The word for it in configurations.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Pod => "pod",
+            Self::Service => "service",
+            Self::Ingress => "ingress",
+            Self::Endpoints => "endpoints",
+            Self::EndpointSlice => "endpointslice",
+        }
+    }
+}
+
+/// Which objects of a kind are looked at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Selector {
+    /// The kind.
+    pub role: Role,
+    /// By labels, in Kubernetes' notation; empty = all.
+    pub label: String,
+    /// By fields; empty = all.
+    pub field: String,
+}
+
+/// What targets get of objects that they belong to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "five switches of the configuration")]
+pub struct Attach {
+    /// Labels and annotations of the node.
+    pub node: bool,
+    /// Labels and annotations of the namespace.
+    pub namespace: bool,
+    /// The name of the pod's deployment.
+    pub deployment: bool,
+    /// The name of the pod's job.
+    pub job: bool,
+    /// The name of the pod's cron job.
+    pub cronjob: bool,
+}
+
+/// One item of `kubernetes_sd_configs`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Kubernetes {
+    /// How the API server is reached.
+    pub access: Access,
+    /// What becomes a target.
+    pub role: Role,
+    /// Only in these namespaces; none = in all.
+    pub namespaces: Vec<String>,
+    /// Also in the namespace that this node's pod is in.
+    pub own_namespace: bool,
+    /// Which objects are looked at.
+    pub selectors: Vec<Selector>,
+    /// What targets get of other objects.
+    pub attach: Attach,
+}
+
+/// A cluster that is followed.
+pub(crate) struct KubernetesSource {
+    config: Kubernetes,
+    context: Context,
+    pub(crate) condition: Condition,
+}
+
+/// The objects of a kind, namespace by namespace; none where the role does not need the kind.
+struct Cache<T>(Vec<Arc<Followed<T>>>);
+
+impl<T> Cache<T> {
+    fn view(&self) -> View<T> {
+        View(self.0.iter().map(|followed| followed.objects()).collect())
+    }
+
+    fn add_to(&self, all: &mut Vec<Arc<dyn Follows>>)
+    where
+        T: Object,
+    {
+        all.extend(self.0.iter().map(|followed| Arc::clone(followed) as Arc<dyn Follows>));
+    }
+}
+
+/// All that a role looks at.
+struct Caches {
+    role: Role,
+    attach: Attach,
+    pods: Cache<Pod>,
+    services: Cache<Service>,
+    ingresses: Cache<Ingress>,
+    endpoints: Cache<Endpoints>,
+    slices: Cache<EndpointSlice>,
+    nodes: Cache<Node>,
+    namespaces: Cache<Bare>,
+    replica_sets: Cache<Bare>,
+    jobs: Cache<Bare>,
+}
+
+impl KubernetesSource {
+    pub(crate) fn new(config: &Kubernetes, context: &Context) -> Self {
+        Self { config: config.clone(), context: context.clone(), condition: Condition::default() }
+    }
+
+    /// Sends the targets as soon as all objects are known, and then after changes; never ends.
+    pub(crate) async fn run(self, sender: &Sender) {
+        let cluster = self.connect().await;
+        let caches = Arc::new(Caches::open(&cluster, &self.config));
+        self.condition.depend_on(caches.all().iter().map(|one| one.condition()).collect());
+        let mut versions = caches.versions();
+        for version in &mut versions {
+            // The sender lives as long as the cache.
+            let _ = version.wait_for(|version| *version > 0).await;
+        }
+        let mut last = None;
+        loop {
+            versions.iter_mut().for_each(|version| {
+                version.borrow_and_update();
+            });
+            let begin = Instant::now();
+            let of_now = Arc::clone(&caches);
+            let made = tokio::task::spawn_blocking(move || of_now.targets()).await;
+            let Ok(groups) = made else {
+                tracing::error!("targets of Kubernetes could not be made");
+                return;
+            };
+            let rest = (begin.elapsed() * REST).clamp(SETTLE.0, SETTLE.1);
+            let hash = hash_of(&groups);
+            if last != Some(hash) {
+                last = Some(hash);
+                sender.send(groups).await;
+            }
+            // What changes meanwhile is collected.
+            tokio::time::sleep(rest).await;
+            let (changed, ..) =
+                select_all(versions.iter_mut().map(|version| version.changed().boxed())).await;
+            // The caches live as long as this.
+            debug_assert!(changed.is_ok());
+        }
+    }
+
+    async fn connect(&self) -> Arc<Cluster> {
+        let Context { client, clusters, metrics } = &self.context;
+        loop {
+            let outcome = clusters.get(&self.config.access, &client.common, metrics).await;
+            let error = match outcome {
+                Ok(cluster) if self.config.own_namespace && cluster.own_namespace().is_none() => {
+                    ApiError::other("own_namespace is known only inside a cluster")
+                }
+                Ok(cluster) => return cluster,
+                Err(error) => error,
+            };
+            metrics.kubernetes_failures.inc();
+            tracing::error!(%error, "cannot find the API server of Kubernetes");
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+}
+
+/// Tells lists of targets apart without keeping them.
+fn hash_of(groups: &[TargetGroup]) -> u64 {
+    use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+    let mut hasher = DefaultHasher::new();
+    for TargetGroup { targets, labels, source } in groups {
+        (targets, labels, source).hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+/// Follows what a configuration asks for.
+struct Opener<'a> {
+    cluster: &'a Cluster,
+    selectors: &'a [Selector],
+}
+
+impl Opener<'_> {
+    /// The objects called `plural` in each of `namespaces`, if they are `wanted`. `name` is what selectors and figures call one.
+    fn open<T: Object + DeserializeOwned>(
+        &self,
+        wanted: bool,
+        namespaces: &[Option<String>],
+        (version, plural, name): (&'static str, &'static str, &'static str),
+    ) -> Cache<T> {
+        let selector = self.selectors.iter().find(|selector| selector.role.as_str() == name);
+        let follow = |namespace: &Option<String>| {
+            let resource = Resource {
+                version,
+                plural,
+                namespace: namespace.clone(),
+                label_selector: selector.map(|selector| selector.label.clone()).unwrap_or_default(),
+                field_selector: selector.map(|selector| selector.field.clone()).unwrap_or_default(),
+            };
+            self.cluster.follow(resource, name)
+        };
+        Cache(namespaces.iter().filter(|_| wanted).map(follow).collect())
+    }
+}
+
+impl Caches {
+    fn open(cluster: &Cluster, config: &Kubernetes) -> Self {
+        let mut within: Vec<Option<String>> = config.namespaces.iter().cloned().map(Some).collect();
+        if config.own_namespace {
+            within.push(cluster.own_namespace().map(str::to_owned));
+        }
+        if within.is_empty() {
+            within.push(None);
+        }
+        within.sort();
+        within.dedup();
+        let (role, attach, everywhere) = (config.role, config.attach, [None]);
+        let is_slice = role == Role::EndpointSlice;
+        let behind_services = is_slice || role == Role::Endpoints;
+        let pods = behind_services || role == Role::Pod;
+        let nodes = role == Role::Node || (pods && attach.node);
+        let namespaces = role != Role::Node && attach.namespace;
+        let to = Opener { cluster, selectors: &config.selectors };
+        Self {
+            role,
+            attach,
+            pods: to.open(pods, &within, ("v1", "pods", "pod")),
+            services: to.open(
+                behind_services || role == Role::Service,
+                &within,
+                ("v1", "services", "service"),
+            ),
+            ingresses: to.open(
+                role == Role::Ingress,
+                &within,
+                ("networking.k8s.io/v1", "ingresses", "ingress"),
+            ),
+            endpoints: to.open(role == Role::Endpoints, &within, ("v1", "endpoints", "endpoints")),
+            slices: to.open(is_slice, &within, ("discovery.k8s.io/v1", "endpointslices", "endpointslice")),
+            nodes: to.open(nodes, &everywhere, ("v1", "nodes", "node")),
+            namespaces: to.open(namespaces, &everywhere, ("v1", "namespaces", "namespace")),
+            replica_sets: to.open(
+                pods && attach.deployment,
+                &within,
+                ("apps/v1", "replicasets", "replicaset"),
+            ),
+            jobs: to.open(pods && attach.cronjob, &within, ("batch/v1", "jobs", "job")),
+        }
+    }
+
+    fn versions(&self) -> Vec<tokio::sync::watch::Receiver<u64>> {
+        self.all().into_iter().map(|one| one.version()).collect()
+    }
+
+    /// Whatever is followed.
+    fn all(&self) -> Vec<Arc<dyn Follows>> {
+        let mut all: Vec<Arc<dyn Follows>> = Vec::new();
+        self.pods.add_to(&mut all);
+        self.services.add_to(&mut all);
+        self.ingresses.add_to(&mut all);
+        self.endpoints.add_to(&mut all);
+        self.slices.add_to(&mut all);
+        self.nodes.add_to(&mut all);
+        self.namespaces.add_to(&mut all);
+        self.replica_sets.add_to(&mut all);
+        self.jobs.add_to(&mut all);
+        all
+    }
+
+    fn targets(&self) -> Vec<TargetGroup> {
+        let views = Views {
+            pods: self.pods.view(),
+            services: self.services.view(),
+            ingresses: self.ingresses.view(),
+            endpoints: self.endpoints.view(),
+            slices: self.slices.view(),
+            nodes: self.nodes.view(),
+            namespaces: self.namespaces.view(),
+            replica_sets: self.replica_sets.view(),
+            jobs: self.jobs.view(),
+            attach: self.attach,
+            names: Arc::default(),
+        };
+        views.targets(self.role)
+    }
+}

@@ -1,0 +1,270 @@
+//! How a cluster's API is reached: as configured, from inside the cluster, or as a kubeconfig file says.
+
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http_client::api::ApiError;
+use http_client::{Auth, HttpConfig, Pem, ProxyConfig, Secret, Source, TlsConfig};
+use serde::Deserialize;
+
+use crate::found::join_host_port;
+
+/// Where a pod finds the credentials of its service account.
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
+/// How to find the API server, and what to say there.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Access {
+    /// A server that the configuration names.
+    Server {
+        /// Its URL.
+        url: Secret,
+        /// How to ask.
+        http: Box<HttpConfig>,
+    },
+    /// The cluster that this node runs in.
+    InCluster {
+        /// `KUBERNETES_SERVICE_HOST` and `KUBERNETES_SERVICE_PORT`, which every pod has.
+        service: Option<(String, String)>,
+    },
+    /// The current context of a kubeconfig file.
+    KubeConfig(PathBuf),
+}
+
+/// An API server with all that is needed to ask it.
+#[derive(Debug, PartialEq)]
+pub(super) struct Server {
+    /// Its URL, without a slash at the end.
+    pub(super) url: String,
+    pub(super) http: HttpConfig,
+    /// The namespace that this node's pod is in.
+    pub(super) namespace: Option<String>,
+}
+
+impl Access {
+    /// Reads what files say.
+    pub(super) fn server(&self) -> Result<Server, ApiError> {
+        match self {
+            Self::Server { url, http } => Ok(Server {
+                url: url.expose().trim_end_matches('/').to_owned(),
+                http: (**http).clone(),
+                namespace: None,
+            }),
+            Self::InCluster { service: Some((host, port)) } => {
+                in_cluster(host, port, Path::new(SERVICE_ACCOUNT))
+            }
+            Self::InCluster { service: None } => Err(ApiError::other(
+                "unable to load in-cluster configuration, KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT must be \
+                 defined; outside of a cluster, api_server or kubeconfig_file says where it is",
+            )),
+            Self::KubeConfig(path) => {
+                let text = std::fs::read_to_string(path);
+                let text = text.map_err(|error| ApiError::other(format!("{}: {error}", path.display())))?;
+                kubeconfig(&text, path.parent().unwrap_or(Path::new("")))
+                    .map_err(|reason| ApiError::other(format!("{}: {reason}", path.display())))
+            }
+        }
+    }
+}
+
+/// The server that pods reach at `host`, with the credentials in `folder`.
+fn in_cluster(host: &str, port: &str, folder: &Path) -> Result<Server, ApiError> {
+    let file = |name: &str| folder.join(name);
+    let namespace = std::fs::read_to_string(file("namespace"));
+    let namespace =
+        namespace.map_err(|error| ApiError::other(format!("{}: {error}", file("namespace").display())))?;
+    let http = HttpConfig {
+        auth: Auth::Header { kind: "Bearer".into(), credentials: Source::File(file("token")) },
+        tls: TlsConfig { ca: Some(Pem::File(file("ca.crt"))), ..TlsConfig::default() },
+        ..HttpConfig::default()
+    };
+    let url = format!("https://{}", join_host_port(host, port));
+    Ok(Server { url, http, namespace: Some(namespace.trim().to_owned()) })
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct KubeConfig {
+    current_context: String,
+    contexts: Option<Vec<Named<Context>>>,
+    clusters: Option<Vec<Named<ClusterEntry>>>,
+    users: Option<Vec<Named<User>>>,
+}
+
+#[derive(Deserialize)]
+struct Named<T> {
+    name: String,
+    #[serde(alias = "context", alias = "cluster", alias = "user")]
+    value: T,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Context {
+    cluster: String,
+    user: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct ClusterEntry {
+    server: String,
+    certificate_authority: Option<String>,
+    certificate_authority_data: Option<String>,
+    insecure_skip_tls_verify: bool,
+    tls_server_name: Option<String>,
+    proxy_url: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct User {
+    client_certificate: Option<String>,
+    client_certificate_data: Option<String>,
+    client_key: Option<String>,
+    client_key_data: Option<String>,
+    token: Option<String>,
+    #[serde(rename = "tokenFile")]
+    token_file: Option<String>,
+    username: Option<String>,
+    password: Option<String>,
+    exec: Option<serde_json::Value>,
+    auth_provider: Option<serde_json::Value>,
+}
+
+/// What the current context of `text` says; relative paths in it are relative to `folder`.
+fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
+    let config: KubeConfig = serde_saphyr::from_str_with_options(text, golang::yaml::options())
+        // The library's message may show the line, which may hold a key.
+        .map_err(|error| match error.location() {
+            Some(at) => format!("line {}: no kubeconfig", at.line()),
+            None => "no kubeconfig".to_owned(),
+        })?;
+    let name = &config.current_context;
+    let context = named(config.contexts, name).ok_or_else(|| format!("there is no context {name:?}"))?;
+    let cluster = named(config.clusters, &context.cluster)
+        .ok_or_else(|| format!("there is no cluster {:?}", context.cluster))?;
+    if cluster.server.is_empty() {
+        return Err(format!("cluster {:?} has no server", context.cluster));
+    }
+    let user = named(config.users, &context.user).unwrap_or_default();
+    if user.exec.is_some() || user.auth_provider.is_some() {
+        return Err(format!(
+            "user {:?} gets credentials from a program (exec or auth-provider), which is not supported; a token of a service \
+             account does it (token, tokenFile)",
+            context.user
+        ));
+    }
+    let pem = |data: Option<String>, file: Option<String>, what: &str| match data {
+        Some(data) => decoded(&data, what).map(|text| Some(Pem::Inline(text))),
+        None => Ok(file.map(|file| Pem::File(folder.join(file)))),
+    };
+    let key = match pem(user.client_key_data, user.client_key, "client-key-data")? {
+        Some(Pem::Inline(text)) => Some(Source::Inline(Secret::new(text))),
+        Some(Pem::File(path)) => Some(Source::File(path)),
+        None => None,
+    };
+    let tls = TlsConfig {
+        ca: pem(
+            cluster.certificate_authority_data,
+            cluster.certificate_authority,
+            "certificate-authority-data",
+        )?,
+        cert: pem(user.client_certificate_data, user.client_certificate, "client-certificate-data")?,
+        key,
+        server_name: cluster.tls_server_name.unwrap_or_default(),
+        insecure_skip_verify: cluster.insecure_skip_tls_verify,
+        ..TlsConfig::default()
+    };
+    let inline = |text: String| Source::Inline(Secret::new(text));
+    let token = user.token_file.map(|file| Source::File(folder.join(file))).or(user.token.map(inline));
+    let auth = match (token, user.username) {
+        (Some(credentials), _) => Auth::Header { kind: "Bearer".into(), credentials },
+        (None, Some(username)) => {
+            Auth::Basic { username: inline(username), password: inline(user.password.unwrap_or_default()) }
+        }
+        (None, None) => Auth::None,
+    };
+    let proxy = cluster.proxy_url.map(Secret::new).map(|url| ProxyConfig {
+        http: Some(url.clone()),
+        https: Some(url),
+        no_proxy: String::new(),
+        of_environment: false,
+        connect_headers: std::collections::BTreeMap::new(),
+    });
+    Ok(Server {
+        url: cluster.server.trim_end_matches('/').to_owned(),
+        http: HttpConfig { auth, tls, proxy, ..HttpConfig::default() },
+        namespace: None,
+    })
+}
+
+fn named<T>(all: Option<Vec<Named<T>>>, name: &str) -> Option<T> {
+    all.into_iter().flatten().find(|one| one.name == *name).map(|one| one.value)
+}
+
+fn decoded(data: &str, what: &str) -> Result<String, String> {
+    let bytes = STANDARD.decode(data.trim()).map_err(|_| format!("{what} is no base64"))?;
+    String::from_utf8(bytes).map_err(|_| format!("{what} holds no PEM text"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_finds_its_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("namespace"), "monitoring\n").unwrap();
+        let server = in_cluster("fd00::1", "443", folder.path()).unwrap();
+        assert_eq!(
+            (server.url.as_str(), server.namespace.as_deref()),
+            ("https://[fd00::1]:443", Some("monitoring"))
+        );
+        let credentials = Source::File(folder.path().join("token"));
+        assert_eq!(server.http.auth, Auth::Header { kind: "Bearer".into(), credentials });
+        assert_eq!(server.http.tls.ca, Some(Pem::File(folder.path().join("ca.crt"))));
+        let outside = Access::InCluster { service: None }.server().unwrap_err().to_string();
+        assert!(outside.contains("KUBERNETES_SERVICE_HOST"), "{outside}");
+    }
+
+    const CONFIG: &str = "
+apiVersion: v1
+kind: Config
+current-context: main
+contexts:
+- {name: other, context: {cluster: x, user: x}}
+- {name: main, context: {cluster: c, user: u, namespace: n}}
+clusters:
+- name: c
+  cluster: {server: 'https://k:6443/', certificate-authority-data: Q0E=, tls-server-name: api}
+users:
+- name: u
+  user: {client-certificate: c.pem, client-key-data: S0VZ, token: CANARY}
+";
+
+    #[test]
+    fn kubeconfig_files_are_read() {
+        let server = kubeconfig(CONFIG, Path::new("/etc/k")).unwrap();
+        assert_eq!(server.url, "https://k:6443");
+        let TlsConfig { ca, cert, key, server_name, .. } = server.http.tls;
+        assert_eq!(ca, Some(Pem::Inline("CA".into())));
+        assert_eq!(cert, Some(Pem::File("/etc/k/c.pem".into())));
+        assert_eq!(key, Some(Source::Inline(Secret::new("KEY"))));
+        assert_eq!(server_name, "api");
+        let credentials = Source::Inline(Secret::new("CANARY"));
+        assert_eq!(server.http.auth, Auth::Header { kind: "Bearer".into(), credentials });
+    }
+
+    #[test]
+    fn what_a_kubeconfig_lacks_is_named() {
+        let error = |text: &str| kubeconfig(text, Path::new("")).unwrap_err();
+        assert_eq!(error(&CONFIG.replace("context: main", "context: none")), "there is no context \"none\"");
+        assert_eq!(error(&CONFIG.replace("cluster: c,", "cluster: z,")), "there is no cluster \"z\"");
+        assert!(error(&CONFIG.replace("token: CANARY", "exec: {command: aws}")).contains("not supported"));
+        assert!(error("clusters: null").contains("there is no context"));
+        let broken = error(&CONFIG.replace("CANARY}", "CANARY"));
+        assert!(!broken.contains("CANARY"), "{broken}");
+    }
+}

@@ -1,0 +1,41 @@
+//! Where targets come from: the configuration itself, files, HTTP servers, clusters.
+//!
+//! Each source of a job is one task that sends its whole list of groups whenever it changed. When a source cannot
+//! be read, its last groups stay.
+
+mod address;
+pub mod aws;
+pub mod azure;
+mod common;
+mod condition;
+mod config;
+pub mod consul;
+mod context;
+pub mod dns;
+pub mod docker;
+mod file;
+mod follow;
+mod found;
+pub mod gce;
+pub mod glob;
+mod groups;
+pub mod hosting;
+mod http;
+pub mod kubernetes;
+mod labels;
+mod metrics;
+pub mod nomad;
+pub mod openstack;
+mod refresh;
+pub mod registries;
+mod source;
+
+pub use address::{check_address, is_loopback, is_loopback_address};
+pub use condition::Condition;
+pub use config::{Discovery, TargetGroup};
+pub use context::Context;
+pub use groups::{GroupsError, parse_groups_json, parse_groups_yaml, read_groups};
+pub use labels::GroupLabels;
+pub use refresh::{Filter, Kind, Refreshed};
+use source::Sender;
+pub use source::{Source, Update};

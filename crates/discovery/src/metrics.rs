@@ -1,0 +1,65 @@
+//! Figures of discovery; names are upstream's.
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+
+/// The label of figures kept per kind of discovery.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct MechanismLabel {
+    /// The kind: `dns`, `consul`, ….
+    pub(crate) mechanism: &'static str,
+}
+
+/// The labels of events that a Kubernetes API server has told of.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct EventLabel {
+    /// The kind of object.
+    pub(crate) role: &'static str,
+    /// `add`, `update` or `delete`.
+    pub(crate) event: &'static str,
+}
+
+/// Handles of all figures of discovery; cloning shares them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Metrics {
+    pub(crate) refresh_failures: Family<MechanismLabel, Counter>,
+    pub(crate) kubernetes_events: Family<EventLabel, Counter>,
+    pub(crate) kubernetes_failures: Counter,
+    pub(crate) http_failures: Counter,
+    pub(crate) file_errors: Counter,
+}
+
+impl Metrics {
+    /// Makes the figures and registers them.
+    pub(crate) fn new(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        registry.register(
+            "prometheus_sd_refresh_failures",
+            "Number of refresh failures for the given SD mechanism",
+            metrics.refresh_failures.clone(),
+        );
+        registry.register(
+            "prometheus_sd_kubernetes_events",
+            "The number of Kubernetes events handled",
+            metrics.kubernetes_events.clone(),
+        );
+        registry.register(
+            "prometheus_sd_kubernetes_failures",
+            "The number of failed WATCH/LIST requests",
+            metrics.kubernetes_failures.clone(),
+        );
+        registry.register(
+            "prometheus_sd_http_failures",
+            "Number of HTTP service discovery refresh failures",
+            metrics.http_failures.clone(),
+        );
+        registry.register(
+            "prometheus_sd_file_read_errors",
+            "The number of File-SD read errors",
+            metrics.file_errors.clone(),
+        );
+        metrics
+    }
+}

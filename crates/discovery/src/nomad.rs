@@ -1,0 +1,103 @@
+//! Services of a Nomad cluster (`nomad_sd_configs`). Source: upstream `discovery/nomad/nomad.go`.
+
+use http_client::Secret;
+use http_client::api::{Api, ApiError, escape, query, text};
+use serde_json::Value;
+
+use crate::config::TargetGroup;
+use crate::found::{Found, join_host_port, separated, texts};
+
+/// Where and what to ask.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Nomad {
+    /// The URL of a server.
+    pub server: Secret,
+    /// The region asked for.
+    pub region: String,
+    /// The namespace asked for.
+    pub namespace: String,
+    /// Also servers that do not lead may answer.
+    pub allow_stale: bool,
+    /// Stands around and between tags.
+    pub tag_separator: String,
+}
+
+impl Nomad {
+    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let mut options = query([("namespace", &*self.namespace), ("region", &*self.region)]);
+        if self.allow_stale {
+            options.push_str("&stale=");
+        }
+        let server = self.server.expose().trim_end_matches('/');
+        let namespaces: Vec<Value> = api.get(&format!("{server}/v1/services?{options}")).await?;
+        let services = namespaces.iter().flat_map(|namespace| namespace["Services"].as_array()).flatten();
+        let names: Vec<String> = services.map(|service| escape(&text(&service["ServiceName"]))).collect();
+        let mut found = Vec::new();
+        for name in names {
+            let instances: Vec<Value> = api.get(&format!("{server}/v1/service/{name}?{options}")).await?;
+            found.extend(instances.iter().map(|instance| self.target(instance)));
+        }
+        Ok(found)
+    }
+
+    fn target(&self, instance: &Value) -> TargetGroup {
+        let mut labels = Found::new("__meta_nomad_");
+        labels.read(
+            instance,
+            &[
+                ("address", "/Address"),
+                ("dc", "/Datacenter"),
+                ("node_id", "/NodeID"),
+                ("namespace", "/Namespace"),
+                ("service", "/ServiceName"),
+                ("service_address", "/Address"),
+                ("service_id", "/ID"),
+                ("service_port", "/Port"),
+            ],
+        );
+        let tags = texts(&instance["Tags"]);
+        if !tags.is_empty() {
+            labels.set("tags", separated(&tags, &self.tag_separator));
+        }
+        labels.target(join_host_port(&text(&instance["Address"]), text(&instance["Port"])), "Nomad")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::refresh::Kind;
+    use super::super::refresh::tests::{found, service};
+    use super::*;
+
+    #[tokio::test]
+    async fn services_are_found_with_their_instances() {
+        let server = service(&[
+            (
+                "/v1/services?namespace=default&region=global&stale=",
+                r#"[{"Namespace": "default", "Services": [{"ServiceName": "web", "Tags": []}, {"ServiceName": "db"}]}]"#,
+            ),
+            (
+                "/v1/service/web?namespace=default&region=global&stale=",
+                r#"[{"ID": "_nomad-1", "ServiceName": "web", "Namespace": "default", "NodeID": "n", "Datacenter": "dc1",
+                     "Tags": ["a", "b"], "Address": "10.0.0.1", "Port": 8080}]"#,
+            ),
+            ("/v1/service/db?namespace=default&region=global&stale=", "[]"),
+        ])
+        .await;
+        let nomad = |path: &str| {
+            Kind::Nomad(Nomad {
+                server: Secret::new(server.url(path)),
+                region: "global".into(),
+                namespace: "default".into(),
+                allow_stale: true,
+                tag_separator: ",".into(),
+            })
+        };
+        assert_eq!(
+            found(nomad("")).await,
+            "10.0.0.1:8080 nomad_address=10.0.0.1 nomad_dc=dc1 nomad_namespace=default nomad_node_id=n nomad_service=web \
+             nomad_service_address=10.0.0.1 nomad_service_id=_nomad-1 nomad_service_port=8080 nomad_tags=,a,b,\n"
+        );
+        assert!(found(nomad("/other")).await.contains("404"));
+    }
+}

@@ -1,0 +1,138 @@
+//! Signing in to an OpenStack cloud (identity API v3): a token, and the catalogue of services.
+
+use http_client::api::{Api, ApiError, Request, parse, text};
+use serde_json::{Value, json};
+
+use super::Identity;
+
+/// A project that one has signed in to.
+pub(super) struct Project {
+    pub(super) token: String,
+    region: String,
+    availability: String,
+    catalog: Value,
+}
+
+impl Project {
+    pub(super) async fn enter(
+        api: &Api,
+        identity: &Identity,
+        region: &str,
+        availability: &str,
+    ) -> Result<Self, ApiError> {
+        let server = identity.endpoint.trim_end_matches('/');
+        let server = server.trim_end_matches("/v2.0").trim_end_matches("/v3");
+        let url = format!("{server}/v3/auth/tokens");
+        let page = api.send(Request::post(&url, "application/json", body(identity).to_string())).await?;
+        let token = page.headers.get("x-subject-token").and_then(|token| token.to_str().ok());
+        let token =
+            token.ok_or_else(|| ApiError::other(format!("{url}: the answer has no token")))?.to_owned();
+        let mut answer: Value = parse(&url, &page.body)?;
+        let catalog = answer["token"]["catalog"].take();
+        Ok(Self { token, region: region.to_owned(), availability: availability.to_owned(), catalog })
+    }
+
+    fn endpoints(&self) -> impl Iterator<Item = (&Value, &Value)> {
+        let services = self.catalog.as_array().into_iter().flatten();
+        services.flat_map(|service| {
+            service["endpoints"].as_array().into_iter().flatten().map(move |endpoint| (service, endpoint))
+        })
+    }
+
+    /// The URL of a type of service, with a slash at the end.
+    pub(super) fn service(&self, kind: &str) -> Result<String, ApiError> {
+        let fits = |(service, endpoint): &(&Value, &Value)| {
+            let regions = [&endpoint["region_id"], &endpoint["region"]];
+            service["type"] == kind
+                && endpoint["interface"] == *self.availability
+                && regions.iter().any(|region| **region == *self.region)
+        };
+        let found = self.endpoints().find(fits).map(|(_, endpoint)| text(&endpoint["url"]));
+        let found = found.ok_or_else(|| {
+            let Self { region, availability, .. } = self;
+            ApiError::other(format!("region {region:?} has no {availability} endpoint of the service {kind}"))
+        })?;
+        Ok(format!("{}/", found.trim_end_matches('/')))
+    }
+
+    /// Whether `url` is on a server of the catalogue.
+    pub(super) fn knows(&self, url: &str) -> bool {
+        let server = |url: &str| url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
+        self.endpoints().any(|(_, endpoint)| server(&text(&endpoint["url"])) == server(url))
+    }
+}
+
+/// Who asks, and for which project.
+fn body(identity: &Identity) -> Value {
+    // What is empty is not said.
+    let object = |pairs: &[(&str, Value)]| {
+        let said = pairs.iter().filter(|(_, value)| !value.is_null() && *value != "");
+        Value::Object(said.map(|(name, value)| ((*name).to_owned(), value.clone())).collect())
+    };
+    let domain = match (&*identity.domain_id, &*identity.domain_name) {
+        ("", "") => Value::Null,
+        ("", name) => json!({"name": name}),
+        (id, _) => json!({"id": id}),
+    };
+    let user_domain = if identity.userid.is_empty() { domain.clone() } else { Value::Null };
+    let user = [("id", json!(identity.userid)), ("name", json!(identity.username)), ("domain", user_domain)];
+    let secret = identity.application_credential_secret.expose();
+    if !secret.is_empty() {
+        let by_name = identity.application_credential_id.is_empty();
+        let credential = object(&[
+            ("id", json!(identity.application_credential_id)),
+            ("name", json!(identity.application_credential_name)),
+            ("secret", json!(secret)),
+            ("user", if by_name { object(&user) } else { Value::Null }),
+        ]);
+        let methods = ["application_credential"];
+        return json!({"auth": {"identity": {"methods": methods, "application_credential": credential}}});
+    }
+    let [id, name, user_domain] = user;
+    let user = object(&[id, name, user_domain, ("password", json!(identity.password.expose()))]);
+    let project_domain = if identity.project_id.is_empty() { domain.clone() } else { Value::Null };
+    let project = object(&[
+        ("id", json!(identity.project_id)),
+        ("name", json!(identity.project_name)),
+        ("domain", project_domain),
+    ]);
+    let mut auth = json!({"identity": {"methods": ["password"], "password": {"user": user}}});
+    if !identity.project_id.is_empty() || !identity.project_name.is_empty() {
+        auth["scope"] = json!({"project": project});
+    } else if !domain.is_null() {
+        auth["scope"] = json!({"domain": domain});
+    }
+    json!({"auth": auth})
+}
+
+#[cfg(test)]
+mod tests {
+    use http_client::Secret;
+
+    use super::*;
+
+    #[test]
+    fn only_what_is_known_is_said() {
+        let by_password = Identity {
+            username: "u".into(),
+            password: Secret::new("p"),
+            project_name: "x".into(),
+            domain_name: "Default".into(),
+            ..Identity::default()
+        };
+        let want = json!({"auth": {
+            "identity": {"methods": ["password"],
+                "password": {"user": {"name": "u", "domain": {"name": "Default"}, "password": "p"}}},
+            "scope": {"project": {"name": "x", "domain": {"name": "Default"}}}
+        }});
+        assert_eq!(body(&by_password), want);
+        let by_credential = Identity {
+            application_credential_id: "c".into(),
+            application_credential_secret: Secret::new("s"),
+            ..Identity::default()
+        };
+        let want = json!({"auth": {"identity": {"methods": ["application_credential"],
+            "application_credential": {"id": "c", "secret": "s"}}}});
+        assert_eq!(body(&by_credential), want);
+    }
+}

@@ -1,0 +1,112 @@
+//! The three roles against a server that plays all services of a cloud.
+
+use std::sync::Arc;
+
+use http_client::test_server::{Server, answer};
+use parking_lot::Mutex;
+
+use super::*;
+use crate::refresh::Kind;
+use crate::refresh::tests::found;
+
+const SERVERS: &str = r#"{"servers": [
+    {"id": "s1", "name": "a", "status": "ACTIVE", "tenant_id": "p", "user_id": "u", "flavor": {"original_name": "m1"},
+     "image": {"id": "i"}, "metadata": {"env-x": "prod"},
+     "addresses": {"private": [{"addr": "10.0.0.1"}, {"addr": "192.0.2.1"}]}},
+    {"id": "s2", "flavor": {"id": "2"}, "image": "", "addresses": {}}
+], "servers_links": [{"rel": "next", "href": "SERVER/compute/servers/detail?marker=s2"}]}"#;
+const MORE: &str =
+    r#"{"servers": [{"id": "s3", "flavor": {"id": "2"}, "addresses": {"net": [{"addr": "10.0.0.3"}]}}]}"#;
+
+async fn check(role: Role, want: &str) {
+    let own: Arc<Mutex<String>> = Arc::default();
+    let url = Arc::clone(&own);
+    let server = Server::start(move |asked| {
+        let body = match asked.uri.as_str() {
+            "/identity/v3/auth/tokens" => {
+                let endpoint = |name: &str| {
+                    format!(
+                        r#"{{"type": "{name}", "endpoints": [
+                            {{"interface": "admin", "region_id": "r", "url": "http://127.0.0.1:1/"}},
+                            {{"interface": "public", "region_id": "r", "url": "SERVER/{name}"}}]}}"#
+                    )
+                };
+                let services = ["compute", "network", "load-balancer"].map(endpoint).join(",");
+                format!(r#"{{"token": {{"catalog": [{services}]}}}}"#)
+            }
+            uri => {
+                assert_eq!(asked.header("x-auth-token"), "tok", "{uri}");
+                let body = match uri {
+                    "/compute/servers/detail" => SERVERS,
+                    "/compute/servers/detail?marker=s2" => MORE,
+                    "/network/v2.0/ports" => r#"{"ports": [{"id": "p1", "device_id": "s1"}]}"#,
+                    "/network/v2.0/floatingips" => {
+                        r#"{"floatingips": [{"port_id": "p1", "fixed_ip_address": "10.0.0.1", "floating_ip_address": "192.0.2.1"},
+                            {"port_id": null, "fixed_ip_address": null, "floating_ip_address": "192.0.2.9"}]}"#
+                    }
+                    "/compute/os-hypervisors/detail" => {
+                        r#"{"hypervisors": [{"id": 1, "hypervisor_hostname": "h", "host_ip": "10.9.0.1", "status": "enabled",
+                            "state": "up", "hypervisor_type": "QEMU"}]}"#
+                    }
+                    "/load-balancer/v2.0/lbaas/loadbalancers" => {
+                        r#"{"loadbalancers": [{"id": "l1", "name": "lb", "vip_address": "10.8.0.1", "vip_port_id": "p1",
+                            "operating_status": "ONLINE", "provisioning_status": "ACTIVE", "provider": "amphora",
+                            "project_id": "p", "tags": ["a", "b"]}, {"id": "l2"}]}"#
+                    }
+                    "/load-balancer/v2.0/lbaas/listeners" => {
+                        r#"{"listeners": [{"protocol": "HTTP", "protocol_port": 80, "loadbalancers": [{"id": "l1"}, {"id": "l2"}]},
+                            {"protocol": "PROMETHEUS", "protocol_port": 8088, "loadbalancers": [{"id": "l1"}]}]}"#
+                    }
+                    _ => "{}",
+                };
+                body.to_owned()
+            }
+        };
+        let mut reply = answer("application/json", body.replace("SERVER", &url.lock()));
+        reply.headers_mut().insert("x-subject-token", "tok".parse().unwrap());
+        reply
+    })
+    .await;
+    *own.lock() = server.url("");
+    let openstack = OpenStack {
+        identity: Identity { endpoint: server.url("/identity/v3/"), ..Identity::default() },
+        role,
+        region: "r".into(),
+        port: 80,
+        all_tenants: false,
+        availability: "public".into(),
+    };
+    assert_eq!(found(Kind::OpenStack(openstack)).await.replace("openstack_", ""), want);
+}
+
+#[tokio::test]
+async fn machines() {
+    check(
+        Role::Instance,
+        "10.0.0.1:80 address_pool=private instance_flavor=m1 instance_id=s1 instance_image=i instance_name=a \
+         instance_status=ACTIVE private_ip=10.0.0.1 project_id=p public_ip=192.0.2.1 tag_env_x=prod user_id=u\n\
+         10.0.0.3:80 address_pool=net instance_flavor=2 instance_id=s3 private_ip=10.0.0.3\n",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn hypervisors() {
+    check(
+        Role::Hypervisor,
+        "10.9.0.1:80 hypervisor_host_ip=10.9.0.1 hypervisor_hostname=h hypervisor_id=1 hypervisor_state=up \
+         hypervisor_status=enabled hypervisor_type=QEMU\n",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn load_balancers() {
+    check(
+        Role::LoadBalancer,
+        "10.8.0.1:8088 loadbalancer_floating_ip=192.0.2.1 loadbalancer_id=l1 loadbalancer_name=lb \
+         loadbalancer_operating_status=ONLINE loadbalancer_provider=amphora loadbalancer_provisioning_status=ACTIVE \
+         loadbalancer_tags=a,b loadbalancer_vip=10.8.0.1 project_id=p\n",
+    )
+    .await;
+}

@@ -1,0 +1,101 @@
+//! One source of targets, as a task that sends its groups whenever they change.
+
+use http_client::{ClientError, HttpClient};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::condition::Condition;
+use crate::config::{Discovery, TargetGroup};
+use crate::context::Context;
+use crate::{file, http, kubernetes, refresh};
+
+/// The groups of one source of a job.
+#[derive(Debug)]
+pub struct Update {
+    /// Which of the job's sources.
+    pub source: usize,
+    /// All its groups.
+    pub groups: Vec<TargetGroup>,
+}
+
+/// A source ready to run.
+pub struct Source(Kind);
+
+enum Kind {
+    Static(Vec<TargetGroup>),
+    File(file::FileSource),
+    Http(Box<http::HttpSource>),
+    Kubernetes(Box<kubernetes::KubernetesSource>),
+    Refreshed(Box<refresh::RefreshedSource>),
+}
+
+impl Source {
+    /// Builds the clients that `config` needs.
+    pub fn new(config: &Discovery, context: &Context) -> Self {
+        Self(match config {
+            Discovery::Static(groups) => Kind::Static(groups.clone()),
+            Discovery::File { patterns, refresh } => {
+                let errors = context.metrics.file_errors.clone();
+                Kind::File(file::FileSource::new(patterns.clone(), *refresh, errors))
+            }
+            Discovery::Http { url, refresh, http } => Kind::Http(Box::new(http::HttpSource::new(
+                url,
+                *refresh,
+                HttpClient::new(http, &context.client),
+                context.metrics.http_failures.clone(),
+            ))),
+            Discovery::Kubernetes(config) => {
+                Kind::Kubernetes(Box::new(kubernetes::KubernetesSource::new(config, context)))
+            }
+            Discovery::Refreshed(config) => {
+                Kind::Refreshed(Box::new(refresh::RefreshedSource::new(config, context)))
+            }
+        })
+    }
+
+    /// Fails when the settings of its HTTP client, or the files that they name, cannot be used. Reads files.
+    pub fn check(&self) -> Result<(), ClientError> {
+        if let Kind::Http(http) = &self.0 { http.check() } else { Ok(()) }
+    }
+
+    /// Whether it can be read.
+    pub fn condition(&self) -> Condition {
+        match &self.0 {
+            Kind::Static(_) | Kind::File(_) => Condition::default(),
+            Kind::Http(http) => http.condition.clone(),
+            Kind::Kubernetes(cluster) => cluster.condition.clone(),
+            Kind::Refreshed(service) => service.condition.clone(),
+        }
+    }
+
+    /// Sends updates until `stop`.
+    pub async fn run(self, source: usize, updates: mpsc::Sender<Update>, stop: CancellationToken) {
+        let sender = Sender { source, updates };
+        let work = async {
+            match self.0 {
+                Kind::Static(groups) => sender.send(groups).await,
+                Kind::File(file) => file.run(&sender).await,
+                Kind::Http(http) => http.run(&sender).await,
+                Kind::Kubernetes(cluster) => cluster.run(&sender).await,
+                Kind::Refreshed(service) => service.run(&sender).await,
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            () = stop.cancelled() => {}
+        }
+    }
+}
+
+/// Sends the groups of one source.
+pub(crate) struct Sender {
+    source: usize,
+    updates: mpsc::Sender<Update>,
+}
+
+impl Sender {
+    pub(crate) async fn send(&self, groups: Vec<TargetGroup>) {
+        // The receiver is gone only when the job has been stopped.
+        let _ = self.updates.send(Update { source: self.source, groups }).await;
+    }
+}

@@ -1,0 +1,153 @@
+//! The client for others that send something out: notifications, for example.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http_body_util::BodyExt as _;
+use model::seam::Clock;
+use tokio::time::{Instant, timeout_at};
+
+use crate::common::{Common, chain};
+use crate::config::HttpConfig;
+use crate::error::ClientError;
+use crate::secret::Secret;
+use crate::session::{Ask, AskError, Carrier, Credentials, Session};
+use crate::url::Url;
+
+/// How long [`Caller::deliver`] waits for a body once it has the status.
+const BODY_WAIT: Duration = Duration::from_secs(3);
+
+/// Sends requests with one configuration; connections are kept. To be shared in an `Arc`.
+pub struct Caller {
+    session: Session,
+}
+
+/// One request.
+#[derive(Debug)]
+pub struct Call<'a> {
+    /// Its method.
+    pub method: Method,
+    /// Where to; user and password in it are sent when the configuration has no credentials.
+    pub url: &'a Secret,
+    /// Headers beside the configured ones; they follow redirects to any host.
+    pub headers: Vec<(HeaderName, HeaderValue)>,
+    /// Its body.
+    pub body: Bytes,
+    /// Bytes of the answer's body that are read; the rest is left.
+    pub answer_limit: usize,
+    /// Most time for all of it.
+    pub timeout: Duration,
+}
+
+/// An answer, whatever its status.
+#[derive(Debug)]
+pub struct Reply {
+    /// The status.
+    pub status: u16,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The body as it came, cut at the limit.
+    pub body: Vec<u8>,
+}
+
+/// Why there is no answer. Its text names the server but neither path nor query: those of webhooks are secrets.
+#[derive(Debug)]
+pub struct CallError {
+    /// `http://host:port`, or empty when the URL is none.
+    pub server: String,
+    /// What went wrong.
+    pub reason: String,
+    /// Whether there was a connection: then the server may have got the request.
+    pub sent: bool,
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let colon = if self.server.is_empty() { "" } else { ": " };
+        write!(f, "{}{colon}{}", self.server, self.reason)
+    }
+}
+
+impl std::error::Error for CallError {}
+
+impl Caller {
+    /// A client for `config`. Settings and files that cannot be used fail the calls, not this: see [`Caller::check`].
+    pub fn new(config: &HttpConfig, user_agent: &str, clock: Arc<dyn Clock>) -> Self {
+        let common = Common { user_agent: crate::common::user_agent(user_agent), clock };
+        Self { session: Session::new(config, &common) }
+    }
+
+    /// Fails when the settings, or the files that they name, cannot be used now. Reads files.
+    pub fn check(&self) -> Result<(), ClientError> {
+        self.session.check()
+    }
+
+    /// Sends a request and reads the answer. Redirects are followed as by Go's client: 307 and 308 send the body again, the
+    /// others become a GET.
+    pub async fn call(&self, call: Call<'_>) -> Result<Reply, CallError> {
+        self.exchange(call, false).await.map(|(reply, _)| reply)
+    }
+
+    /// As [`Caller::call`], for a request that must not be repeated once the server has accepted it: a body that breaks off or
+    /// stalls is cut short and is no error. Also returns the configured credentials that were sent, which the body may repeat.
+    pub async fn deliver(&self, call: Call<'_>) -> Result<(Reply, Vec<Secret>), CallError> {
+        let (reply, credentials) = self.exchange(call, true).await?;
+        let values = credentials.iter().flat_map(|credentials| credentials.0.values());
+        Ok((reply, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
+    }
+
+    async fn exchange(
+        &self,
+        call: Call<'_>,
+        status_suffices: bool,
+    ) -> Result<(Reply, Option<Credentials>), CallError> {
+        let Call { method, url, headers, body, answer_limit, timeout } = call;
+        let url = Url::parse(url.expose()).map_err(|reason| CallError {
+            server: String::new(),
+            reason,
+            sent: false,
+        })?;
+        let posts = method == Method::POST;
+        let carrier = Carrier::default();
+        let is_sent =
+            || carrier.lock().as_ref().is_some_and(|connection| connection.connection_metadata().is_some());
+        let error = |url: &Url, reason: String| CallError { server: url.origin(), reason, sent: is_sent() };
+        let timed_out = || {
+            // An HTTP/2 connection outlives its requests: the retry must not go into one that may be dead.
+            if let Some(connection) = &*carrier.lock()
+                && let Some(connected) = &*connection.connection_metadata()
+            {
+                connected.poison();
+            }
+            error(&url, format!("no answer within {timeout:?}"))
+        };
+        let deadline = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
+        let ask = Ask { method, url: &url, headers: &headers, body, connection: Some(&carrier) };
+        let response = timeout_at(deadline, self.session.ask(ask)).await.map_err(|_| timed_out())?;
+        let response = response.map_err(|failed| match failed {
+            AskError::Client(failed) => error(&url, failed.to_string()),
+            AskError::Failed { url, reason } => error(&url, reason),
+        })?;
+        let (mut head, mut incoming) = response.into_parts();
+        let deadline = if status_suffices { deadline.min(Instant::now() + BODY_WAIT) } else { deadline };
+        let mut body = Vec::new();
+        while body.len() < answer_limit {
+            match timeout_at(deadline, incoming.frame()).await {
+                Ok(Some(Ok(frame))) => {
+                    let data = frame.into_data().unwrap_or_default();
+                    body.extend_from_slice(&data[..data.len().min(answer_limit - body.len())]);
+                }
+                Ok(None) => break,
+                _ if status_suffices => break,
+                // What was asked for is done, though the answer breaks off.
+                Ok(Some(Err(_))) if posts && head.status.is_success() => break,
+                Ok(Some(Err(failed))) => return Err(error(&url, chain(&failed))),
+                Err(_) => return Err(timed_out()),
+            }
+        }
+        Ok((Reply { status: head.status.as_u16(), headers: head.headers, body }, head.extensions.remove()))
+    }
+}

@@ -1,0 +1,42 @@
+//! The HTTP client for all outgoing requests: scrapes, service discovery, remote write, notifications, regions and the CLI.
+//!
+//! [`HttpClient`] fetches scrapes, [`Caller`] sends single requests, and [`api`] queries JSON and XML APIs. All of them use a
+//! `session` (credentials, redirects) over a `transport` (connections, `tls`, `proxy`). [`auth`] obtains credentials and signs
+//! requests. [`Secret`] and [`Redactor`] keep secrets out of logs and errors.
+//!
+//! Not here: YAML (`config`), and what a response means.
+
+pub mod api;
+pub mod auth;
+mod caller;
+mod client;
+mod common;
+mod config;
+mod error;
+mod no_proxy;
+mod proxy;
+mod redact;
+mod resolver;
+mod secret;
+mod session;
+mod socks;
+#[cfg(any(test, feature = "test_server"))]
+pub mod test_server;
+mod tls;
+mod transport;
+mod url;
+pub mod xml;
+
+pub use caller::{Call, CallError, Caller, Reply};
+pub use client::{Answer, BodyBudget, Fetch, FetchError, HttpClient, Shared};
+pub use common::{Common, chain, user_agent};
+pub use config::{Auth, HttpConfig, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
+pub use error::ClientError;
+pub use redact::{
+    MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,
+};
+pub use secret::{REDACTED, Secret, Source, redacted_address};
+pub use url::Url;
+
+/// The `User-Agent` of outgoing requests.
+pub const USER_AGENT: &str = concat!("isobar/", env!("CARGO_PKG_VERSION"));

@@ -1,0 +1,142 @@
+//! `no_proxy`: which hosts are reached without the proxy.
+//!
+//! Source: Go's `golang.org/x/net/http/httpproxy`.
+
+use std::net::IpAddr;
+
+/// Hosts that are reached directly.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Exempt {
+    all: bool,
+    /// `localhost` and loopback addresses, whatever the list says.
+    loopback: bool,
+    networks: Vec<(IpAddr, u8)>,
+    addresses: Vec<(IpAddr, Option<String>)>,
+    names: Vec<Name>,
+}
+
+/// A name of the list and what it stands for.
+#[derive(Clone, Debug, PartialEq)]
+struct Name {
+    /// With a dot in front.
+    suffix: String,
+    /// The host of that name too, not only those below it.
+    itself: bool,
+    /// As written: a port that is none matches none.
+    port: Option<String>,
+}
+
+impl Exempt {
+    /// Reads a list of names, `.suffixes`, addresses, networks and `*`; names and addresses may have a port.
+    pub(crate) fn parse(text: &str, loopback: bool) -> Self {
+        let mut exempt = Self { loopback, ..Self::default() };
+        for entry in text.split(',').map(|e| e.trim().to_ascii_lowercase()).filter(|e| !e.is_empty()) {
+            if entry == "*" {
+                return Self { all: true, ..exempt };
+            }
+            if let Some(network) = network(&entry) {
+                exempt.networks.push(network);
+                continue;
+            }
+            let (host, port) = match host_and_port(&entry) {
+                Some((host, port)) => (host, Some(port.to_owned())),
+                None => (entry.as_str(), None),
+            };
+            if let Ok(ip) = host.parse::<IpAddr>() {
+                exempt.addresses.push((ip.to_canonical(), port));
+            } else if !host.is_empty() {
+                let host = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
+                let itself = !host.starts_with('.');
+                let suffix = if itself { format!(".{host}") } else { host.to_owned() };
+                exempt.names.push(Name { suffix, itself, port });
+            }
+        }
+        exempt
+    }
+
+    /// Whether `host` (in lower case, without brackets) is reached directly at `port`.
+    pub(crate) fn matches(&self, host: &str, port: u16) -> bool {
+        let port_fits = |wanted: &Option<String>| wanted.as_ref().is_none_or(|p| *p == port.to_string());
+        if self.all {
+            return true;
+        }
+        if let Ok(ip) = host.parse::<IpAddr>() {
+            let ip = ip.to_canonical();
+            return (self.loopback && ip.is_loopback())
+                || self.networks.iter().any(|(network, bits)| same_network(ip, *network, *bits))
+                || self.addresses.iter().any(|(wanted, port)| *wanted == ip && port_fits(port));
+        }
+        (self.loopback && host == "localhost")
+            || self.names.iter().any(|name| {
+                let below = host.ends_with(&name.suffix);
+                (below || (name.itself && host == &name.suffix[1..])) && port_fits(&name.port)
+            })
+    }
+}
+
+/// `10.0.0.0/8`, when the number of bits is possible.
+fn network(text: &str) -> Option<(IpAddr, u8)> {
+    let (ip, bits) = text.split_once('/')?;
+    let (ip, bits) = (ip.parse::<IpAddr>().ok()?, bits.parse::<u8>().ok()?);
+    (bits <= if ip.is_ipv4() { 32 } else { 128 }).then_some((ip, bits))
+}
+
+/// `host:port` and `[address]:port`; an address of version 6 without brackets has no port.
+fn host_and_port(text: &str) -> Option<(&str, &str)> {
+    if let Some(rest) = text.strip_prefix('[') {
+        return rest.split_once("]:");
+    }
+    text.split_once(':').filter(|(_, port)| !port.contains(':'))
+}
+
+fn same_network(a: IpAddr, b: IpAddr, bits: u8) -> bool {
+    let number = |ip| match ip {
+        IpAddr::V4(ip) => (u128::from(u32::from(ip)) << 96, 32),
+        IpAddr::V6(ip) => (u128::from(ip), 128),
+    };
+    let ((a, width), (b, other)) = (number(a), number(b));
+    let bits = u32::from(bits).min(width);
+    width == other && (bits == 0 || (a ^ b) >> (128 - bits) == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_match_as_in_go() {
+        for (list, host, want) in [
+            ("", "a.org", false),
+            ("*", "a.org", true),
+            ("x, *", "10.0.0.1", true),
+            ("a.org", "a.org", true),
+            ("a.org", "x.a.org", true),
+            ("a.org", "xa.org", false),
+            (".a.org", "a.org", false),
+            ("*.a.org", "x.a.org", true),
+            ("*.a.org", "a.org", false),
+            ("A.org:9090, b", "a.org", true),
+            ("a.org:80", "a.org", false),
+            ("a.org:x", "a.org", false),
+            ("10.0.0.0/8", "10.1.2.3", true),
+            ("10.0.0.0/8", "11.1.2.3", false),
+            ("10.1.2.3", "10.1.2.3", true),
+            ("10.1.2.3:9090", "10.1.2.3", true),
+            ("10.1.2.3:80", "10.1.2.3", false),
+            ("[fd00::1]:9090", "fd00::1", true),
+            ("[fd00::1]:80", "fd00::1", false),
+            ("fd00::1", "fd00::1", true),
+            ("::/0", "10.1.2.3", false),
+            (":9090", "a.org", false),
+            ("x", "localhost", false),
+            ("x", "127.0.0.1", false),
+            ("127.0.0.1:9090", "127.0.0.1", true),
+        ] {
+            assert_eq!(Exempt::parse(list, false).matches(host, 9090), want, "{list} {host}");
+        }
+        for host in ["localhost", "127.0.0.1", "127.9.9.9", "::1"] {
+            assert!(Exempt::parse("x", true).matches(host, 80), "{host}");
+        }
+        assert!(!Exempt::parse("x", true).matches("10.0.0.1", 80));
+    }
+}

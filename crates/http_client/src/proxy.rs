@@ -1,0 +1,331 @@
+//! Connections, directly or through a proxy: absolute requests for plain targets, CONNECT for TLS targets, SOCKS 5 for both.
+
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::header::{HeaderName, PROXY_AUTHORIZATION};
+use http::{HeaderMap, HeaderValue, Uri};
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio_rustls::TlsConnector;
+use tower::Service;
+
+use crate::config::{HttpConfig, ProxyConfig};
+use crate::error::ClientError;
+use crate::no_proxy::Exempt;
+use crate::resolver::Resolver;
+use crate::socks;
+use crate::url::Url;
+
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// TLS over [`Connector`].
+pub(crate) type HttpsConnector = hyper_rustls::HttpsConnector<Connector>;
+
+/// The most bytes of a proxy's answer to CONNECT.
+const MAX_CONNECT_ANSWER: usize = 16 << 10;
+
+/// The time to connect, shared by the addresses of a name: one that drops packets must not use up a request's time.
+const CONNECT: Duration = Duration::from_secs(30);
+/// Idle time before the first TCP keepalive probe, and between probes, as in Go.
+const KEEPALIVE: Duration = Duration::from_secs(15);
+/// A connection is closed when data or probes stay unacknowledged for this long; the kernel would retransmit for 15 minutes.
+const UNACKNOWLEDGED: Duration = Duration::from_secs(90);
+
+/// The connector of a client.
+pub(crate) fn connector(
+    config: &HttpConfig,
+    proxy: Option<Proxy>,
+    tls: ClientConfig,
+) -> Result<HttpsConnector, ClientError> {
+    let mut http = HttpConnector::new_with_resolver(Resolver::new(config.any_address));
+    http.enforce_http(false);
+    http.set_nodelay(true);
+    http.set_connect_timeout(Some(CONNECT));
+    http.set_keepalive(Some(KEEPALIVE));
+    http.set_keepalive_interval(Some(KEEPALIVE));
+    http.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    let server_name = match config.tls.server_name.as_str() {
+        "" => None,
+        name => Some(
+            ServerName::try_from(name.to_owned())
+                .map_err(|_| ClientError::Tls(format!("server_name {name:?} is not a valid name")))?,
+        ),
+    };
+    let connector = Connector { http, proxy, tls: Arc::new(tls.clone()), server_name: server_name.clone() };
+    let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
+    let builder = match server_name {
+        None => builder,
+        Some(name) => builder.with_server_name_resolver(FixedServerNameResolver::new(name)),
+    };
+    Ok(match config.enable_http2 {
+        true => builder.enable_all_versions().wrap_connector(connector),
+        false => builder.enable_http1().wrap_connector(connector),
+    })
+}
+
+/// Proxies, checked: which requests go through which.
+#[derive(Clone)]
+pub(crate) struct Proxy {
+    http: Option<Server>,
+    https: Option<Server>,
+    connect_headers: HeaderMap,
+    exempt: Exempt,
+}
+
+/// One proxy.
+#[derive(Clone)]
+struct Server {
+    kind: Kind,
+    url: Url,
+    authorization: Option<HeaderValue>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Http,
+    /// The same over TLS.
+    Https,
+    Socks,
+}
+
+impl Server {
+    fn new(text: &str) -> Result<Self, ClientError> {
+        // As in the environment, a proxy may be given as `host:port`.
+        let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
+        let kind = match scheme.to_ascii_lowercase().as_str() {
+            "http" => Kind::Http,
+            "https" => Kind::Https,
+            "socks5" | "socks5h" => Kind::Socks,
+            _ => {
+                return Err(ClientError::Proxy(
+                    "its scheme must be one of http, https, socks5 and socks5h".into(),
+                ));
+            }
+        };
+        let parse = |rest: &str| {
+            let scheme = if kind == Kind::Https { "https" } else { "http" };
+            Url::parse(&format!("{scheme}://{rest}")).map_err(ClientError::Proxy)
+        };
+        let mut url = parse(rest)?;
+        if kind == Kind::Socks && url.uri().port().is_none() {
+            let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+            url = parse(&format!("{}:1080", &rest[..end]))?;
+        }
+        let authorization = match url.user_info() {
+            None => None,
+            Some(user) => Some(crate::common::header_value(
+                "Proxy-Authorization",
+                &format!("Basic {}", STANDARD.encode(user)),
+            )?),
+        };
+        Ok(Self { kind, url, authorization })
+    }
+}
+
+impl Proxy {
+    pub(crate) fn new(config: &ProxyConfig) -> Result<Self, ClientError> {
+        let server = |url: &Option<crate::secret::Secret>| {
+            url.as_ref().map(|url| Server::new(url.expose())).transpose()
+        };
+        let mut connect_headers = HeaderMap::new();
+        for (name, values) in &config.connect_headers {
+            let header =
+                HeaderName::try_from(name.as_str()).map_err(|_| ClientError::Header(name.clone()))?;
+            for value in values {
+                connect_headers.append(header.clone(), crate::common::header_value(name, value.expose())?);
+            }
+        }
+        Ok(Self {
+            http: server(&config.http)?,
+            https: server(&config.https)?,
+            connect_headers,
+            // Go's rules for lists exempt loopback hosts, and those for a `proxy_url` alone do not.
+            exempt: Exempt::parse(&config.no_proxy, config.of_environment || !config.no_proxy.is_empty()),
+        })
+    }
+
+    /// Adds what the proxy itself wants to know of a request that it forwards.
+    pub(crate) fn add_headers(&self, url: &Url, headers: &mut HeaderMap) {
+        let server = self.server_for(url).filter(|server| !url.is_https() && server.kind != Kind::Socks);
+        if let Some(value) = server.and_then(|server| server.authorization.as_ref()) {
+            headers.insert(PROXY_AUTHORIZATION, value.clone());
+        }
+    }
+
+    /// The proxy for `url`, unless it is reached directly.
+    fn server_for(&self, url: &Url) -> Option<&Server> {
+        let server = if url.is_https() { &self.https } else { &self.http };
+        server.as_ref().filter(|_| !self.exempt.matches(&url.host(), url.port()))
+    }
+}
+
+/// Makes connections.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    http: HttpConnector<Resolver>,
+    proxy: Option<Proxy>,
+    /// For proxies that are reached over TLS.
+    tls: Arc<ClientConfig>,
+    server_name: Option<ServerName<'static>>,
+}
+
+impl Service<Uri> for Connector {
+    type Response = Stream;
+    type Error = BoxError;
+    type Future = Pin<Box<dyn Future<Output = Result<Stream, BoxError>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        self.http.poll_ready(context).map_err(Into::into)
+    }
+
+    fn call(&mut self, target: Uri) -> Self::Future {
+        // The clone that is left behind becomes ready again; the one that was polled is used.
+        let fresh = self.clone();
+        let Self { mut http, proxy, tls, server_name } = std::mem::replace(self, fresh);
+        Box::pin(async move {
+            let url = Url::parse(&target.to_string())?;
+            let through = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.server_for(&url)?)));
+            let Some((proxy, server)) = through else {
+                return Ok(Stream::new(Box::new(http.call(target).await?.into_inner()), false));
+            };
+            let failed = |e: &dyn std::error::Error| format!("proxyconnect tcp: {}", crate::common::chain(e));
+            let io = http.call(server.url.uri()).await.map_err(|e| failed(&e))?.into_inner();
+            let mut io: Box<dyn Socket> = match server.kind {
+                Kind::Https => {
+                    let name = match server_name {
+                        Some(name) => name,
+                        None => ServerName::try_from(server.url.host())?,
+                    };
+                    Box::new(TlsConnector::from(tls).connect(name, io).await.map_err(|e| failed(&e))?)
+                }
+                Kind::Http | Kind::Socks => Box::new(io),
+            };
+            if server.kind == Kind::Socks {
+                socks::connect(&mut io, &url, server.url.user_info()).await?;
+                return Ok(Stream::new(io, false));
+            }
+            if url.is_https() {
+                tunnel(&mut io, &url, server, &proxy.connect_headers).await?;
+                return Ok(Stream::new(io, false));
+            }
+            Ok(Stream::new(io, true))
+        })
+    }
+}
+
+/// Asks the proxy at the other end of `io` for a tunnel to `url`.
+async fn tunnel(
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    url: &Url,
+    server: &Server,
+    headers: &HeaderMap,
+) -> Result<(), BoxError> {
+    let host = url.host();
+    let bracketed = if host.contains(':') { format!("[{host}]") } else { host };
+    let target = format!("{bracketed}:{}", url.port());
+    let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n").into_bytes();
+    let own = server.authorization.iter().map(|value| (&PROXY_AUTHORIZATION, value));
+    for (name, value) in own.chain(headers) {
+        request.extend_from_slice(name.as_str().as_bytes());
+        request.extend_from_slice(b": ");
+        request.extend_from_slice(value.as_bytes());
+        request.extend_from_slice(b"\r\n");
+    }
+    request.extend_from_slice(b"\r\n");
+    io.write_all(&request).await?;
+
+    let mut answer = Vec::new();
+    while !answer.ends_with(b"\r\n\r\n") {
+        // Byte by byte: what follows the head belongs to the tunnel.
+        answer.push(io.read_u8().await?);
+        if answer.len() > MAX_CONNECT_ANSWER {
+            return Err("the proxy's answer to CONNECT is too long".into());
+        }
+    }
+    let head = String::from_utf8_lossy(&answer);
+    let status = head.lines().next().unwrap_or("").to_owned();
+    match status.split(' ').nth(1) {
+        Some(code) if code.starts_with('2') => Ok(()),
+        _ => {
+            Err(format!("proxy refused to connect: {}", status.chars().take(200).collect::<String>()).into())
+        }
+    }
+}
+
+/// What connections go over: TCP, or TLS to a proxy.
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+/// Whether a connection has answered a request before.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Kept(Arc<AtomicBool>);
+
+impl Kept {
+    pub(crate) fn note_answer(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_answered(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// A connection that knows whether requests on it must name the whole URL.
+pub(crate) struct Stream {
+    io: TokioIo<Box<dyn Socket>>,
+    proxied: bool,
+    kept: Kept,
+}
+
+impl Stream {
+    fn new(io: Box<dyn Socket>, proxied: bool) -> Self {
+        Self { io: TokioIo::new(io), proxied, kept: Kept::default() }
+    }
+}
+
+impl Connection for Stream {
+    fn connected(&self) -> Connected {
+        Connected::new().proxy(self.proxied).extra(self.kept.clone())
+    }
+}
+
+impl Read for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_read(context, buffer)
+    }
+}
+
+impl Write for Stream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(context, data)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,102 @@
+//! Values that must never be shown: passwords, tokens, keys.
+//!
+//! [`Secret`] prints as `<secret>` everywhere; the value leaves it only by [`Secret::expose`], which the HTTP client
+//! calls where it builds a request.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::redact::redact_urls;
+
+/// What stands for a secret wherever one would be shown; upstream's word.
+pub const REDACTED: &str = "<secret>";
+
+/// The address of a target without its user and password, which people take over from URLs.
+pub fn redacted_address(address: &str) -> Cow<'_, str> {
+    match address.rsplit_once('@') {
+        Some((_, host)) if !address.contains("://") => Cow::Owned(format!("xxxxx@{host}")),
+        _ => redact_urls(address),
+    }
+}
+
+/// A text that is never shown: `Debug`, `Display` and serialisation give `<secret>`, or nothing when it is empty.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Secret(String);
+
+impl Secret {
+    /// Takes `value` in.
+    pub fn new(value: impl Into<String>) -> Self {
+        Self(value.into())
+    }
+
+    /// The value itself, for the one place that sends it.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// Whether there is no value.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Display for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.0.is_empty() { "" } else { REDACTED })
+    }
+}
+
+impl Serialize for Secret {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(if self.0.is_empty() { "" } else { REDACTED })
+    }
+}
+
+impl<'de> Deserialize<'de> for Secret {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer).map(Self)
+    }
+}
+
+/// Where a secret (or another text) comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// It stands in the configuration.
+    Inline(Secret),
+    /// It is the content of a file, without white space around it, read again for each use.
+    File(PathBuf),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_is_never_shown() {
+        let secret = Secret::new("canary");
+        let shown = format!(
+            "{secret} {secret:?} {:?} {}",
+            Source::Inline(secret.clone()),
+            serde_json::to_string(&secret).unwrap()
+        );
+        assert!(!shown.contains("canary"), "{shown}");
+        assert!(shown.contains(REDACTED));
+        assert_eq!(secret.expose(), "canary");
+        assert_eq!(format!("{}", Secret::default()), "");
+    }
+
+    #[test]
+    fn addresses_lose_users_and_passwords() {
+        assert_eq!(redacted_address("u:p@h:1"), "xxxxx@h:1");
+        assert_eq!(redacted_address("https://u:p@h:1"), "https://u:xxxxx@h:1");
+    }
+}

@@ -1,0 +1,67 @@
+//! The configuration of one region.
+
+use std::time::Duration;
+
+use http_client::{HttpConfig, Secret};
+
+/// What answers for a region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreKind {
+    /// A cluster like this one.
+    Isobar,
+    /// A node of Isobar with regions of its own.
+    Federation,
+    /// Prometheus, or what has its remote read.
+    Prometheus,
+    /// Mimir: the same, and it has tenants.
+    Mimir,
+    /// Thanos's querier, which has no remote read.
+    Thanos,
+    /// VictoriaMetrics, which has none either.
+    VictoriaMetrics,
+}
+
+impl StoreKind {
+    /// Each kind with its name in the configuration.
+    pub const NAMES: [(&'static str, Self); 6] = [
+        ("isobar", Self::Isobar),
+        ("federation", Self::Federation),
+        ("prometheus", Self::Prometheus),
+        ("mimir", Self::Mimir),
+        ("thanos", Self::Thanos),
+        ("victoriametrics", Self::VictoriaMetrics),
+    ];
+
+    /// As the configuration writes it.
+    pub fn name(self) -> &'static str {
+        Self::NAMES.iter().find(|(_, kind)| *kind == self).map_or("", |(name, _)| name)
+    }
+
+    /// Whether it evaluates fragments.
+    pub fn is_isobar(self) -> bool {
+        matches!(self, Self::Isobar | Self::Federation)
+    }
+}
+
+/// A region, and how it is reached.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RegionConfig {
+    /// Its name.
+    pub name: String,
+    /// What answers there.
+    pub kind: StoreKind,
+    /// URLs of its nodes, of which one is asked and the others when that does not answer.
+    pub endpoints: Vec<Secret>,
+    /// How to connect and authenticate.
+    pub http: HttpConfig,
+    /// The longest time for an answer.
+    pub timeout: Duration,
+    /// Whether an answer without it is an error.
+    pub required: bool,
+    /// The value of the region label that its series get; none leaves them as they come.
+    pub label: Option<String>,
+    /// How long an endpoint may be silent before it is probed, and how long the probe may take before the next one is asked too.
+    pub hedge_after: Duration,
+    /// For how long a digest of its labels may spare it a question; zero = never.
+    pub digest_max_age: Duration,
+}

@@ -1,0 +1,381 @@
+//! The way to one region: a deadline over all its endpoints, hedging, and a circuit breaker.
+//!
+//! A request that takes long may just be large. So neither hedging nor the breaker goes by requests: both ask the endpoint a
+//! question that costs it nothing, and act when that has no answer either.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use http::{HeaderName, HeaderValue, Method};
+use http_client::{Call, Caller, Redactor, Reply, Secret};
+use model::seam::{BoxFuture, Clock};
+use model::{Code, Failure, TenantId};
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::config::{RegionConfig, StoreKind};
+use super::identity::{Identities, Identity};
+use super::metrics::Figures;
+use super::tenancy::Tenancy;
+use crate::{LinkStatus, LocalCluster, RegionLink, RegionTransport, Warnings, headers};
+
+/// Where a node answers for its region.
+const PATH: &str = "/api/v1/region";
+/// How long a probe may take, unless the region's timeout is shorter.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Between two probes while the breaker is open.
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+/// Between two checks of which cluster the endpoints belong to: at first, and at most.
+const IDENTIFY_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+
+/// What the links of a frontend share.
+#[derive(Clone)]
+pub(super) struct Common {
+    pub(super) local: LocalCluster,
+    pub(super) tenancy: Tenancy,
+    pub(super) identities: Identities,
+    pub(super) max_answer: usize,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+/// The way to one region.
+pub(super) struct Link {
+    this: Weak<Self>,
+    config: RegionConfig,
+    caller: Caller,
+    pub(super) common: Common,
+    pub(super) redactor: Redactor,
+    identity: Arc<Identity>,
+    /// Set once the first request has checked the endpoints that were still unknown.
+    identified: OnceCell<()>,
+    figures: Figures,
+    /// Which endpoint answered last.
+    last: AtomicUsize,
+    /// Whether a task probes the endpoints until one answers.
+    watched: AtomicBool,
+    /// Why requests fail at once, while the breaker is open.
+    open: Mutex<Option<String>>,
+}
+
+/// A question, for whichever endpoint answers.
+#[derive(Default)]
+pub(super) struct Question<'a> {
+    pub(super) method: Method,
+    /// After the endpoint's own path.
+    pub(super) path: &'a str,
+    pub(super) headers: Vec<(HeaderName, HeaderValue)>,
+    pub(super) body: bytes::Bytes,
+    /// Whether a store may lack the path: then 404 is [`Code::NotFound`], and no sign that the region is away.
+    pub(super) optional: bool,
+    /// Gets those that a federation passes on.
+    pub(super) warnings: Option<&'a Warnings>,
+}
+
+fn unavailable(why: impl Into<String>) -> Failure {
+    Failure::new(Code::Unavailable, why.into())
+}
+
+fn silent_for(time: Duration) -> String {
+    format!(
+        "no answer within {}",
+        model::time::format_duration(i64::try_from(time.as_millis()).unwrap_or(i64::MAX))
+    )
+}
+
+impl Link {
+    /// Must be called inside a runtime.
+    pub(super) fn new(config: &RegionConfig, common: &Common, figures: Figures) -> Arc<Self> {
+        let caller = Caller::new(&config.http, http_client::USER_AGENT, Arc::clone(&common.clock));
+        if let Err(error) = caller.check() {
+            tracing::error!(region = %config.name, %error, "this region cannot be asked until that is mended");
+        }
+        let link = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            config: config.clone(),
+            caller,
+            common: common.clone(),
+            redactor: Redactor::new(config.endpoints.iter().map(Secret::expose), &config.http),
+            identity: Identity::new(config, &common.identities),
+            identified: OnceCell::new(),
+            figures,
+            last: AtomicUsize::new(0),
+            watched: AtomicBool::new(false),
+            open: Mutex::new(None),
+        });
+        if config.kind.is_isobar() {
+            tokio::spawn(Self::keep_identifying(Arc::downgrade(&link)));
+        }
+        link
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.config.name
+    }
+
+    /// What an answer that is no success says.
+    fn refusal(&self, Reply { status, body, .. }: &Reply) -> Failure {
+        let text = String::from_utf8_lossy(body);
+        let text = self.redactor.redact(model::text::beginning(text.trim(), 500));
+        match status {
+            400 => Failure::new(Code::Invalid, text),
+            422 => Failure::new(Code::Execution, text),
+            _ => unavailable(format!("HTTP status {status}: {text}")),
+        }
+    }
+
+    /// Probes `endpoints` for their cluster. One that fails stays as it was known.
+    async fn identify(&self, endpoints: impl IntoIterator<Item = usize>) {
+        futures::future::join_all(
+            endpoints.into_iter().map(|at| self.probe(at, &self.common.tenancy.default)),
+        )
+        .await;
+    }
+
+    /// Checks all endpoints from time to time: requests go to only one until that fails.
+    async fn keep_identifying(this: Weak<Self>) {
+        let (mut pause, mut logged) = (IDENTIFY_PAUSE.0, None);
+        while let Some(link) = this.upgrade() {
+            link.identify(0..link.config.endpoints.len()).await;
+            let error = link.identity.check().err();
+            if let Some(error) = error.as_ref().filter(|_| error != logged) {
+                tracing::error!(region = %link.config.name, %error, "a region is misconfigured: queries about it fail");
+            }
+            logged = error;
+            drop(link);
+            sleep(pause).await;
+            pause = (pause * 2).min(IDENTIFY_PAUSE.1);
+        }
+    }
+
+    /// The response of [`Link::hedged`], if the endpoints are what the configuration says.
+    async fn checked(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+        let first = self.identified.get_or_init(async || {
+            if self.config.kind.is_isobar() && self.config.endpoints.len() > 1 {
+                // A slower endpoint is checked when it responds.
+                let limit = self.config.hedge_after.min(self.config.timeout / 2);
+                let _ = timeout(limit, self.identify(self.identity.unknown())).await;
+            }
+        });
+        let (answer, &()) = tokio::join!(self.hedged(tenant, question), first);
+        self.identity.check().map_err(unavailable)?;
+        answer
+    }
+
+    /// The first answer of any endpoint, within the region's timeout.
+    pub(super) async fn ask(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+        let limit = self.config.timeout;
+        self.common.tenancy.check(&self.config, tenant).map_err(unavailable)?;
+        self.figures.requests.inc();
+        let open = self.open.lock().clone();
+        let answer = match open {
+            Some(why) => Err(unavailable(why)),
+            None => timeout(limit, self.checked(tenant, question))
+                .await
+                .unwrap_or_else(|_| Err(unavailable(silent_for(limit)))),
+        };
+        if answer.as_ref().is_err_and(|failure| failure.code == Code::Unavailable) {
+            self.figures.failures.inc();
+            self.watch();
+        }
+        answer
+    }
+
+    /// Asks the endpoint that answered last, and the next one whenever one fails or the newest is silent.
+    async fn hedged(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+        let (first, count) = (self.last.load(Ordering::Relaxed), self.config.endpoints.len());
+        let mut unasked = (0..count).map(|turn| (first + turn) % count);
+        let (mut calls, mut why) = (FuturesUnordered::new(), Vec::new());
+        loop {
+            let newest = unasked.next();
+            calls.extend(newest.map(|at| async move { (at, self.call(at, tenant, question).await) }));
+            tokio::select! {
+                ended = calls.next() => match ended {
+                    None => return Err(unavailable(why.join("; "))),
+                    Some((_, Err(failure))) if failure.code == Code::Unavailable => why.push(failure.message),
+                    Some((at, answer)) => {
+                        self.last.store(at, Ordering::Relaxed);
+                        return answer;
+                    }
+                },
+                () = self.falls_silent(newest.unwrap_or(first)), if newest.is_some() => match unasked.len() {
+                    // Whoever asks may give up before the deadline: later questions are to know all the same.
+                    0 => self.watch(),
+                    _ => drop(self.figures.hedges.inc()),
+                },
+            }
+        }
+    }
+
+    async fn falls_silent(&self, at: usize) {
+        sleep(self.config.hedge_after).await;
+        while let Ok(Ok(())) = timeout(self.config.hedge_after, self.lives(at)).await {
+            sleep(self.config.hedge_after).await;
+        }
+    }
+
+    /// Probes all endpoints until one answers; while none has, the breaker is open.
+    fn watch(&self) {
+        if self.watched.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let this = Weak::clone(&self.this);
+        tokio::spawn(async move {
+            while let Some(link) = this.upgrade() {
+                let probes = (0..link.config.endpoints.len()).map(|at| Box::pin(link.lives(at)));
+                let why = futures::future::select_ok(probes).await.err().map(|failure| failure.message);
+                let region = &link.config.name;
+                match (std::mem::replace(&mut *link.open.lock(), why.clone()), &why) {
+                    (None, Some(why)) => {
+                        tracing::warn!(%region, %why, "a region is away: questions about it fail at once")
+                    }
+                    (Some(_), None) => tracing::info!(%region, "a region is back"),
+                    _ => {}
+                }
+                if why.is_none() {
+                    return link.watched.store(false, Ordering::Release);
+                }
+                drop(link);
+                sleep(PROBE_PAUSE).await;
+            }
+        });
+    }
+
+    /// Whether an endpoint answers at all: what it refuses to one tenant it may give to another.
+    async fn lives(&self, at: usize) -> Result<(), Failure> {
+        match self.probe(at, &self.common.tenancy.default).await? {
+            reply @ Reply { status: 502..=504, .. } => Err(self.refusal(&reply)),
+            _ => Ok(()),
+        }
+    }
+
+    async fn probe(&self, at: usize, tenant: &TenantId) -> Result<Reply, Failure> {
+        let path = if self.config.kind.is_isobar() { PATH } else { "/api/v1/status/buildinfo" };
+        let (question, limit) =
+            (Question { path, ..Question::default() }, self.config.timeout.min(PROBE_TIMEOUT));
+        timeout(limit, self.send(at, tenant, &question)).await.map_err(|_| unavailable(silent_for(limit)))?
+    }
+
+    async fn call(&self, at: usize, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+        self.figures.sent.inc_by(question.body.len() as u64);
+        let reply = self.send(at, tenant, question).await?;
+        let most = self.common.max_answer;
+        self.figures.received.inc_by(reply.body.len() as u64);
+        match reply.status {
+            200 if reply.body.len() < most => {
+                if let Some(warnings) = question.warnings {
+                    let all = reply.headers.get_all(headers::WARNING);
+                    all.iter().for_each(|text| warnings.add(&String::from_utf8_lossy(text.as_bytes())));
+                }
+                Ok(reply.body)
+            }
+            200 => Err(Failure::new(Code::TooMany, format!("an answer of more than {most} bytes"))),
+            404 => {
+                let code = if question.optional { Code::NotFound } else { Code::Unavailable };
+                Err(Failure::new(code, format!("nothing answers at {}: HTTP status 404", question.path)))
+            }
+            _ => Err(self.refusal(&reply)),
+        }
+    }
+
+    async fn send(&self, at: usize, tenant: &TenantId, question: &Question<'_>) -> Result<Reply, Failure> {
+        let mut headers = question.headers.clone();
+        headers.extend(self.common.tenancy.headers(&self.config, tenant));
+        headers
+            .push((HeaderName::from_static(headers::FRONTEND), (self.common.local.id)().unwrap_or(0).into()));
+        // A node of Isobar may itself ask several regions: it is told which is meant.
+        let scope = match self.config.kind {
+            StoreKind::Isobar => format!("own=true&region={}", golang::query_escape(&self.config.name)),
+            StoreKind::Federation => "nested=true".to_owned(),
+            _ => String::new(),
+        };
+        let [(base, configured), (path, asked)] = [self.config.endpoints[at].expose(), question.path]
+            .map(|url| url.split_once('?').unwrap_or((url, "")));
+        let query: Vec<&str> =
+            [configured, asked, &scope].into_iter().filter(|part| !part.is_empty()).collect();
+        let mark = if query.is_empty() { "" } else { "?" };
+        let call = Call {
+            method: question.method.clone(),
+            url: &Secret::new(format!("{}{path}{mark}{}", base.trim_end_matches('/'), query.join("&"))),
+            headers,
+            body: question.body.clone(),
+            answer_limit: self.common.max_answer,
+            // Callers end it sooner, and say so in their words.
+            timeout: self.config.timeout + PROBE_TIMEOUT,
+        };
+        let reply = self.caller.call(call).await;
+        let reply = reply.map_err(|error| unavailable(self.redactor.redact(&error.to_string())))?;
+        if reply.status == 200 && self.config.kind.is_isobar() {
+            self.identity.note(at, &reply.headers);
+        }
+        Ok(reply)
+    }
+}
+
+impl RegionTransport for Link {
+    fn ask<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        request: Vec<u8>,
+        warnings: &'a Warnings,
+    ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
+        let (body, warnings) = (request.into(), Some(warnings));
+        let question = Question { method: Method::POST, path: PATH, body, warnings, ..Question::default() };
+        Box::pin(async move { self.ask(tenant, &question).await })
+    }
+}
+
+impl RegionLink for Link {
+    fn get<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        path: &'a str,
+    ) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>> {
+        Box::pin(async move {
+            let optional = !self.config.kind.is_isobar();
+            match self.ask(tenant, &Question { path, optional, ..Question::default() }).await {
+                Err(failure) if failure.code == Code::NotFound => Ok(None),
+                // VictoriaMetrics's word for 404.
+                Err(failure) if optional && failure.message.contains("unsupported path requested") => {
+                    Ok(None)
+                }
+                answer => answer.map(Some),
+            }
+        })
+    }
+
+    fn cluster(&self) -> Option<u64> {
+        self.identity.cluster().filter(|_| self.identity.check().is_ok()).map(|(id, _)| id)
+    }
+
+    fn status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
+        let one = move |at: usize| async move {
+            let began = Instant::now();
+            let outcome = match self.probe(at, tenant).await {
+                Ok(Reply { status: 200, .. }) => Ok(began.elapsed()),
+                Ok(reply) => Err(self.refusal(&reply).message),
+                Err(failure) => Err(failure.message),
+            };
+            (http_client::redact_url(self.config.endpoints[at].expose()), outcome)
+        };
+        Box::pin(async move {
+            let mut endpoints = futures::future::join_all((0..self.config.endpoints.len()).map(one)).await;
+            if let Err(error) = self.identity.check() {
+                for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
+                    *outcome = Err(error.clone());
+                }
+            }
+            LinkStatus {
+                kind: self.config.kind.name(),
+                endpoints,
+                requests: self.figures.requests.get(),
+                failures: self.figures.failures.get(),
+                sent_bytes: self.figures.sent.get(),
+                received_bytes: self.figures.received.get(),
+            }
+        })
+    }
+}

@@ -1,0 +1,116 @@
+//! Queries over several regions (`isobar.federation`): what is built for each region.
+
+use std::sync::Arc;
+
+use model::seam::{Clock, ShardReader};
+use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
+
+use super::config::{RegionConfig, StoreKind};
+use super::foreign::{Foreign, Store};
+use super::identity::{Identities, Identity};
+use super::link::{Common, Link};
+use super::metrics::Metrics;
+use super::tenancy::Tenancy;
+use crate::{Digests, Federation, Frontend, LocalCluster, Region, RegionTransport};
+
+/// Bytes of an answer, where queries have no limit of memory.
+const MAX_ANSWER: usize = 1 << 30;
+
+/// The regions that queries of this node are about.
+pub struct Regions {
+    reader: Arc<Federation>,
+    /// With what they were made from: a reload that changes nothing keeps connections.
+    made: Mutex<Vec<(RegionConfig, Region)>>,
+    common: Common,
+    /// How series of other stores are evaluated here.
+    queries: crate::Config,
+    metrics: Metrics,
+}
+
+impl Regions {
+    /// None so far: queries are about this cluster, which `own` reads. An answer has at most the memory that one of `queries` may
+    /// use.
+    pub fn new(
+        own: Arc<dyn ShardReader>,
+        local: LocalCluster,
+        tenancy: Tenancy,
+        queries: &crate::Config,
+        clock: &Arc<dyn Clock>,
+        registry: &mut Registry,
+    ) -> Self {
+        let most = usize::try_from(queries.max_memory_bytes).unwrap_or(usize::MAX);
+        Self {
+            reader: Arc::new(Federation::of(own, local.clone())),
+            made: Mutex::default(),
+            common: Common {
+                local,
+                tenancy,
+                identities: Identities::default(),
+                max_answer: if most == 0 { MAX_ANSWER } else { most.min(MAX_ANSWER) },
+                clock: Arc::clone(clock),
+            },
+            // Only the asking frontend's own file names queries after a crash.
+            queries: crate::Config { active_file: None, ..queries.clone() },
+            metrics: Metrics::register(registry),
+        }
+    }
+
+    /// What queries read.
+    pub fn reader(&self) -> Arc<Federation> {
+        Arc::clone(&self.reader)
+    }
+
+    /// Has queries be about these regions from now on.
+    pub fn apply(&self, all: &[RegionConfig]) {
+        let mut made = self.made.lock();
+        if all.iter().eq(made.iter().map(|(config, _)| config)) {
+            return;
+        }
+        for (gone, _) in made.iter().filter(|(config, _)| !all.contains(config)) {
+            self.metrics.forget(&gone.name);
+            Identity::forget(&self.common.identities, &gone.name);
+        }
+        let region = |config: &RegionConfig| {
+            let known = made.iter().find(|(known, _)| known == config);
+            let region = known.map_or_else(|| self.region(config), |(_, region)| region.clone());
+            let alike =
+                all.iter().filter(|other| other.kind != StoreKind::Federation && other.label == config.label);
+            (config.clone(), Region { has_copies: !region.is_federation && alike.count() > 1, ..region })
+        };
+        *made = all.iter().map(region).collect();
+        self.reader.set(made.iter().map(|(_, region)| region.clone()).collect());
+    }
+
+    fn region(&self, config: &RegionConfig) -> Region {
+        let figures = self.metrics.of(&config.name);
+        let link = Link::new(config, &self.common, figures);
+        let store = Arc::new(Store::new(Arc::clone(&link), config.kind));
+        let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
+            true => Arc::clone(&link) as _,
+            false => Arc::new(self.foreign(Arc::clone(&store))),
+        };
+        let age = Some(config.digest_max_age).filter(|age| !age.is_zero());
+        Region {
+            name: config.name.clone(),
+            label: config.label.clone(),
+            has_copies: false,
+            is_federation: config.kind == StoreKind::Federation,
+            digests: age.map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.common.clock))),
+            required: config.required,
+            link,
+            transport,
+            raw: store,
+        }
+    }
+
+    fn foreign(&self, store: Arc<Store>) -> Foreign {
+        let reader = Arc::new(super::foreign::Reader { store: Arc::clone(&store) });
+        // The figures of the asking frontend count the query.
+        let clock = Arc::clone(&self.common.clock);
+        Foreign {
+            frontend: Frontend::new(reader, self.queries.clone(), clock, &mut Registry::default()),
+            store,
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Which tenants may query a region, and how it is told the tenant.
+
+use http::{HeaderName, HeaderValue};
+use http_client::Source;
+use model::TenantId;
+
+use super::config::{RegionConfig, StoreKind};
+
+/// Headers that name a tenant.
+const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
+
+/// The tenancy of this frontend.
+#[derive(Clone)]
+pub struct Tenancy {
+    /// Whether multi-tenancy is enabled.
+    pub is_enabled: bool,
+    /// The only tenant that may query a store without tenants.
+    pub default: TenantId,
+}
+
+/// The values of the tenant header in the region's `http_headers`.
+fn configured(region: &RegionConfig) -> Option<&Vec<Source>> {
+    let is_tenant = |name: &str| TENANT_HEADERS.iter().any(|header| name.eq_ignore_ascii_case(header));
+    region
+        .http
+        .headers
+        .iter()
+        .find(|(name, values)| is_tenant(name) && !values.is_empty())
+        .map(|(_, values)| values)
+}
+
+impl Tenancy {
+    /// Fails where `tenant` would get the series of another. An Isobar region without tenancy says so itself.
+    pub(super) fn check(&self, region: &RegionConfig, tenant: &TenantId) -> Result<(), String> {
+        match configured(region).map(Vec::as_slice) {
+            _ if *tenant == self.default => Ok(()),
+            Some([Source::Inline(name)]) if name.expose() == tenant.as_str() => Ok(()),
+            Some(_) => Err(format!(
+                "its http_headers name a tenant, and {tenant} is neither that nor the default tenant"
+            )),
+            None if region.kind.is_isobar() || region.kind == StoreKind::Mimir => Ok(()),
+            None => Err(format!("the store there has no tenants, and {tenant} is not the default tenant")),
+        }
+    }
+
+    /// The headers of a request for `tenant`.
+    pub(super) fn headers(&self, region: &RegionConfig, tenant: &TenantId) -> Vec<(HeaderName, HeaderValue)> {
+        let (is_configured, mut headers) = (configured(region).is_some(), Vec::new());
+        // Without tenancy here an Isobar region goes by its own default tenant. Mimir has none.
+        if !is_configured && (self.is_enabled || !region.kind.is_isobar()) {
+            // Names of tenants are printable ASCII.
+            let name = HeaderValue::from_str(tenant.as_str());
+            headers.extend(name.map(|name| (HeaderName::from_static(TENANT_HEADERS[0]), name)));
+        }
+        if *tenant == self.default {
+            let flag = HeaderName::from_static(crate::headers::DEFAULT_TENANT);
+            headers.push((flag, HeaderValue::from_static("true")));
+        }
+        headers
+    }
+}
