@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use golang::Decoder;
 use golang::yaml::{Kind, Node};
+use http_client::{Secret, Source};
 use model::time::parse_duration;
-
-use crate::secret::{Secret, Source};
 
 /// What all mappings of a file share.
 #[derive(Default)]

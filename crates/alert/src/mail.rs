@@ -90,7 +90,7 @@ async fn talk(email: &Email, tls: &Http, mail: &Mail) -> Result<AsyncSmtpConnect
 
 /// Says who we are by the first way that the server offers and for which there is a secret.
 async fn log_in(email: &Email, server: &mut AsyncSmtpConnection, hello: &ClientId) -> Result<(), Fault> {
-    let secret = |source: &Option<crate::Source>, what: &str| match source {
+    let secret = |source: &Option<http_client::Source>, what: &str| match source {
         None => Ok(None),
         Some(source) => {
             let read =

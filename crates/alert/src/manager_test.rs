@@ -191,7 +191,7 @@ async fn error_pages_do_not_reveal_secrets() {
         ("telegram_configs: [{bot_token: T0KEN, chat_id: 1}]", ""),
         ("opsgenie_configs: [{api_key: T0KEN}]", ""),
     ] {
-        let reply = Reply { credentials: vec![crate::Secret::new(credentials)], ..reply(400, page) };
+        let reply = Reply { credentials: vec![http_client::Secret::new(credentials)], ..reply(400, page) };
         let errors = requests(receiver, reply, 0, 5).await.1.concat();
         assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
     }

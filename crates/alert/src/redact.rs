@@ -5,10 +5,10 @@ use std::collections::HashSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use http_client::Source;
 
 use crate::config::Service;
 use crate::notify::{Request, truncated};
-use crate::secret::Source;
 
 const MASK: &str = "<secret>";
 /// So many bytes in a row of a secret are masked wherever they occur. Shorter secrets are masked only as whole words.
@@ -175,8 +175,9 @@ fn escape(text: &str) -> Option<(char, usize)> {
 
 #[cfg(test)]
 mod tests {
+    use http_client::Secret;
+
     use super::*;
-    use crate::secret::Secret;
 
     #[test]
     fn secrets_are_masked_however_they_are_repeated() {

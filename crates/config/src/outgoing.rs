@@ -121,7 +121,7 @@ pub(crate) fn headers(item: &mut Section<'_>) -> Vec<(String, Secret)> {
 }
 
 /// Who signs; `None` unless region and both keys stand there.
-pub(crate) fn sigv4(item: &mut Section<'_>) -> Option<alert::Sigv4> {
+pub(crate) fn sigv4(item: &mut Section<'_>) -> Option<http_client::Sigv4> {
     let mut sigv4 = item.section("sigv4")?;
     let (region, access_key) = (sigv4.text("region"), sigv4.text("access_key"));
     let secret_key = sigv4.secret("secret_key");
@@ -133,11 +133,11 @@ pub(crate) fn sigv4(item: &mut Section<'_>) -> Option<alert::Sigv4> {
     let service = sigv4.text("service_name").unwrap_or_else(|| "aps".into());
     let out = sigv4.finish();
     item.put("sigv4", out);
-    Some(alert::Sigv4 {
+    Some(http_client::Sigv4 {
         region: region?,
         service,
         access_key: access_key?,
-        secret_key: alert::Secret::new(secret_key?.expose()),
+        secret_key: http_client::Secret::new(secret_key?.expose()),
     })
 }
 

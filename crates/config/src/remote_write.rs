@@ -27,7 +27,7 @@ pub struct RemoteWrite {
     /// Further headers.
     pub headers: Vec<(String, Secret)>,
     /// Who signs the requests, if anybody does.
-    pub sigv4: Option<alert::Sigv4>,
+    pub sigv4: Option<http_client::Sigv4>,
     /// How long a request may take.
     pub timeout: Duration,
 }
@@ -141,7 +141,7 @@ fn metadata(item: &mut Section<'_>, settings: &mut Settings) {
 
 /// Who signs, and the client with what Azure wants; false for a way that is not there: then nothing is sent, since no receiver
 /// would take it.
-fn signer(item: &mut Section<'_>, mut http: HttpConfig) -> (Option<alert::Sigv4>, HttpConfig, bool) {
+fn signer(item: &mut Section<'_>, mut http: HttpConfig) -> (Option<http_client::Sigv4>, HttpConfig, bool) {
     let given: Vec<&str> = SIGNED.into_iter().filter(|key| item.has(key)).collect();
     let refuse = |item: &Section<'_>, key: &str, why: &str| {
         let message = format!("{}: {why}; nothing is sent to this receiver", item.path_of(key));

@@ -27,6 +27,7 @@ mod transport;
 mod url;
 pub mod xml;
 
+pub use auth::sigv4::Sigv4;
 pub use caller::{Call, CallError, Caller, Reply};
 pub use client::{Answer, BodyBudget, Fetch, FetchError, HttpClient, Shared};
 pub use common::{Common, chain, user_agent};

@@ -76,6 +76,18 @@ pub enum Source {
     File(PathBuf),
 }
 
+impl Source {
+    /// The value, of a file without white space around it. Blocks.
+    pub fn load(&self) -> Result<String, String> {
+        match self {
+            Self::Inline(secret) => Ok(secret.expose().to_owned()),
+            Self::File(path) => std::fs::read_to_string(path)
+                .map(|text| text.trim().to_owned())
+                .map_err(|error| format!("{}: {error}", path.display())),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

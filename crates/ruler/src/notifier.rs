@@ -431,8 +431,7 @@ async fn post(set: &Set, url: &str, alerts: &[Alert], now: i64) -> Result<u16, S
     let body = serde_json::to_string(&body).map_err(|error| error.to_string())?;
     let mut headers = vec![(CONTENT_TYPE, HeaderValue::from_static(JSON))];
     if let Some(by) = &set.config.sigv4 {
-        let signed =
-            by.headers(&alert::Call { method: "POST", url, media: JSON, body: body.as_bytes() }, now);
+        let signed = by.post_headers(url, JSON, body.as_bytes(), now);
         for (name, value) in signed {
             let mut value = HeaderValue::from_str(value.expose()).map_err(|error| error.to_string())?;
             value.set_sensitive(true);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use golang::yaml::Kind;
+use http_client::Source;
 
 use super::receiver::{
     IncidentIo, Jira, JiraText, Mattermost, MattermostAttachment, OldTeams, Payload, Pushover, RocketAction,
@@ -11,7 +12,6 @@ use super::receiver::{
 };
 use super::services::{Common, Global, items, webhook_url};
 use crate::fields::Fields;
-use crate::secret::Source;
 
 /// What these receivers take from `global`.
 pub(super) struct More {

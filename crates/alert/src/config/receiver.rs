@@ -5,9 +5,9 @@ use std::path::Path;
 
 use golang::Value;
 use golang::yaml::{Kind, Node};
+use http_client::Source;
 
 use crate::fields::Fields;
-use crate::secret::Source;
 
 /// How to reach a server: the `http_config` (or `tls_config`) in place, as YAML on one line. Who connects reads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -476,5 +476,5 @@ pub struct Sns {
     /// Whose.
     pub access_key: String,
     /// Signs requests.
-    pub secret_key: Option<crate::secret::Secret>,
+    pub secret_key: Option<http_client::Secret>,
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use http_client::{Secret, Source};
+
 use super::more::{self, More};
 use super::receiver::{
     Discord, Email, EmailThreading, Http, Integration, Opsgenie, PagerDuty, Payload, Receiver, Service,
     Slack, SlackAction, SlackField, Teams, Telegram, Texts, Webhook,
 };
 use crate::fields::Fields;
-use crate::secret::{Secret, Source};
 
 /// Where apps post.
 const SLACK_APP_URL: &str = "https://slack.com/api/chat.postMessage";

@@ -1,11 +1,11 @@
 //! incident.io: the webhook's JSON, version 1, to an alert source.
 
 use golang::Value;
+use http_client::Secret;
 
 use super::{MessageContext, Request};
 use crate::config::IncidentIo;
 use crate::data::TemplateData;
-use crate::secret::Secret;
 
 /// Bytes of an event.
 const MAX_EVENT: usize = 512 << 10;

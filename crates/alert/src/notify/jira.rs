@@ -120,7 +120,7 @@ impl Talk {
     fn request(&self, path: &str, method: &'static str, body: &Value) -> Result<Request, Verdict> {
         let body =
             if method == "GET" { String::new() } else { golang::to_json(body).map_err(Verdict::Failed)? };
-        let url = crate::secret::Secret::new(format!("{}/{path}", self.api));
+        let url = http_client::Secret::new(format!("{}/{path}", self.api));
         Ok(Request { method, url, body, ..self.create.clone() })
     }
 
@@ -156,7 +156,7 @@ impl Talk {
                     (false, false) => self.transitions.1.clone(),
                     _ => String::new(),
                 };
-                let url = crate::secret::Secret::new(format!("{}/issue/{key}", self.api));
+                let url = http_client::Secret::new(format!("{}/issue/{key}", self.api));
                 self.at = if transition.is_empty() { Step::Over } else { Step::Updated(key, transition) };
                 Ok(Some(Request { url, ..self.update.clone() }))
             }

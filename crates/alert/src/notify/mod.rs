@@ -27,10 +27,11 @@ use golang::Value;
 
 pub use email::Mail;
 
+use http_client::Secret;
+
 use crate::coding::hash;
 use crate::config::{Integration, Service};
 use crate::data::TemplateData;
-use crate::secret::Secret;
 use crate::templates::{Renderer, Texts};
 
 /// A request to a service; the answer decides whether the next one follows.

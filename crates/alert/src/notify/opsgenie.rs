@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use golang::Value;
+use http_client::Secret;
 
 use super::{MessageContext, Request, object, truncated};
 use crate::config::Opsgenie;
-use crate::secret::Secret;
 
 /// Characters of all details together.
 const MAX_DETAILS: usize = 8000;

@@ -21,7 +21,7 @@ pub(super) fn build(pushover: &Pushover, ask: &MessageContext<'_>) -> Result<Req
     if is_cut {
         message = truncated(&if pushover.html { plain(&message) } else { message }, MAX_MESSAGE);
     }
-    let secret = |source: &crate::secret::Source, file: &str| {
+    let secret = |source: &http_client::Source, file: &str| {
         ask.texts.text(&source.load().map_err(|error| format!("read {file}: {error}"))?)
     };
     let priority = text("priority", 10)?;

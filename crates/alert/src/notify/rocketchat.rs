@@ -1,10 +1,10 @@
 //! Rocket.Chat: a message with one attachment.
 
 use golang::Value;
+use http_client::Secret;
 
 use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
 use crate::config::RocketChat;
-use crate::secret::Secret;
 
 pub(super) fn build(rocketchat: &RocketChat, ask: &MessageContext<'_>) -> Result<Request, String> {
     let render = |text: &str| ask.texts.text(text);

@@ -4,10 +4,10 @@
 //! calls a whole channel (`<!channel>`), and other angle brackets in values are shown as they are.
 
 use golang::Value;
+use http_client::Secret;
 
 use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
 use crate::config::{Slack, Texts};
-use crate::secret::Secret;
 
 /// Characters of a title.
 const MAX_TITLE: usize = 1024;

@@ -1,8 +1,9 @@
 //! Amazon SNS: a form, signed as AWS asks (Signature Version 4).
 
+use http_client::Sigv4;
+
 use super::{MessageContext, Reply, Request, Verdict, by_status, form, truncated};
 use crate::config::Sns;
-use crate::sigv4::{Call, Sigv4};
 
 /// Bytes of a message, and characters of a short message to a phone.
 const MAX_MESSAGE: usize = 256 << 10;
@@ -73,8 +74,7 @@ impl Signed {
     pub(super) fn next(&mut self, now_ms: i64) -> Option<Request> {
         let mut request = self.request.take()?;
         let url = request.url.expose();
-        let call = Call { method: "POST", url, media: form::MEDIA, body: request.body.as_bytes() };
-        let headers = self.by.headers(&call, now_ms);
+        let headers = self.by.post_headers(url, form::MEDIA, request.body.as_bytes(), now_ms);
         request.headers.extend(headers);
         Some(request)
     }

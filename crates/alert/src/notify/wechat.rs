@@ -1,10 +1,10 @@
 //! WeChat Work: first a token, then the message.
 
 use golang::Value;
+use http_client::Secret;
 
 use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
 use crate::config::Wechat;
-use crate::secret::Secret;
 
 /// Characters of a message; it takes 2048 bytes of UTF-8.
 const MAX_MESSAGE: usize = 2048;

@@ -226,7 +226,7 @@ impl Account {
         let mut request = Request::post(&url, content_type, body.clone());
         if let Some(keys) = keys {
             let headers = [("content-type", content_type)];
-            let signed = Signed { method: "POST", url: &url, headers: &headers, body: &body };
+            let signed = Signed { method: "POST", url: &url, headers: &headers, body: body.as_bytes() };
             for (name, value) in sign(&signed, keys, (region, "sts"), api.now_ms()) {
                 request = request.header(name, &value)?;
             }

@@ -107,7 +107,7 @@ struct Way {
     url: Secret,
     redactor: Redactor,
     headers: Vec<(HeaderName, HeaderValue)>,
-    sigv4: Option<alert::Sigv4>,
+    sigv4: Option<http_client::Sigv4>,
     timeout: Duration,
     clock: Arc<dyn Clock>,
 }
@@ -149,8 +149,7 @@ impl Way {
         }
         headers.extend(self.headers.iter().cloned());
         if let Some(by) = &self.sigv4 {
-            let call = alert::Call { method: "POST", url: self.url.expose(), media, body };
-            for (name, value) in by.headers(&call, self.clock.now_ms()) {
+            for (name, value) in by.post_headers(self.url.expose(), media, body, self.clock.now_ms()) {
                 headers.push(secret_header(name, value.expose())?);
             }
         }

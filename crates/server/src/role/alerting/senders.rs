@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use config::alertmanager::{clients, settings};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use http_client::{Call, CallError, Caller, Secret};
+use http_client::{Call, CallError, Caller};
 use model::seam::{BoxFuture, Clock};
 
 pub(super) type Callers = BTreeMap<alert::Http, Arc<Caller>>;
@@ -75,7 +75,7 @@ impl alert::Transport for Senders {
                     "GET" => Method::GET,
                     _ => Method::POST,
                 },
-                url: &Secret::new(request.url.expose()),
+                url: &request.url,
                 headers: headers(request).map_err(unsent)?,
                 body: request.body.clone().into(),
                 answer_limit: alert::MAX_REPLY,
@@ -89,7 +89,7 @@ impl alert::Transport for Senders {
                 content_type: text(&CONTENT_TYPE),
                 retry_after: text(&RETRY_AFTER),
                 body: reply.body,
-                credentials: credentials.iter().map(|value| alert::Secret::new(value.expose())).collect(),
+                credentials,
             })
         })
     }
