@@ -12,7 +12,7 @@ use lettre::transport::smtp::client::{
 use lettre::transport::smtp::extension::ClientId;
 
 use crate::config::{Email, Http};
-use crate::md5;
+use crate::cram_md5::hmac_md5;
 use crate::notify::{Mail, Verdict};
 
 /// The time to connect to one of the server's addresses before the next is tried.
@@ -112,7 +112,7 @@ async fn log_in(email: &Email, server: &mut AsyncSmtpConnection, hello: &ClientI
                 let challenge = BASE64.decode(challenge.first_word().unwrap_or_default());
                 let challenge = challenge
                     .map_err(|_| Fault::Setting("CRAM-MD5: the server's challenge is garbled".into()))?;
-                let answer = format!("{user} {}", md5::hmac(secret.as_bytes(), &challenge));
+                let answer = format!("{user} {}", hmac_md5(secret.as_bytes(), &challenge));
                 server.command(format!("{}\r\n", BASE64.encode(answer))).await?;
             }
             "PLAIN" => {

@@ -3,7 +3,6 @@
 //! Source of the semantics: Prometheus `model/relabel/relabel.go` and Go's `regexp` for replacement templates.
 //! Reading rules from YAML is `config`'s matter.
 
-mod md5;
 mod template;
 
 use std::fmt;
@@ -233,7 +232,7 @@ impl Rule {
                 labels.set(target, &source.chars().map(simple_upper).collect::<String>());
             }
             Action::HashMod => {
-                let digest = md5::md5(source.as_bytes());
+                let digest = <md5::Md5 as md5::Digest>::digest(source.as_bytes());
                 let tail = digest[8..].iter().fold(0u64, |n, b| n << 8 | u64::from(*b));
                 labels.set(target, &(tail % self.config.modulus.max(1)).to_string());
             }

@@ -1,0 +1,32 @@
+//! HMAC-MD5 (RFC 2104) for SMTP's `CRAM-MD5`, which the TLS library does not provide.
+
+use md5::{Digest as _, Md5};
+
+const BLOCK: usize = 64;
+
+/// The code of `text` with `key`, in hexadecimal digits.
+pub(crate) fn hmac_md5(key: &[u8], text: &[u8]) -> String {
+    let mut block = [0; BLOCK];
+    if key.len() > BLOCK {
+        block[..16].copy_from_slice(&Md5::digest(key));
+    } else {
+        block[..key.len()].copy_from_slice(key);
+    }
+    let with = |pad: u8, rest: &[u8]| Md5::digest([&block.map(|byte| byte ^ pad), rest].concat());
+    with(0x5c, &with(0x36, text)).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn as_the_examples_of_the_standards() {
+        // RFC 2195.
+        let challenge = b"<1896.697170952@postoffice.reston.mci.net>";
+        assert_eq!(hmac_md5(b"tanstaaftanstaaf", challenge), "b913a602c7eda7a495b4e6e7334d3890");
+        // RFC 2202: a key longer than a block.
+        let text = b"Test Using Larger Than Block-Size Key - Hash Key First";
+        assert_eq!(hmac_md5(&[0xaa; 80], text), "6b1ab7fe4bd7bf8f0b62e6ce61b9d0cd");
+    }
+}
