@@ -25,6 +25,7 @@ use crate::leaf::{Place, Pool};
 use crate::log::{Logged, Origin, QueryLog};
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
 use crate::stats::{Between, QueryStats, StepSamples, Timings};
+use crate::threads::Priority;
 use crate::union::Union;
 use crate::{snapshot, syntax_tree};
 
@@ -88,6 +89,7 @@ pub struct Frontend {
     inner: Arc<Inner>,
     /// Set where matchers on the region are decided by the name that this cluster has there.
     local_to: Option<Arc<Federation>>,
+    priority: Priority,
 }
 
 pub(crate) struct Inner {
@@ -95,10 +97,13 @@ pub(crate) struct Inner {
     subquery_step_ms: AtomicI64,
     pub(crate) clock: Arc<dyn Clock>,
     /// Evaluations; label calls have places of their own, so that completion in a page never waits for dashboards.
-    pub(crate) evaluations: Pool,
+    evaluations: Pool,
     lookups: Pool,
     /// Parts of queries over several nodes, whoever asks; see `runner.rs` for why they are apart.
     pub(crate) leaves: Pool,
+    /// The same two for rules, which never queue behind ad-hoc queries.
+    rule_evaluations: Pool,
+    rule_leaves: Pool,
     pub(crate) active: Arc<ActiveTable>,
     pub(crate) log: QueryLog,
     pub(crate) metrics: Metrics,
@@ -132,30 +137,39 @@ impl Frontend {
         registry: &mut Registry,
     ) -> Self {
         let metrics = Metrics::register(registry, config.max_concurrency);
-        crate::warm_up::begin();
+        let pool = |priority| Pool::new(config.max_concurrency, config.max_queued, priority, metrics.clone());
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
             clock,
-            evaluations: Pool::new(config.max_concurrency, config.max_queued, metrics.clone()),
-            lookups: Pool::new(config.max_concurrency, config.max_queued, metrics.clone()),
-            leaves: Pool::new(config.max_concurrency, config.max_queued, metrics.clone()),
+            evaluations: pool(Priority::Low),
+            lookups: pool(Priority::Low),
+            leaves: pool(Priority::Low),
+            rule_evaluations: pool(Priority::Normal),
+            rule_leaves: pool(Priority::Normal),
             active: Arc::new(ActiveTable::of(&config)),
             log: QueryLog::default(),
             metrics,
             config,
         };
-        Self { reader, inner: Arc::new(inner), local_to: None }
+        Self { reader, inner: Arc::new(inner), local_to: None, priority: Priority::Low }
     }
 
     /// The same frontend, with its limits, places and tables, over other data.
     pub fn over(&self, reader: Arc<dyn ShardReader>) -> Self {
-        Self { reader, inner: Arc::clone(&self.inner), local_to: None }
+        Self { reader, inner: Arc::clone(&self.inner), local_to: None, priority: self.priority }
     }
 
     /// The same frontend of this cluster for rules: an expression may select this region of `federation` by its label, and fails
     /// where it selects only others. Results do not have the label, since they may be stored.
     pub fn for_rules(&self, federation: Arc<Federation>) -> Self {
         Self { local_to: Some(federation), ..self.clone() }
+    }
+
+    /// The same frontend with the permits of rules, evaluating at the priority of writes. Fragments that it sends to other nodes run
+    /// there as those of any query.
+    #[must_use]
+    pub fn with_rule_priority(self) -> Self {
+        Self { priority: Priority::Normal, ..self }
     }
 
     pub(crate) fn reader(&self) -> &dyn ShardReader {
@@ -179,7 +193,10 @@ impl Frontend {
 
     /// The pool of evaluations.
     pub(crate) fn evaluations(&self) -> &Pool {
-        &self.inner.evaluations
+        match self.priority {
+            Priority::Low => &self.inner.evaluations,
+            Priority::Normal => &self.inner.rule_evaluations,
+        }
     }
 
     /// Sets the step of subqueries that name none, ms (positive): `global.evaluation_interval` after a reload.
@@ -362,7 +379,7 @@ impl Frontend {
         let inner = &self.inner;
         let parsed = call.started.elapsed();
 
-        let place = inner.evaluations.place(call.deadline).await?;
+        let place = self.evaluations().place(call.deadline).await?;
         let queue = place.waited;
         inner.metrics.queue.observe(queue.as_secs_f64());
 
@@ -374,7 +391,7 @@ impl Frontend {
         let (answer, between, shards, prepared, evaluated) = loop {
             let place = match place.take() {
                 Some(place) => place,
-                None => inner.evaluations.place(call.deadline).await?,
+                None => self.evaluations().place(call.deadline).await?,
             };
             let epoch = self.reader.epoch();
             let (groups, overlapping) = self.places(&expr, grid, &context);
@@ -437,11 +454,11 @@ impl Frontend {
             let answer = engine::evaluate(&expr, grid, &source, &context);
             answer.map_err(|e| QueryError::from(model::Failure::from(e)))
         };
-        if may_be_small && let Some(done) = self.inner.evaluations.try_here(&call.budget, &work) {
+        if may_be_small && let Some(done) = self.evaluations().try_here(&call.budget, &work) {
             return done;
         }
         call.active.mirror();
-        self.inner.evaluations.run(place, call.deadline, &call.budget, work).await
+        self.evaluations().run(place, call.deadline, &call.budget, work).await
     }
 
     pub(crate) fn context(
@@ -486,8 +503,11 @@ impl Frontend {
         let inner = &self.inner;
         FanOut {
             reader: self.reader(),
-            leaves: &inner.leaves,
-            roots: &inner.evaluations,
+            leaves: match self.priority {
+                Priority::Low => &inner.leaves,
+                Priority::Normal => &inner.rule_leaves,
+            },
+            roots: self.evaluations(),
             metrics: &inner.metrics,
             tenant: &call.tenant,
             epoch,
@@ -589,4 +609,62 @@ pub(crate) fn selectors_text<S: AsRef<[Matcher]>>(selectors: &[S]) -> String {
         format!("{{{}}}", inside.join(","))
     };
     selectors.iter().map(one).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use model::seam::fake::MemorySource;
+    use model::seam::{BoxFuture, SystemClock};
+    use model::{Failure, TimeRange};
+
+    use super::*;
+
+    struct Empty;
+
+    impl ShardReader for Empty {
+        fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+            vec![ShardId(0)]
+        }
+
+        fn snapshot(
+            &self,
+            _: ShardId,
+            _: ReadLevel,
+        ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+            Box::pin(async { Ok(Arc::new(MemorySource::new()) as _) })
+        }
+    }
+
+    #[tokio::test]
+    async fn rules_have_their_own_permits_and_are_not_nice() {
+        let config = Config { max_concurrency: 1, max_queued: 0, ..Config::default() };
+        let queries =
+            Frontend::new(Arc::new(Empty), config, Arc::new(SystemClock::new()), &mut Registry::default());
+        let (rules, options) = (queries.clone().with_rule_priority(), Options::of(TenantId::anonymous()));
+        let deadline = Instant::now() + Duration::from_secs(60);
+
+        let held = queries.evaluations().place(deadline).await.unwrap();
+        assert!(matches!(
+            queries.instant("vector(1)", 0, &options).await,
+            Err(QueryError::Unavailable { .. })
+        ));
+        assert!(rules.instant("vector(1)", 0, &options).await.is_ok());
+        assert!(
+            rules
+                .instants(&["vector(1)", "vector(2)"], 0, &options)
+                .await
+                .iter()
+                .all(|(value, _)| value.is_ok())
+        );
+        drop(held);
+
+        let own = rustix::process::nice(0).unwrap();
+        for (frontend, expected) in [(rules, own), (queries, (own + 10).min(19))] {
+            let (pool, budget) = (frontend.evaluations(), QueryBudget::unlimited());
+            let permit = pool.place(deadline).await.unwrap();
+            let niceness =
+                pool.run(permit, deadline, &budget, || Ok(rustix::process::nice(0).unwrap())).await;
+            assert_eq!(niceness.unwrap(), expected);
+        }
+    }
 }

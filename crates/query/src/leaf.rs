@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::error::QueryError;
 use crate::metrics::Metrics;
+use crate::threads::{self, Priority};
 
 /// A bounded number of places for computing, with a bounded queue before it.
 #[derive(Debug)]
@@ -22,6 +23,7 @@ pub(crate) struct Pool {
     places: Arc<Semaphore>,
     waiting: AtomicUsize,
     max_waiting: usize,
+    priority: Priority,
     metrics: Metrics,
 }
 
@@ -44,9 +46,9 @@ impl Drop for Waiting<'_> {
 
 impl Pool {
     /// A pool with `places` (at least 1) and a queue of `max_waiting`.
-    pub(crate) fn new(places: usize, max_waiting: usize, metrics: Metrics) -> Self {
+    pub(crate) fn new(places: usize, max_waiting: usize, priority: Priority, metrics: Metrics) -> Self {
         let places = Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)));
-        Self { places, waiting: AtomicUsize::new(0), max_waiting, metrics }
+        Self { places, waiting: AtomicUsize::new(0), max_waiting, priority, metrics }
     }
 
     /// Waits for a place until `deadline`.
@@ -81,7 +83,7 @@ impl Pool {
         budget: &Arc<QueryBudget>,
         work: impl FnOnce() -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, QueryError> {
-        let task = crate::threads::spawn(move || {
+        let task = threads::spawn_at(self.priority, move || {
             let _place = place;
             work()
         });
@@ -126,7 +128,7 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     fn pool(places: usize, waiting: usize) -> Pool {
-        Pool::new(places, waiting, Metrics::register(&mut Registry::default(), places))
+        Pool::new(places, waiting, Priority::Low, Metrics::register(&mut Registry::default(), places))
     }
 
     fn soon() -> Instant {

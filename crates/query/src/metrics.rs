@@ -79,28 +79,15 @@ impl Metrics {
             "Snapshots of shards that were asked for again",
             metrics.snapshot_retries.clone(),
         );
-        let starvations = crate::priority::starvations();
-        let idle_class: Gauge = Gauge::default();
-        idle_class.set(starvations.is_some().into());
-        registry.register(
-            "isobar_query_idle_class",
-            "Whether long queries compute in the idle scheduling class",
-            idle_class,
-        );
-        registry.register(
-            "isobar_query_starvations",
-            "Times that queries were taken out of the idle class, because the machine was busy",
-            starvations.unwrap_or_default(),
-        );
+        // Released names of mechanisms that no longer exist.
+        let deprecated = "Deprecated: always 0";
+        registry.register("isobar_query_idle_class", deprecated, <Gauge>::default());
+        registry.register("isobar_query_starvations", deprecated, <Counter>::default());
+        registry.register("isobar_query_paused_seconds", deprecated, <Counter>::default());
         registry.register(
             "isobar_query_throttled_seconds",
             "Time for which long queries were held back, to keep the process below its CPU limit",
             crate::throttle::waited_seconds(),
-        );
-        registry.register(
-            "isobar_query_paused_seconds",
-            "Time for which threads of queries paused to leave cores to writes, summed over the threads",
-            crate::headroom::paused_seconds(),
         );
         registry.register(
             "prometheus_engine_query_log_failures",

@@ -10,48 +10,64 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use model::seam::QueryBudget;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::{headroom, priority, throttle};
+use crate::throttle;
 
 /// How long a thread waits for more work: longer than dashboards and rules pause, since a small query takes less than its start.
 const KEEP_ALIVE: Duration = Duration::from_secs(150);
 
-/// Only its pool of blocking threads is used. They are apart from those of the caller's runtime, since no thread gets its priority
-/// back; helpers inherit it.
-static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
-    let be_nice = || {
-        if let Err(error) = priority::be_nice() {
-            tracing::debug!(%error, "queries may have the priority of writes");
-        }
-    };
-    // Places bound the threads; work that waited for one while holding a place could wait for good.
-    Builder::new_current_thread()
-        .thread_name("query")
-        .max_blocking_threads(1 << 16)
-        .thread_keep_alive(KEEP_ALIVE)
-        .on_thread_start(be_nice)
-        .build()
-});
+/// Added to the niceness of query threads: beside a thread that writes, each gets a tenth of a core.
+const NICENESS: i32 = 10;
 
-/// Counts the cores and starts a thread, which does `first`, so that the first query need not.
-pub(crate) fn prepare(first: fn()) {
-    if let Ok(pool) = &*POOL {
-        pool.spawn_blocking(move || {
-            LazyLock::force(&FREE_CORES);
-            first();
-        });
-    }
+/// The scheduling priority of an evaluation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// Below that of writes: ad-hoc queries.
+    Low,
+    /// That of writes: rules, whose alerts must not wait for dashboards.
+    Normal,
 }
 
-/// Runs `work` on one of these threads, inside the caller's runtime.
+/// Runtimes of which only the blocking threads are used. There is one per priority, because a thread cannot regain a priority that
+/// it gave up. Helper threads inherit it.
+static LOW: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    pool("query", || {
+        if let Err(error) = rustix::process::nice(NICENESS) {
+            tracing::debug!(%error, "failed to lower the priority of a query thread");
+        }
+    })
+});
+static NORMAL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| pool("rule", || ()));
+
+fn pool(name: &str, on_start: fn()) -> std::io::Result<Runtime> {
+    // Permits bound the threads; work that waited for a thread while holding a permit could deadlock.
+    Builder::new_current_thread()
+        .thread_name(name)
+        .max_blocking_threads(1 << 16)
+        .thread_keep_alive(KEEP_ALIVE)
+        .on_thread_start(on_start)
+        .build()
+}
+
+/// Runs `work` on a query thread, inside the caller's runtime.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    spawn_at(Priority::Low, work)
+}
+
+pub(crate) fn spawn_at<T: Send + 'static>(
+    priority: Priority,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     let caller = Handle::current();
-    let pool = POOL.as_ref().map_or(&caller, Runtime::handle).clone();
+    let pool = match priority {
+        Priority::Low => &*LOW,
+        Priority::Normal => &*NORMAL,
+    };
+    let pool = pool.as_ref().map_or(&caller, Runtime::handle).clone();
     pool.spawn_blocking(move || {
         let _inside = caller.enter();
         let _computing = Computing::begin();
@@ -76,12 +92,11 @@ pub fn give_way_after_piece() {
     give_way(SERIES_PER_LOOK);
 }
 
-/// This thread computes in slices, from the second on in the [idle class](priority), until this is dropped.
+/// This thread computes in slices until this is dropped.
 struct Computing;
 
 impl Computing {
     fn begin() -> Self {
-        COMPUTING.fetch_add(1, Ordering::Relaxed);
         begin_slice(Duration::ZERO);
         Self
     }
@@ -90,20 +105,7 @@ impl Computing {
 impl Drop for Computing {
     fn drop(&mut self) {
         SLICE_END.set(None);
-        COMPUTING.fetch_sub(1, Ordering::Relaxed);
-        count_cpu();
-        priority::leave_idle_class();
     }
-}
-
-/// Threads that are [`Computing`].
-static COMPUTING: AtomicUsize = AtomicUsize::new(0);
-
-/// Tells [`headroom`] what this thread has used since the last call, and gives its CPU time.
-fn count_cpu() -> Duration {
-    let cpu = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-    headroom::count(cpu.saturating_sub(COUNTED_CPU.replace(cpu)));
-    cpu
 }
 
 /// How long a thread computes before it offers its core to others. However nice it is, the kernel often lets it finish a slice of
@@ -116,7 +118,6 @@ thread_local! {
     /// When the slice of this thread ends; never of one that is not for computing.
     static SLICE_END: Cell<Option<Instant>> = const { Cell::new(None) };
     static SERIES_SINCE_LOOK: Cell<usize> = const { Cell::new(0) };
-    static COUNTED_CPU: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// A budget of `limit_bytes` (0 = no limit) at whose checks these threads give way.
@@ -132,12 +133,9 @@ fn give_way(series: usize) {
     SERIES_SINCE_LOOK.set(0);
     let now = Instant::now();
     if SLICE_END.get().is_some_and(|end| end <= now) {
-        let is_idle = priority::enter_idle_class(count_cpu());
-        // In that class too: another query may have been stopped with a lock that a write waits for.
         std::thread::yield_now();
-        let waited = if is_idle { Duration::ZERO } else { now.elapsed() };
+        let waited = now.elapsed();
         throttle::wait_for_slice(slice_after(waited));
-        headroom::leave(COMPUTING.load(Ordering::Relaxed), *CORES);
         begin_slice(waited);
     }
 }
@@ -226,7 +224,6 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
             }
             let left = items.len().saturating_sub(next.load(Ordering::Relaxed));
             for core in std::iter::from_fn(|| Core::take_free(free)).take(left) {
-                priority::leave_idle_class();
                 let helper = std::thread::Builder::new().name("query-helper".into());
                 let own = rustix::thread::sched_getcpu();
                 if let Err(error) = helper.spawn_scoped(scope, move || help(core, own)) {
@@ -283,25 +280,6 @@ mod tests {
         assert_eq!(left(), Some(SLICE));
         drop(computing);
         assert_eq!(left(), None);
-    }
-
-    #[test]
-    fn threads_that_take_all_cores_pause_beside_other_work() {
-        let done = std::sync::atomic::AtomicBool::new(false);
-        let has_paused = std::thread::scope(|scope| {
-            for _ in 0..=*CORES / 4 {
-                scope.spawn(|| (0..1u64 << 36).any(|_| done.load(Ordering::Relaxed)));
-            }
-            let _all: Vec<_> = (0..*CORES).map(|_| Computing::begin()).collect();
-            let paused = headroom::paused_seconds();
-            let has_paused = (0..1 << 29).any(|_| {
-                give_way_after_piece();
-                paused.get() > 0.0
-            });
-            done.store(true, Ordering::Relaxed);
-            has_paused
-        });
-        assert!(has_paused);
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub(crate) fn wait_for_slice(slice: Duration) {
 }
 
 /// CPU time of all threads since the start.
-pub(crate) fn process_cpu() -> Duration {
+fn process_cpu() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 

@@ -83,7 +83,7 @@ impl Frontend {
             if !is_here(&reader.placement(&all)) {
                 return Ok(None);
             }
-            let place = inner.evaluations.place(call.deadline).await?;
+            let place = self.evaluations().place(call.deadline).await?;
             inner.metrics.queue.observe(place.waited.as_secs_f64());
             let taken = snapshot::take(reader, &all, call.level, call.deadline, &inner.metrics).await?;
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {
@@ -114,7 +114,7 @@ impl Frontend {
                 };
                 Ok(exprs.into_iter().zip(sources).zip(budgets).map(one).collect())
             };
-            inner.evaluations.run(place, call.deadline, &call.budget, work).await.map(Some)
+            self.evaluations().run(place, call.deadline, &call.budget, work).await.map(Some)
         };
         until_stopped(&call.active, run).await
     }

@@ -220,8 +220,6 @@ impl Store {
     }
 
     fn ask(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
-        // Looking up a name starts a thread.
-        crate::leave_idle_class();
         self.runtime.block_on(self.link.ask(tenant, question))
     }
 

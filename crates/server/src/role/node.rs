@@ -242,7 +242,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
     };
     let tenant = settings.default_tenant.clone();
     let regions = regions(&replication, frontend.config(), &settings, &clock, &mut registry);
-    let queries = frontend.for_rules(regions.reader());
+    let queries = frontend.for_rules(regions.reader()).with_rule_priority();
     let rules = Rules::new(&flags, roles, queries, Arc::clone(&sink), cluster, tenant, &mut registry);
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
 
