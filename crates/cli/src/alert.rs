@@ -40,7 +40,8 @@ struct AlertCommand {
 struct Common {
     /// Isobar or an Alertmanager.
     #[arg(
-        long = "alertmanager.url",
+        long = "server",
+        visible_alias = "alertmanager.url",
         value_name = "URL",
         default_value = "http://localhost:9090",
         global = true
@@ -151,12 +152,9 @@ enum ConfigCommand {
 /// Runs the command with the arguments after `alert`. Exit codes: 0 done, 1 failed or wrong usage.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: Vec<String>) -> ExitCode {
-    let command = match AlertCommand::try_parse_from(std::iter::once("isobar alert".to_owned()).chain(args)) {
-        Ok(command) => command,
-        Err(error) => {
-            eprint!("{error}");
-            return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-        }
+    let command: AlertCommand = match crate::parse("isobar alert", args, 1) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
     };
     let mut out = String::new();
     let done = crate::block_on(execute(command, &mut out));

@@ -26,7 +26,12 @@ const MARGIN: i64 = 3 * 3_600_000;
 )]
 struct Backfill {
     /// A node of the cluster.
-    #[arg(long, visible_alias = "server", value_name = "URL", default_value = "http://localhost:9090")]
+    #[arg(
+        long = "server",
+        visible_alias = "url",
+        value_name = "URL",
+        default_value = "http://localhost:9090"
+    )]
     url: String,
     /// Header to send, name=value; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
@@ -62,13 +67,9 @@ fn interval(text: &str) -> Result<i64, String> {
 /// Runs the command with the arguments after it.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: Vec<String>) -> ExitCode {
-    let all = std::iter::once("isobar backfill rules".to_owned()).chain(args);
-    let command = match Backfill::try_parse_from(all) {
-        Ok(command) => command,
-        Err(error) => {
-            eprint!("{error}");
-            return if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS };
-        }
+    let command: Backfill = match crate::parse("isobar backfill rules", args, 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
     };
     match crate::block_on(carry_out(command)) {
         Ok(()) => ExitCode::SUCCESS,

@@ -49,6 +49,15 @@ struct Options {
     enable_feature: Vec<String>,
 }
 
+/// Check web configuration files, including their certificates and keys
+#[derive(Parser, Debug)]
+#[command(name = "isobar check web-config", disable_version_flag = true)]
+struct WebOptions {
+    /// The web configuration files.
+    #[arg(required = true)]
+    files: Vec<String>,
+}
+
 /// Runs `isobar check` with the arguments after it.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: Vec<String>) -> ExitCode {
@@ -56,19 +65,19 @@ pub fn run(args: Vec<String>) -> ExitCode {
     match args.next().as_deref() {
         Some("config") => {}
         Some("rules") => return crate::rules::check(args.collect()),
-        Some("web-config") => return check_web(&args.collect::<Vec<_>>()),
+        Some("web-config") => return check_web(args.collect()),
+        Some(help) if crate::is_help(help) => {
+            print!("{USAGE}");
+            return ExitCode::SUCCESS;
+        }
         _ => {
             eprint!("isobar: there is no such check\n\n{USAGE}");
             return ExitCode::from(2);
         }
     }
-    let options = match Options::try_parse_from(std::iter::once("isobar check config".to_owned()).chain(args))
-    {
-        Ok(options) => options,
-        Err(error) => {
-            eprint!("{error}");
-            return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
-        }
+    let options: Options = match crate::parse("isobar check config", args.collect(), 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
     };
     let (enabled, warnings) = features::enable(&options.enable_feature);
     for warning in warnings {
@@ -93,14 +102,14 @@ pub fn run(args: Vec<String>) -> ExitCode {
 
 /// Checks web configuration files.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-fn check_web(files: &[String]) -> ExitCode {
-    if files.is_empty() || files.iter().any(|file| file.starts_with('-')) {
-        eprint!("{USAGE}");
-        return ExitCode::from(2);
-    }
+fn check_web(args: Vec<String>) -> ExitCode {
+    let WebOptions { files } = match crate::parse("isobar check web-config", args, 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
     let mut good = true;
     for file in files {
-        match config::load_web(Path::new(file)) {
+        match config::load_web(Path::new(&file)) {
             Ok(_) => println!("{file} SUCCESS"),
             Err(error) => {
                 eprintln!("{file} FAILED: {error}");

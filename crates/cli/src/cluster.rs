@@ -36,6 +36,9 @@ struct At {
     /// A node of the cluster.
     #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
     server: String,
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    #[arg(long = "http.config.file", value_name = "FILE")]
+    http_config: Option<PathBuf>,
     /// Header to send, name=value; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
@@ -181,12 +184,9 @@ fn run_as<C: Parser>(
     args: Vec<String>,
     work: impl AsyncFnOnce(C) -> Result<String, String>,
 ) -> ExitCode {
-    let command = match C::try_parse_from(std::iter::once(name.to_owned()).chain(args)) {
-        Ok(command) => command,
-        Err(error) => {
-            eprint!("{error}");
-            return if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS };
-        }
+    let command: C = match crate::parse(name, args, 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
     };
     match crate::block_on(work(command)) {
         Ok(text) => {
@@ -288,7 +288,11 @@ async fn call(at: &At, method: &Method, path: &str, form: &str) -> Result<Value,
 
 /// The answer, or what the server says is wrong.
 async fn ask(at: &At, method: &Method, path: &str, form: &str) -> Result<Value, String> {
-    let server = Server { server: at.server.clone(), headers: at.headers.clone(), ..Server::default() };
+    let server = Server {
+        server: at.server.clone(),
+        headers: at.headers.clone(),
+        http_config: at.http_config.clone(),
+    };
     let base = at.server.trim_end_matches('/');
     let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
     let url = format!("{base}/api/v1/{path}");

@@ -12,7 +12,7 @@ pub mod tsdb;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::Parser;
 use config::flags::{ServeFlags, split_ignored};
 
 /// The level of Prometheus whose interfaces this version matches.
@@ -42,6 +42,23 @@ isobar tsdb salvage DIR            move damaged records of a stopped node aside,
 isobar version                     print the version
 ";
 
+/// Parses the arguments of the command `name`. Otherwise prints help, or the mistake, and returns the exit code: 0 or `usage_code`.
+#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+fn parse<T: Parser>(name: &str, args: Vec<String>, usage_code: u8) -> Result<T, ExitCode> {
+    T::try_parse_from(std::iter::once(name.to_owned()).chain(args)).map_err(|error| {
+        if error.use_stderr() {
+            eprint!("{error}");
+            return ExitCode::from(usage_code);
+        }
+        print!("{error}");
+        ExitCode::SUCCESS
+    })
+}
+
+fn is_help(arg: &str) -> bool {
+    matches!(arg, "help" | "-h" | "--help")
+}
+
 /// Works on this thread until `work` is done.
 fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -63,11 +80,17 @@ pub fn run(args: &[String], node: Serve) -> ExitCode {
         "tsdb" => tsdb::run(&rest(2)),
         "test" if args.get(2).is_some_and(|what| what == "rules") => rules::test(rest(3)),
         "backfill" if args.get(2).is_some_and(|what| what == "rules") => backfill::run(rest(3)),
+        "test" if args.get(2).is_some_and(|arg| is_help(arg)) => rules::test(vec!["--help".into()]),
+        "backfill" if args.get(2).is_some_and(|arg| is_help(arg)) => backfill::run(vec!["--help".into()]),
+        "version" if args.get(2).is_some_and(|arg| is_help(arg)) => {
+            println!("Print the version\n\nUsage: isobar version");
+            ExitCode::SUCCESS
+        }
         "version" | "--version" => {
             println!("{}", version_text());
             ExitCode::SUCCESS
         }
-        "help" | "-h" | "--help" => {
+        help if is_help(help) => {
             print!("{USAGE}");
             ExitCode::SUCCESS
         }
@@ -83,13 +106,9 @@ pub fn run(args: &[String], node: Serve) -> ExitCode {
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 fn serve(args: Vec<String>, node: Serve) -> ExitCode {
     let (kept, warnings) = split_ignored(args);
-    let flags = match ServeFlags::try_parse_from(std::iter::once("isobar serve".to_owned()).chain(kept)) {
-        Ok(flags) => flags,
-        Err(error) => {
-            let code = if error.use_stderr() { 2 } else { 0 };
-            eprint!("{error}");
-            return ExitCode::from(code);
-        }
+    let flags: ServeFlags = match parse("isobar serve", kept.clone(), 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
     };
     logging::init(&flags.log_level, &flags.log_format);
     for warning in warnings {

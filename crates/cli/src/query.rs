@@ -26,8 +26,6 @@ use serde_json::Value;
 /// How long a server may take, as promtool waits.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-const USER_AGENT: &str = concat!("isobar/", env!("CARGO_PKG_VERSION"));
-
 /// How far `series` and `labels` look back and ahead when no time is given, ms: 9,999 hours.
 const FAR_MS: i64 = 9_999 * 3_600_000;
 
@@ -40,6 +38,10 @@ struct QueryCommand {
     /// File with TLS, credentials and headers for the server, in the form of Prometheus's http_config.
     #[arg(long = "http.config.file", value_name = "FILE", global = true)]
     http_config: Option<PathBuf>,
+    /// URL of the server, in place of the SERVER argument.
+    // Only for the help text: `with_positional_server` moves the value.
+    #[arg(id = "server_flag", long = "server", value_name = "URL", global = true)]
+    _server: Option<String>,
     #[command(subcommand)]
     what: What,
 }
@@ -126,17 +128,31 @@ struct Range {
     end: Option<String>,
 }
 
+/// Rewrites `--server URL` as promtool's positional argument. An optional positional before the expression would be ambiguous,
+/// because an expression may start with a hyphen.
+fn with_positional_server(mut args: Vec<String>) -> Vec<String> {
+    let mut flags = args.iter().take_while(|arg| *arg != "--");
+    let Some(at) = flags.position(|arg| arg == "--server" || arg.starts_with("--server=")) else {
+        return args;
+    };
+    let (url, words) = match (args[at].split_once('='), args.get(at + 1)) {
+        (Some((_, url)), _) => (url.to_owned(), 1),
+        (None, Some(url)) => (url.clone(), 2),
+        (None, None) => return args,
+    };
+    args.drain(at..at + words);
+    let subcommand = args.iter().position(|arg| <What as Subcommand>::has_subcommand(arg));
+    args.insert(subcommand.map_or(args.len(), |at| at + 1), url);
+    args
+}
+
 /// Runs the command with the arguments after `query`. Exit codes: 0 done, 1 failed or wrong usage.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: Vec<String>) -> ExitCode {
-    let mut command =
-        match QueryCommand::try_parse_from(std::iter::once("isobar query".to_owned()).chain(args)) {
-            Ok(command) => command,
-            Err(error) => {
-                eprint!("{error}");
-                return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-            }
-        };
+    let mut command: QueryCommand = match crate::parse("isobar query", with_positional_server(args), 1) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
     let (What::Instant { server, .. }
     | What::Range { server, .. }
     | What::Series { server, .. }
@@ -330,7 +346,7 @@ impl Server {
             answer_limit: usize::MAX,
             timeout: PATIENCE,
         };
-        let caller = Caller::new(&config, USER_AGENT, Arc::new(SystemClock::new()));
+        let caller = Caller::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
         let reply = caller.call(call).await.map_err(|error| failed(&error.reason))?;
         let status = StatusCode::from_u16(reply.status).map_err(|error| failed(&error))?;
         Ok((status, reply.body.into()))

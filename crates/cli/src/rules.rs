@@ -65,16 +65,6 @@ struct Test {
     enable_feature: Vec<String>,
 }
 
-/// Reads a command line.
-#[allow(clippy::print_stderr, reason = "this is the command line")]
-fn read<T: Parser>(name: &str, args: Vec<String>) -> Result<T, ExitCode> {
-    T::try_parse_from(std::iter::once(name.to_owned()).chain(args)).map_err(|error| {
-        let code = if error.use_stderr() { 2 } else { 0 };
-        eprint!("{error}");
-        ExitCode::from(code)
-    })
-}
-
 /// What the features switch on.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 fn enable(names: &[String]) -> (ParseOptions, Features) {
@@ -88,7 +78,7 @@ fn enable(names: &[String]) -> (ParseOptions, Features) {
 /// Runs `isobar check rules` with the arguments after it.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn check(args: Vec<String>) -> ExitCode {
-    let check: Check = match read("isobar check rules", args) {
+    let check: Check = match crate::parse("isobar check rules", args, 2) {
         Ok(check) => check,
         Err(code) => return code,
     };
@@ -127,7 +117,7 @@ pub fn check(args: Vec<String>) -> ExitCode {
 /// Runs `isobar test rules` with the arguments after it.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn test(args: Vec<String>) -> ExitCode {
-    let test: Test = match read("isobar test rules", args) {
+    let test: Test = match crate::parse("isobar test rules", args, 2) {
         Ok(test) => test,
         Err(code) => return code,
     };

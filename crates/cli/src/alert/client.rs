@@ -13,8 +13,6 @@ use serde_json::Value;
 
 use super::Common;
 
-const USER_AGENT: &str = concat!("isobar/", env!("CARGO_PKG_VERSION"));
-
 /// Why a request failed: the status (0 = no answer), and what the server says.
 pub(super) struct Refusal {
     pub(super) status: u16,
@@ -45,7 +43,7 @@ impl Client {
         let base = common.url.trim_end_matches('/');
         let scheme = if base.contains("://") { "" } else { "http://" };
         Ok(Self {
-            caller: Caller::new(&config, USER_AGENT, Arc::new(SystemClock::new())),
+            caller: Caller::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new())),
             base: format!("{scheme}{base}"),
             timeout: Duration::from_millis(timeout.unsigned_abs()),
         })
