@@ -13,7 +13,7 @@ pub mod tsdb;
 use std::process::ExitCode;
 
 use clap::Parser;
-use config::flags::{ServeFlags, split_ignored};
+use config::flags::{ServeFlags, split_ignored, with_file_values};
 
 /// The level of Prometheus whose interfaces this version matches.
 pub const PROMETHEUS_VERSION: &str = "3.16.0";
@@ -114,7 +114,7 @@ fn serve(args: Vec<String>, node: Serve) -> ExitCode {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    match node(flags) {
+    match with_file_values(flags, &kept).map_err(anyhow::Error::msg).and_then(node) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("isobar: {error:#}");

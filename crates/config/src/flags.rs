@@ -3,15 +3,19 @@
 //! Upstream's flags that have no meaning here are accepted with a warning ([`split_ignored`]); all others are errors.
 //! Not here: the configuration file (`config`), and the flags of the other commands (`cli`).
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
 use clap::Parser;
 
 pub use cluster::{ClusterFlags, Factor};
+pub(crate) use from_file::check_value;
+pub use from_file::with_file_values;
 pub use upstream::split_ignored;
 
 mod cluster;
+mod from_file;
 mod upstream;
 
 /// The flags of `isobar serve`.
@@ -158,6 +162,18 @@ pub struct ServeFlags {
     /// logfmt or json.
     #[arg(long = "log.format", value_name = "FORMAT", default_value = "logfmt", value_parser = ["logfmt", "json"])]
     pub log_format: String,
+    /// The flag values that the configuration file had at startup, whether or not the command line overrides them.
+    #[arg(skip)]
+    pub file_values: BTreeMap<&'static str, String>,
+}
+
+impl ServeFlags {
+    /// The configuration file in use: the one given, or `prometheus.yml` in the working directory.
+    pub fn config_path(&self) -> Option<PathBuf> {
+        let default =
+            || Some(PathBuf::from("prometheus.yml")).filter(|file| file.try_exists().unwrap_or(true));
+        self.config_file.clone().or_else(default)
+    }
 }
 
 /// A duration in milliseconds, with the text it came from.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use model::TenantId;
+use model::time::format_duration;
 use query::RegionConfig;
 
 use crate::operator::OperatorConfig;
@@ -15,8 +16,8 @@ use crate::section::Section;
 pub struct Isobar {
     /// Name of the region that this cluster is.
     pub region: Option<String>,
-    /// As the `--cluster.*` flags, by their names without the prefix, as written.
-    pub cluster: BTreeMap<String, String>,
+    /// Values of the `cluster` and `query` keys, by the name of the flag that each stands for.
+    pub flags: BTreeMap<&'static str, String>,
     /// Take the tenant from the header.
     pub tenancy_enabled: Option<bool>,
     /// The tenant of requests that name none.
@@ -31,20 +32,22 @@ pub struct Isobar {
     pub operator: Option<OperatorConfig>,
 }
 
-/// Flags of the cluster, without their prefix.
-const CLUSTER: [&str; 12] = [
-    "name",
-    "secret_file",
-    "listen_address",
-    "advertise_address",
-    "join",
-    "bootstrap_expect",
-    "replication_factor",
-    "shards",
-    "insecure",
-    "tls_cert_file",
-    "tls_key_file",
-    "tls_ca_file",
+/// Keys of `isobar.cluster` that take a plain value, with their flags.
+const CLUSTER: [(&str, &str); 6] = [
+    ("name", "cluster.name"),
+    ("listen_address", "cluster.listen-address"),
+    ("advertise_address", "cluster.advertise-address"),
+    ("bootstrap_expect", "cluster.bootstrap-expect"),
+    ("replication_factor", "cluster.replication-factor"),
+    ("shards", "cluster.shards"),
+];
+
+/// Keys of `isobar.cluster` that name a file, with their flags.
+const CLUSTER_FILES: [(&str, &str); 4] = [
+    ("secret_file", "cluster.secret-file"),
+    ("tls_cert_file", "cluster.tls.cert-file"),
+    ("tls_key_file", "cluster.tls.key-file"),
+    ("tls_ca_file", "cluster.tls.ca-file"),
 ];
 
 /// Limits of a tenant.
@@ -64,7 +67,7 @@ const LIMITS: [&str; 9] = [
 pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     let mut found = Isobar::default();
     let Some(mut block) = top.section("isobar") else { return found };
-    for key in ["cluster", "retention", "ha", "query"] {
+    for key in ["retention", "ha"] {
         block.not_active(key);
     }
     found.region = block.text("region");
@@ -86,7 +89,7 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
         let out = ha.finish();
         block.put("ha", out);
     }
-    query(&mut block);
+    query(&mut block, &mut found);
     found.regions = crate::federation::regions(&mut block);
     found.operator = crate::operator::operator(&mut block);
     found.alertmanager_file = block.file("alertmanager_file", "alertmanager configuration");
@@ -98,13 +101,24 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
 
 fn cluster(block: &mut Section<'_>, found: &mut Isobar) {
     let Some(mut cluster) = block.section("cluster") else { return };
-    for key in CLUSTER {
-        if key == "join" && matches!(cluster.get(key).map(|n| &n.kind), Some(golang::yaml::Kind::List(_))) {
-            let addresses = cluster.texts(key);
-            found.cluster.insert(key.into(), addresses.join(","));
-        } else if let Some(text) = cluster.text(key) {
-            found.cluster.insert(key.into(), text);
+    let join = match cluster.get("join").map(|node| &node.kind) {
+        Some(golang::yaml::Kind::List(_)) => Some(cluster.texts("join").join(",")),
+        _ => cluster.text("join"),
+    };
+    let plain = CLUSTER.map(|(key, flag)| (key, flag, cluster.text(key)));
+    for (key, flag, value) in plain.into_iter().chain([("join", "cluster.join", join)]) {
+        let Some(value) = value.filter(|value| !value.is_empty()) else { continue };
+        match crate::flags::check_value(flag, &value) {
+            Ok(()) => drop(found.flags.insert(flag, value)),
+            Err(error) => cluster.problem(key, error),
         }
+    }
+    for (key, flag) in CLUSTER_FILES {
+        let path = cluster.file(key, "cluster credentials");
+        found.flags.extend(path.map(|path| (flag, path.to_string_lossy().into_owned())));
+    }
+    if cluster.bool("insecure") == Some(true) {
+        found.flags.insert("cluster.insecure", true.to_string());
     }
     let out = cluster.finish();
     block.put("cluster", out);
@@ -150,17 +164,24 @@ fn read_limits(mut limits: Section<'_>) -> Out {
     limits.finish()
 }
 
-fn query(block: &mut Section<'_>) {
+fn query(block: &mut Section<'_>, found: &mut Isobar) {
     let Some(mut query) = block.section("query") else { return };
-    for key in ["timeout", "lookback_delta", "split_interval", "cache_max_freshness"] {
-        query.duration_or(key, 0);
+    let flags = [
+        ("query.timeout", format_duration(query.duration_or("timeout", 0))),
+        ("query.lookback-delta", format_duration(query.duration_or("lookback_delta", 0))),
+        ("query.max-memory", query.size_or("max_memory", 0).to_string()),
+        ("query.max-concurrency", query.number_or("max_concurrency", 0).to_string()),
+        ("query.max-length", query.number_or("max_text_bytes", 0).to_string()),
+    ];
+    // As elsewhere in the file, zero selects the default.
+    found.flags.extend(flags.into_iter().filter(|(_, value)| value != "0" && value != "0s"));
+    for key in ["split_interval", "cache_max_freshness", "cache_size", "max_series", "partial_response"] {
+        query.not_active(key);
     }
-    for key in ["max_memory", "cache_size"] {
-        query.size_or(key, 0);
-    }
-    for key in ["max_concurrency", "max_series", "max_text_bytes"] {
-        query.number_or(key, 0);
-    }
+    query.duration_or("split_interval", 0);
+    query.duration_or("cache_max_freshness", 0);
+    query.size_or("cache_size", 0);
+    query.number_or("max_series", 0);
     query.bool("partial_response");
     let out = query.finish();
     block.put("query", out);

@@ -24,7 +24,7 @@ use super::node::{
 use super::operator::{self, Operator};
 use super::process::{ProcessMetrics, ReloadState};
 use super::sending::Sending;
-use super::start::{self, Opened, config_file, load};
+use super::start::{self, Opened, load};
 use super::storeless::Storeless;
 use super::{notify, web};
 
@@ -74,7 +74,7 @@ impl Agent {
     async fn follow(&self, mut signals: Signals, stop: &CancellationToken, first_seen: Option<u64>) {
         let changes = async {
             if self.flags.auto_reload
-                && let Some(file) = config_file(&self.flags)
+                && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
                 config::reload_on_change(file, first_seen, interval, || self.reload()).await;
@@ -211,6 +211,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     readiness.set(ReadyState::Ready);
     notify::tell("READY=1");
     let shown = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
+    tracing::info!(retention = model::time::format_duration(agent.flags.queue_age.0), "retention policy");
     tracing::info!(address = %shown.first().map_or("", String::as_str), all = %shown.join(","), "ready to serve: it scrapes and sends on");
     agent.follow(signals, &stop, first_seen).await;
     tracing::info!(

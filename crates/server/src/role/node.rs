@@ -34,7 +34,7 @@ use super::roles::Roles;
 use super::rules::{Cluster, Rules};
 use super::scraping::Scraping;
 use super::sending::Sending;
-use super::start::{self, Opened, config_file, load};
+use super::start::{self, Opened, load};
 use super::web;
 
 mod interface;
@@ -153,7 +153,7 @@ impl Configuration {
     async fn follow_changes(&self) -> Infallible {
         let file = async {
             if self.flags.auto_reload
-                && let Some(file) = config_file(&self.flags)
+                && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
                 config::reload_on_change(file, self.first_seen, interval, || self.reload()).await;
@@ -304,6 +304,7 @@ async fn serve(
         if tokio::time::timeout(retention::PATIENCE, ages_are_known).await.is_err() {
             tracing::warn!("too few members say what time it is: samples of any age are taken until they do");
         }
+        retention::log(&retention::asked(flags, &configuration.current.load()), replication);
         readiness.set(ReadyState::Ready);
         let shown = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
         tracing::info!(address = %first, all = %shown, "ready to serve");

@@ -33,7 +33,6 @@ use super::agreement::digest;
 use super::alerting::{self, Alerting, external_url};
 use super::availability::Availability;
 use super::roles::Roles;
-use super::start::config_file;
 
 /// How long a configuration waits for the cluster to record the identities of new rule files.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -234,7 +233,7 @@ impl Rules {
         });
         tokio::spawn(Running::follow(Arc::downgrade(&running), duties));
         let config_dir =
-            config_file(flags).as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
+            flags.config_path().as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
         let evaluates = roles.rule;
         Ok(Self { running, board, evaluates, outside, alerting, tenant, options, external_url, config_dir })
     }

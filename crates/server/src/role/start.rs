@@ -1,7 +1,6 @@
 //! What a node and an agent have in common when they start: their ports, the configuration, and the HTTP server.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::roles::Roles;
 use super::{process, web};
 
 /// What was found at start.
@@ -27,20 +27,16 @@ pub(super) struct Opened {
     pub(super) loaded: Loaded,
 }
 
-/// The configuration file in use, if there is one.
-pub(super) fn config_file(flags: &ServeFlags) -> Option<PathBuf> {
-    match &flags.config_file {
-        Some(file) => Some(file.clone()),
-        None => Some(PathBuf::from("prometheus.yml")).filter(|file| file.try_exists().unwrap_or(true)),
-    }
-}
-
 /// The configuration that the flags name: a file, `prometheus.yml` in the folder, or the built-in one.
 pub(super) fn load(flags: &ServeFlags, web: &WebSource) -> Result<Loaded, ConfigError> {
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    match config_file(flags) {
-        Some(file) => config::load_file(&file, &env),
+    match flags.config_path() {
+        Some(file) => config::load_file(&file, &env).inspect(|loaded| {
+            if loaded.isobar.flags != flags.file_values {
+                tracing::warn!("changes to isobar.cluster and isobar.query take effect only after a restart");
+            }
+        }),
         None => {
             let scheme = if web.load().tls().is_some() { "https" } else { "http" };
             config::builtin(scheme, flags.listen.first().map_or(9090, SocketAddr::port))
@@ -62,14 +58,35 @@ pub(super) fn open(flags: &mut ServeFlags) -> Result<Opened> {
         listeners.push(api::listen::bind(*address).with_context(|| format!("listening on {address}"))?);
     }
     flags.listen = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
+    log_start(flags, &web);
     flags.auto_reload |= enabled.auto_reload;
-    let followed = config_file(flags).filter(|_| flags.auto_reload);
+    let followed = flags.config_path().filter(|_| flags.auto_reload);
     let first_seen = followed.and_then(|file| config::fingerprint(&file).ok());
     let loaded = load(flags, &web)?;
     for line in &loaded.not_active {
         tracing::warn!(setting = %line, "not active yet");
     }
     Ok(Opened { enabled, web, listeners, first_seen, loaded })
+}
+
+fn log_start(flags: &ServeFlags, web: &WebSource) {
+    let config_file = flags.config_path().map_or("built-in".to_owned(), |path| path.display().to_string());
+    let is_agent = Roles::of(flags).is_ok_and(|roles| roles.agent);
+    let data_dir = if is_agent { &flags.agent_dir } else { &flags.data_dir };
+    let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone());
+    let url = match flags.listen.first() {
+        Some(address) if flags.external_url.is_empty() => {
+            let scheme = if web.load().tls().is_some() { "https" } else { "http" };
+            let host = if address.ip().is_unspecified() {
+                format!("localhost:{}", address.port())
+            } else {
+                address.to_string()
+            };
+            format!("{scheme}://{host}/{}", flags.route_prefix.as_deref().unwrap_or("").trim_matches('/'))
+        }
+        _ => flags.external_url.clone(),
+    };
+    tracing::info!(version = cli::VERSION, config_file, data_dir = %data_dir.display(), url, "starting Isobar");
 }
 
 /// Answers HTTP until `drained` is cancelled, and follows the files of the web configuration.

@@ -36,6 +36,12 @@ pub(super) fn asked(flags: &ServeFlags, loaded: &Loaded) -> BTreeMap<String, Str
     time.into_iter().chain(limit.map(|limit| ("retention-size".to_owned(), limit))).collect()
 }
 
+/// Logs the retention at startup: the `requested` one, which the cluster may not have applied yet, or else the cluster's.
+pub(super) fn log(requested: &BTreeMap<String, String>, replication: &Replication) {
+    let retention = requested.get("retention").cloned().unwrap_or_else(|| replication.retention_words());
+    tracing::info!(retention, size = requested.get("retention-size"), "retention policy");
+}
+
 /// The cluster's word for a size.
 fn size_text(bytes: u64) -> String {
     if bytes == 0 { "0".to_owned() } else { size::format(bytes) }

@@ -1,0 +1,122 @@
+//! Flags that the configuration file sets (`isobar.cluster`, `isobar.query`). Their values pass through the parsers of the command
+//! line, so that both accept the same.
+
+use std::collections::BTreeMap;
+use std::error::Error as _;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, Parser as _};
+
+use super::ServeFlags;
+
+/// Fails when `value` is not valid for `flag`. Resolves no names.
+pub(crate) fn check_value(flag: &str, value: &str) -> Result<(), String> {
+    if flag == "cluster.listen-address" {
+        let has_port = value.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        return if has_port { Ok(()) } else { Err(format!("{value:?} is not of the form HOST:PORT")) };
+    }
+    match ServeFlags::command().try_get_matches_from(["isobar".to_owned(), format!("--{flag}={value}")]) {
+        Err(error) if error.kind() == ErrorKind::ValueValidation => {
+            Err(error.source().map_or_else(|| format!("invalid value {value:?}"), ToString::to_string))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Adds the values of the configuration file to `flags`, which were parsed from `args`. Logs those that have no effect.
+pub fn with_file_values(flags: ServeFlags, args: &[String]) -> Result<ServeFlags, String> {
+    let Some(path) = flags.config_path() else { return Ok(flags) };
+    let file = path.to_string_lossy();
+    let text = crate::read(&path).map_err(|error| format!("{file}: {error}"))?;
+    #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
+    let env = |name: &str| std::env::var(name).ok();
+    let dir = path.parent().unwrap_or("".as_ref());
+    let (loaded, _) = crate::load_main(&text, &file, dir, &env).map_err(|error| error.to_string())?;
+    merge(args, loaded.isobar.flags, flags.agent).map_err(|error| format!("{file}: isobar.cluster: {error}"))
+}
+
+fn merge(
+    args: &[String],
+    values: BTreeMap<&'static str, String>,
+    is_agent: bool,
+) -> Result<ServeFlags, clap::Error> {
+    let mut all = vec!["isobar serve".to_owned()];
+    for (flag, value) in &values {
+        let long = format!("--{flag}");
+        if args.iter().any(|arg| arg.split('=').next() == Some(&long)) {
+            tracing::warn!(flag = long, "the command line overrides this setting of the configuration file");
+        } else if is_agent && flag.starts_with("cluster.") {
+            tracing::warn!(flag = long, "an agent ignores the cluster settings of the configuration file");
+        } else if *flag == "cluster.insecure" {
+            all.push(long);
+        } else {
+            all.push(format!("{long}={value}"));
+        }
+    }
+    all.extend_from_slice(args);
+    Ok(ServeFlags { file_values: values, ..ServeFlags::try_parse_from(all)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::flags::{Bytes, Factor, Millis};
+
+    fn load(block: &str) -> Result<crate::Loaded, String> {
+        crate::load_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
+            .map_err(|error| error.to_string())
+    }
+
+    fn flags(block: &str, args: &[&str]) -> Result<ServeFlags, clap::Error> {
+        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+        merge(&args, load(block).unwrap().isobar.flags, args.contains(&"--agent".to_owned()))
+    }
+
+    #[test]
+    fn every_key_sets_its_flag() {
+        let block = "{cluster: {name: c, listen_address: ':1', advertise_address: 'a:1', join: ['a:1', 'dns+b:2'], bootstrap_expect: 3, \
+            replication_factor: 3, shards: 16, insecure: true, secret_file: s, tls_cert_file: c, tls_key_file: k, tls_ca_file: /ca}, \
+            query: {timeout: 5s, lookback_delta: 1m, max_memory: 2MiB, max_concurrency: 7, max_text_bytes: 100}}";
+        assert_eq!(load(block).unwrap().not_active, [""; 0]);
+        let flags = flags(block, &[]).unwrap();
+        let cluster = flags.cluster;
+        assert_eq!((cluster.name.unwrap(), cluster.advertise.unwrap()), ("c".into(), "a:1".into()));
+        assert_eq!((cluster.peer_listen.port(), cluster.bootstrap_expect, cluster.shards), (1, 3, 16));
+        assert_eq!((cluster.replication_factor, cluster.insecure), (Factor(Some(3)), true));
+        assert_eq!(cluster.join, ["a:1", "dns+b:2"]);
+        let files =
+            [cluster.secret_file, cluster.tls_cert, cluster.tls_key, cluster.tls_ca].map(Option::unwrap);
+        assert_eq!(files, ["/etc/s", "/etc/c", "/etc/k", "/ca"].map(Path::new));
+        assert_eq!((flags.query_timeout, flags.lookback), (Millis(5_000), Millis(60_000)));
+        assert_eq!(
+            (flags.query_memory, flags.query_concurrency, flags.query_length),
+            (Bytes(2 << 20), 7, Bytes(100))
+        );
+    }
+
+    #[test]
+    fn the_command_line_wins_and_an_agent_joins_no_cluster() {
+        let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s, max_memory: 0}}";
+        let given = flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"]).unwrap();
+        assert_eq!((given.cluster.join, given.cluster.shards), (vec!["b:1".to_owned()], 16));
+        assert_eq!((given.query_timeout, given.query_memory), (Millis(1_000), Bytes(1 << 30)));
+        assert!(flags(block, &["--agent"]).unwrap().cluster.join.is_empty());
+    }
+
+    #[test]
+    fn invalid_values_are_rejected_with_their_position_and_inactive_keys_are_listed() {
+        for key in
+            ["shards: 0", "replication_factor: 2", "join: [a]", "listen_address: a", "bootstrap_expect: x"]
+        {
+            let error = load(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
+            assert!(error.starts_with("p.yml:1:"), "{key}: {error}");
+        }
+        assert!(flags("{cluster: {tls_cert_file: c}}", &[]).is_err());
+        assert_eq!(
+            load("{query: {timeout: 1s, max_series: 5}}").unwrap().not_active,
+            ["isobar.query.max_series"]
+        );
+    }
+}
