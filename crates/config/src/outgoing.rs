@@ -137,7 +137,7 @@ pub(crate) fn sigv4(item: &mut Section<'_>) -> Option<http_client::Sigv4> {
         region: region?,
         service,
         access_key: access_key?,
-        secret_key: http_client::Secret::new(secret_key?.expose()),
+        secret_key: Secret::new(secret_key?.expose()),
     })
 }
 

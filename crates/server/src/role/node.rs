@@ -408,7 +408,7 @@ async fn wait_for_stop(
 fn regions(
     own: &Arc<Replication>,
     queries: &query::Config,
-    settings: &api::Settings,
+    settings: &Settings,
     clock: &Arc<dyn Clock>,
     registry: &mut Registry,
 ) -> query::Regions {
