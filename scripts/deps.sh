@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs what a stage needs from Debian's packages, or says what command would, when not root.
-# Usage: scripts/deps.sh build | test | demo
+# Usage: scripts/deps.sh build | check | test | demo
 set -euo pipefail
 
-stage=${1:?usage: scripts/deps.sh build|test|demo}
+stage=${1:?usage: scripts/deps.sh build|check|test|demo}
 missing=()
 want() { # want PACKAGE, when the command that follows fails
     local package=$1
@@ -21,6 +21,9 @@ want ca-certificates test -d /usr/share/ca-certificates/mozilla
 if [ "$stage" = test ] || [ "$stage" = demo ]; then
     want curl command -v curl
 fi
+if [ "$stage" = check ]; then
+    want python3 command -v python3
+fi
 if [ "$stage" = test ]; then
     want e2fsprogs command -v mkfs.ext4
     want strace command -v strace
@@ -29,8 +32,9 @@ if [ "$stage" = test ]; then
     want nftables command -v nft
     want shellcheck command -v shellcheck
     want adduser command -v adduser
-    # Debian's Python makes no environments without it.
+    want zstd command -v zstd
     want chromium command -v chromium
+    # Debian's Python cannot create virtual environments without it.
     want python3-venv python3 -c 'import ensurepip, venv'
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0

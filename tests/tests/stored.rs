@@ -1,9 +1,8 @@
-//! Data folders that released versions wrote open whole: the same queries give the same answers, after a start, after a
+//! Data directories of earlier versions open without loss: the same queries return the same results after a start, after a
 //! flush and another start, and from every node of a cluster.
 //!
-//! The folders are data beside the clone: `ISOBAR_STORED_DIR` names where they are, and without it they are looked for
-//! beside the folder of `ISOBAR_PROMQLTEST_DIR`. For each version there are `VERSION-one.tar.zst` with the folder `data`
-//! of one node, `VERSION-three.tar.zst` with `n0`, `n1` and `n2` of a cluster, and `VERSION.json` with the answers.
+//! The directories are in `tests/stored`, whose README describes them. `ISOBAR_STORED_DIR` may name a directory with more
+//! versions in the same layout.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,26 +16,31 @@ const FLAGS: &[&str] = &["--config.file=/dev/null", "--storage.tsdb.retention.ti
 /// Of the stored clusters.
 const SECRET: &str = "bar-secret-0123456789abcdef";
 
-/// The versions of which there are folders, by the paths of their answers; empty with a line that says why.
-#[allow(clippy::print_stdout, reason = "a test that is skipped says why")]
-fn versions() -> Result<Vec<PathBuf>> {
-    let named = std::env::var_os("ISOBAR_STORED_DIR").map(PathBuf::from);
-    let beside = || Some(Path::new(&std::env::var_os("ISOBAR_PROMQLTEST_DIR")?).parent()?.join("stored"));
-    let Some(folder) = named.clone().or_else(beside).filter(|folder| folder.is_dir()) else {
-        ensure!(named.is_none(), "ISOBAR_STORED_DIR names {named:?}, which is no folder");
-        println!("skipped: ISOBAR_STORED_DIR names no folder with data of released versions");
-        return Ok(Vec::new());
-    };
-    let mut answers = Vec::new();
-    for entry in std::fs::read_dir(&folder)? {
+/// The result files (`VERSION.json`) in `directory`, sorted.
+fn result_files(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "json") {
-            answers.push(path);
+            files.push(path);
         }
     }
-    answers.sort();
-    ensure!(!answers.is_empty(), "{} holds no answers", folder.display());
-    Ok(answers)
+    files.sort();
+    ensure!(!files.is_empty(), "{} holds no results", directory.display());
+    Ok(files)
+}
+
+/// The result files of the committed versions, then those of other versions in `ISOBAR_STORED_DIR`.
+fn versions() -> Result<Vec<PathBuf>> {
+    let mut files = result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
+    if let Some(directory) = std::env::var_os("ISOBAR_STORED_DIR") {
+        for file in result_files(Path::new(&directory))? {
+            if files.iter().all(|known| known.file_name() != file.file_name()) {
+                files.push(file);
+            }
+        }
+    }
+    Ok(files)
 }
 
 /// Unpacks the folders of a version's `kind` into `into`.
