@@ -109,6 +109,8 @@ pub struct Options {
     pub namespaces: bool,
     /// Whether there are alerts that begin and end by plan, and somebody who is told of them.
     pub alerts: bool,
+    /// Whether faults assert their latency bounds ([`Cluster::bound`]). Only for tests that run alone.
+    pub timed: bool,
     /// More flags of all nodes.
     pub flags: Vec<String>,
 }
@@ -123,6 +125,7 @@ impl Options {
             clocks: false,
             namespaces: false,
             alerts: false,
+            timed: false,
             flags: Vec::new(),
         }
     }
@@ -194,6 +197,12 @@ impl Cluster {
         }
         cluster.wait_whole(PATIENCE)?;
         Ok(cluster)
+    }
+
+    /// The time allowed for something that is promised within `limit`: that limit if [`Options::timed`] is set, otherwise a
+    /// timeout that only detects a hang.
+    pub fn bound(&self, limit: Duration) -> Duration {
+        if self.options.timed { limit } else { PATIENCE }
     }
 
     /// How many nodes it has.

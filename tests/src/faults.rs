@@ -202,7 +202,7 @@ fn is_refused(s: &mut Scenario, at: usize) -> Result<()> {
         reply.status == 503 && reply.headers.contains("retry-after:") && reply.body.contains("shard "),
         "I13: a write without a majority must be refused with 503 and Retry-After, naming the shard: {reply:?}"
     );
-    ensure!(took < REFUSAL, "I13: it was refused after {took:?}");
+    ensure!(took < s.cluster.bound(REFUSAL), "I13: it was refused after {took:?}");
     Ok(())
 }
 
@@ -298,7 +298,7 @@ fn terminate_stuck(s: &mut Scenario, at: usize) -> Result<u64> {
     let took = s.clock.monotonic() - begun;
     others.iter().try_for_each(|other| s.cluster.node(*other)?.signal("CONT"))?;
     stopped?;
-    ensure!(took < STOP, "I11: a node that nobody answers ended {took:?} after SIGTERM");
+    ensure!(took < s.cluster.bound(STOP), "I11: a node that nobody answers ended {took:?} after SIGTERM");
     s.cluster.restart()?;
     resumes(s)?;
     Ok(1)

@@ -127,10 +127,11 @@ fn a_prometheus_with_nothing_but_a_url_sends_samples_and_metadata_through_a_rest
             "{text}remote_write:\n  - url: http://{port}/api/v1/write\n    metadata_config: {{send_interval: 1s}}\n"
         ),
     )?;
+    let own = tests::node::free_address()?;
     let peer = Command::new(&prometheus)
         .arg(format!("--config.file={}", config.display()))
         .arg(format!("--storage.tsdb.path={}", folder.path().join("peer").display()))
-        .arg("--web.listen-address=127.0.0.1:0")
+        .arg(format!("--web.listen-address={own}"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
@@ -155,7 +156,12 @@ fn a_prometheus_with_nothing_but_a_url_sends_samples_and_metadata_through_a_rest
     })?;
     let scraped =
         node.value("min(count_over_time(up{via=\"prometheus\"}[14s]))", Some(later))?.context("a count")?;
-    assert!(scraped >= 13.0, "scrapes each second arrive without a gap: {scraped} in 14 s");
+    // Prometheus may miss scrapes on a busy machine, so its own count is the reference. Its ranges include their start.
+    let count = benches::http::encoded("min(count_over_time(up[14s]))");
+    let body = benches::http::Client::new(&own).get(&format!("/api/v1/query?query={count}&time={later}"))?;
+    let response: serde_json::Value = serde_json::from_slice(&body)?;
+    let sent: f64 = response["data"]["result"][0]["value"][1].as_str().context("a count")?.parse()?;
+    assert!(sent > 1.0 && scraped + 1.0 >= sent, "{scraped} of {sent} scrapes arrived");
     Ok(())
 }
 

@@ -276,13 +276,20 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
         let count = number(&own, &format!("sum(prometheus_remote_storage_{counter})"))?;
         ensure!(count == 0.0, "{counter}: {count}");
     }
-    // What both hold of one series is the same, up to what is still on its way.
+    // Every sample that Prometheus holds of one series arrives, and no other sample comes before them.
     let range = "prometheus_tsdb_head_samples_appended_total{job=\"prometheus\",type!=\"histogram\"}[1h]";
     let theirs = values(&own, range)?;
-    let ours = values(&cluster.addresses[1], range)?;
-    ensure!(ours.len() > 5 && ours.len() <= theirs.len(), "{} of {}", ours.len(), theirs.len());
-    ensure!(theirs.len() - ours.len() <= 5, "{} of {}", ours.len(), theirs.len());
-    ensure!(ours[..] == theirs[..ours.len()], "the same samples: {ours:?} {theirs:?}");
+    ensure!(theirs.len() > 5, "Prometheus holds {} samples", theirs.len());
+    let clock = SystemClock::new();
+    let ours = loop {
+        let ours = values(&cluster.addresses[1], range)?;
+        if ours.len() >= theirs.len() {
+            break ours;
+        }
+        ensure!(clock.monotonic() < PATIENCE, "{} of {} samples arrived", ours.len(), theirs.len());
+        std::thread::park_timeout(Duration::from_millis(50));
+    };
+    ensure!(ours[..theirs.len()] == theirs[..], "the same samples: {ours:?} {theirs:?}");
     println!(
         "Prometheus through {kills} kills of leaders: {before} samples sent, 0 failed, 0 dropped, none missing"
     );

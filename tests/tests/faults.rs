@@ -193,6 +193,18 @@ fn f18_a_configuration_is_rolled_out_and_back_i22_to_i24() -> Result<()> {
     run("f18-rollout", Options { alerts: true, ..Options::new(182) }, &[Fault::RollingConfiguration])
 }
 
+/// The faults that have latency bounds. Other scenarios run them too, but share the cores and assert no duration.
+#[test]
+fn timed_rejections_handovers_and_deletions_i11_i13_i15() -> Result<()> {
+    let disks = options(201, &[Need::Disks]);
+    let mut faults = vec![Fault::KillTwo, Fault::IsolateLeader];
+    if disks.is_some() {
+        faults.push(Fault::FullDiskLeader);
+    }
+    faults.extend([Fault::MassDelete, Fault::WriteStorm]);
+    run("timed", Options { timed: true, ..disks.unwrap_or_else(|| Options::new(201)) }, &faults)
+}
+
 /// What can go on beside other faults, as far as this machine has what it needs.
 fn standing() -> Vec<Fault> {
     let possible = [Fault::SlowNetwork, Fault::SlowFsync, Fault::ClockSteps];
@@ -248,6 +260,7 @@ fn soak() -> Result<()> {
             namespaces,
             // Receivers are not in the nodes' networks.
             alerts: !namespaces,
+            timed: true,
             ..Options::new(seed ^ number << 32)
         };
         // Of five nodes two may go.

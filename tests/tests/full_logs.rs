@@ -38,7 +38,7 @@ fn request(number: u64, stamp: i64) -> Result<Vec<u8>> {
 }
 
 #[test]
-fn a_majority_with_full_logs_refuses_writes_at_once_and_resumes() -> Result<()> {
+fn timed_a_majority_with_full_logs_refuses_writes_at_once_and_resumes() -> Result<()> {
     if !tier("root", missing()) {
         return Ok(());
     }

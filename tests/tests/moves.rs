@@ -74,7 +74,7 @@ fn copies(status: &Value, name: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_node_is_emptied_under_load_and_taken_out() -> Result<()> {
+fn timed_a_node_is_emptied_under_load_and_taken_out() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let nodes = four(folder.path())?;
     let mut writer = Writer::new(1, 60);

@@ -126,7 +126,7 @@ fn each_limit_is_named_with_its_value_and_its_flag() -> Result<()> {
 }
 
 #[test]
-fn the_timeout_of_the_flag_is_named_too() -> Result<()> {
+fn timed_the_timeout_of_the_flag_is_named_too() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let node = Node::start(&folder.path().join("data"), &["--query.timeout=50ms"])?;
     // A thousand million steps, one after the other.

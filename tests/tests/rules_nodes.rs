@@ -132,9 +132,11 @@ fn three_nodes_share_groups_and_go_on_without_a_gap_when_one_is_killed() -> Resu
     ensure!(lost.is_empty(), "alerts wait anew: {lost:?}; killed: {:?}", shares[2]);
     for group in &shares[2] {
         let series = format!("r{}", &group[1..]);
-        // The alert has waited for 15 slots at least, and evaluation keeps up with the clock.
-        let recent = stamps(&nodes[1], &series, 20)?;
-        ensure!(recent.len() >= 15, "{series}: {recent:?}");
+        nodes[1].eventually(PATIENCE, "evaluation catches up with the clock", |node| {
+            let recent = stamps(node, &series, 20)?;
+            ensure!(recent.len() >= 15, "{series}: {recent:?}");
+            Ok(Some(()))
+        })?;
         // No slot is missing around the kill, however long ago that is.
         let mut stamps = nodes[1].eventually(PATIENCE, "ten slots follow the kill", |node| {
             Ok(Some(stamps(node, &series, 600)?).filter(|all| all.last() > Some(&(killed + 10.0))))

@@ -156,7 +156,7 @@ fn wait_stored(node: &mut Node, targets: usize) -> Result<()> {
 }
 
 #[test]
-fn three_nodes_share_targets_whatever_happens_to_one() -> Result<()> {
+fn timed_three_nodes_share_targets_whatever_happens_to_one() -> Result<()> {
     let (stubs, clock) = (Stubs::start()?, SystemClock::new());
     let folder = tempfile::tempdir()?;
     let config = write_config(folder.path(), &stubs)?;
@@ -312,7 +312,7 @@ scrape_configs:
 }
 
 #[test]
-fn one_node_finds_the_targets_of_all_and_the_next_one_when_it_dies() -> Result<()> {
+fn timed_one_node_finds_the_targets_of_all_and_the_next_one_when_it_dies() -> Result<()> {
     let (stubs, api, clock) = (Stubs::start()?, Pods::start()?, SystemClock::new());
     for n in 0..PODS {
         api.add(&format!("p{n}"), &stubs.address)?;

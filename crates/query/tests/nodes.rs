@@ -217,7 +217,7 @@ async fn labels_and_metadata_are_joined_over_the_nodes() {
 }
 
 #[tokio::test]
-async fn a_place_that_fails_is_asked_again_and_a_missing_shard_is_named() {
+async fn timed_a_place_that_fails_is_asked_again_and_a_missing_shard_is_named() {
     let three = cluster(3, false, &Config::default());
     let expected = ask(&three.frontends[0], QUERIES[0]).await.unwrap();
     three.cluster.failures.store(3, Ordering::SeqCst);

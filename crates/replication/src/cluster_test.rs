@@ -625,7 +625,7 @@ fn retention_follows_the_flags_of_most_nodes_and_drift_is_shown() {
 }
 
 #[test]
-fn leaders_are_spread_and_hand_over_before_they_stop() {
+fn timed_leaders_are_spread_and_hand_over_before_they_stop() {
     run(async {
         let (sites, join, mut nodes) = three(3).await;
         let leads =
@@ -743,7 +743,7 @@ fn nodes_that_store_nothing_come_and_go() {
 }
 
 #[test]
-fn who_stores_nothing_and_is_silent_is_forgotten() {
+fn timed_who_stores_nothing_and_is_silent_is_forgotten() {
     run(async {
         let lease = Duration::from_millis(1500);
         let (_sites, join, nodes) =
@@ -769,7 +769,7 @@ fn who_stores_nothing_and_is_silent_is_forgotten() {
 }
 
 #[test]
-fn who_reaches_no_majority_says_so_within_two_seconds() {
+fn timed_who_reaches_no_majority_says_so_within_two_seconds() {
     run(async {
         let (sites, join, mut nodes) = three(3).await;
         let shard = ShardId(1);

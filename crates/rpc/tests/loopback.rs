@@ -196,7 +196,7 @@ async fn until_answered(a: &Node, to: NodeId) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_returns_is_found_on_its_address_and_on_another() {
+async fn timed_a_peer_that_returns_is_found_on_its_address_and_on_another() {
     let (a, mut b) = pair(plain(), Echo::default()).await;
     until_answered(&a, b.id()).await;
     // Gone: calls fail soon, they do not hang.
@@ -224,7 +224,7 @@ async fn a_peer_that_returns_is_found_on_its_address_and_on_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_stream_is_torn_down_at_its_first_timeout() {
+async fn timed_a_silent_stream_is_torn_down_at_its_first_timeout() {
     // A listener that takes connections and says nothing, as a stopped process does; then the node in its place.
     let a = Node::start(1, plain(), Echo::default()).await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -256,7 +256,7 @@ async fn the_wrong_node_at_an_address_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn control_calls_do_not_wait_behind_a_full_data_lane() {
+async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
     let (a, b) = pair(plain(), Echo::default()).await;
     until_answered(&a, b.id()).await;
     let to = b.id();
@@ -324,7 +324,7 @@ async fn a_removed_node_is_asked_at_every_call_and_its_connections_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_say_nothing_keep_nobody_out() {
+async fn timed_connections_that_say_nothing_keep_nobody_out() {
     let (a, b) = pair(plain(), Echo::default()).await;
     let mut silent = Vec::new();
     for _ in 0..300 {

@@ -78,7 +78,10 @@ pub(super) fn many(s: &mut Scenario) -> Result<u64> {
     });
     let (status, text) = deleted.context("deleting many series")?;
     ensure!(status == 204, "deleting many series: {status} {}", String::from_utf8_lossy(&text));
-    ensure!(longest < LONGEST, "I11: a write took {longest:?} while {SERIES} series were deleted");
+    ensure!(
+        longest < s.cluster.bound(LONGEST),
+        "I11: a write took {longest:?} while {SERIES} series were deleted"
+    );
     for at in 0..s.cluster.len() {
         let left = count(s, at, &there)?;
         ensure!(left == 0, "node {at} shows {left} deleted series");

@@ -17,7 +17,7 @@ const HANDED_OVER: Duration = Duration::from_secs(6);
 /// leaderships are spread as before.
 pub(super) fn full_disks(s: &mut Scenario, which: &[usize]) -> Result<u64> {
     fill(s, which)?;
-    let handed_over = s.load.wait(&s.load.mark(), 1, 1, HANDED_OVER).and_then(|()| {
+    let handed_over = s.load.wait(&s.load.mark(), 1, 1, s.cluster.bound(HANDED_OVER)).and_then(|()| {
         until(s, "who has no space leads nothing", |s| {
             let lead = which.iter().map(|at| number(s, *at, "isobar_replication_leaders"));
             Ok(lead.sum::<Result<u64>>()? == 0)

@@ -46,6 +46,7 @@ struct Told {
 /// they were told. A client gives the status of an answer, and whether it says when to come again.
 fn storm(s: &Scenario, client: impl Fn(&mut Client, u64, u64) -> Result<(u16, bool)> + Sync) -> Result<Told> {
     let (told, over) = (Told::default(), AtomicBool::new(false));
+    let bound = s.cluster.bound(REFUSED);
     let addresses: Vec<String> =
         (0..s.cluster.len()).map(|at| Ok(s.cluster.node(at)?.address.clone())).collect::<Result<_>>()?;
     let outcome = std::thread::scope(|scope| {
@@ -71,7 +72,7 @@ fn storm(s: &Scenario, client: impl Fn(&mut Client, u64, u64) -> Result<(u16, bo
                             503 if again => told.refused.fetch_add(1, Ordering::Relaxed),
                             _ => anyhow::bail!("I25: it was answered {status}, when to come again: {again}"),
                         };
-                        ensure!(status < 300 || took < REFUSED, "I11: it was refused after {took:?}");
+                        ensure!(status < 300 || took < bound, "I11: it was refused after {took:?}");
                     }
                     Ok(())
                 })

@@ -113,7 +113,7 @@ async fn other_refused_bodies_end_their_connection_with_notice_and_without_a_res
 }
 
 #[tokio::test]
-async fn a_closed_connection_stops_its_query() {
+async fn timed_a_closed_connection_stops_its_query() {
     let server = listen(ListenLimits::default()).await;
     // Without a leader for a shard the query waits.
     server.behind.reader.down.store(true, std::sync::atomic::Ordering::Relaxed);

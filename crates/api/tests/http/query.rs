@@ -154,7 +154,7 @@ async fn bad_parameters_have_upstreams_words() {
 }
 
 #[tokio::test]
-async fn nasty_texts_are_refused_quickly() {
+async fn timed_nasty_texts_are_refused_quickly() {
     let server = server();
     let deep = "(".repeat(40_000) + "1" + &")".repeat(20_000);
     let nested = "abs(".repeat(10_000) + "1" + &")".repeat(10_000);

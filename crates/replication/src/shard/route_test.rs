@@ -110,7 +110,7 @@ fn a_node_without_replicas_writes_and_reads_through_the_others() {
 }
 
 #[test]
-fn a_wrong_or_silent_leader_is_left_and_a_missing_one_is_named() {
+fn timed_a_wrong_or_silent_leader_is_left_and_a_missing_one_is_named() {
     run(async {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let (a, b, address) = two([dirs[0].path(), dirs[1].path()]).await;

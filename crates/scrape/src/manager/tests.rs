@@ -81,7 +81,7 @@ fn drop_rule(source: &str, regex: &str) -> Rule {
 }
 
 #[tokio::test]
-async fn targets_are_scraped_and_shown() {
+async fn timed_targets_are_scraped_and_shown() {
     let server = Server::start(|_| text("a 1\n")).await;
     let mut check = Check::new();
     let targets = [server.host(), "dropped:1".into(), "dropped:2".into()];
