@@ -39,8 +39,11 @@ pub mod three;
 pub mod trace;
 pub mod wire;
 
-/// Whether a tier may run: `missing` says what it lacks (`None` = nothing). Prints `skipped: …` when it lacks something;
-/// panics instead when the environment variable `REQUIRE_TIERS` (names separated by commas) holds `tier`.
+/// Whether a test of `tier` can run; `missing` names the absent prerequisite, if any. Prints `skipped: tier …`, which
+/// `scripts/summary.py` counts as a skipped test.
+///
+/// # Panics
+/// If a prerequisite is missing and `REQUIRE_TIERS` (names separated by commas) contains `tier` or `all`.
 #[allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
@@ -49,7 +52,7 @@ pub mod wire;
 pub fn tier(tier: &str, missing: Option<String>) -> bool {
     let Some(missing) = missing else { return true };
     let required = std::env::var("REQUIRE_TIERS").unwrap_or_default();
-    assert!(!required.split(',').any(|t| t == tier), "tier {tier} is required, but {missing}");
+    assert!(!required.split(',').any(|t| t == tier || t == "all"), "tier {tier} is required, but {missing}");
     println!("skipped: tier {tier}: {missing}");
     false
 }

@@ -173,7 +173,7 @@ fn figures(what: &str, trials: usize, mut all: Vec<Duration>) -> String {
 #[test]
 fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
     let Some(kills) = kills() else {
-        println!("skipped: measurement: set ISOBAR_FAILOVER_KILLS=50 to measure how long writes stand still");
+        tier("soak", Some("ISOBAR_FAILOVER_KILLS is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
     let mut cluster = Cluster::start(Options::new(12))?;
@@ -372,9 +372,7 @@ fn idle() -> Result<(u64, u64)> {
 #[test]
 fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let Some(minutes) = asked("ISOBAR_BUSY_MINUTES") else {
-        println!(
-            "skipped: measurement: set ISOBAR_BUSY_MINUTES=10 to see leaders stay while all cores are busy"
-        );
+        tier("soak", Some("ISOBAR_BUSY_MINUTES is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
     let mut cluster = Cluster::start(Options::new(15))?;

@@ -234,7 +234,7 @@ fn asked(name: &str) -> Option<u64> {
 #[test]
 fn soak() -> Result<()> {
     let Some(minutes) = asked("ISOBAR_SOAK_MINUTES") else {
-        println!("skipped: soak: set ISOBAR_SOAK_MINUTES, or use make soak");
+        tests::tier("soak", Some("ISOBAR_SOAK_MINUTES is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
     let seed = asked("ISOBAR_SOAK_SEED").unwrap_or(1);

@@ -208,7 +208,7 @@ fn difference(ours: &Answer, theirs: &Answer) -> Option<String> {
 #[allow(clippy::print_stdout, reason = "a conformance run prints its counts")]
 fn random_queries_answer_as_prometheus_3_does() -> Result<()> {
     let Some(program) = environment("ISOBAR_PROMETHEUS") else {
-        println!("skipped: ISOBAR_PROMETHEUS names no Prometheus 3");
+        tests::tier("prometheus3", Some("ISOBAR_PROMETHEUS does not name a Prometheus 3 binary".to_owned()));
         return Ok(());
     };
     let asked = |name, default| environment(name).map_or(Ok(default), |text| text.parse::<u64>());

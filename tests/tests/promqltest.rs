@@ -48,7 +48,7 @@ fn run_folder(folder: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String
         }
     }
     for reason in reasons.keys() {
-        println!("skipped {reason}");
+        tests::tier("evals", Some(reason.clone()));
     }
     let (failed, skipped) = (total.failures.len(), total.skipped);
     println!("{}: {} passed, {failed} failed, {skipped} skipped", folder.display(), total.passed);
@@ -76,7 +76,8 @@ fn own() -> PathBuf {
 fn upstream() -> Option<PathBuf> {
     let folder = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
     if folder.is_none() {
-        println!("skipped: ISOBAR_PROMQLTEST_DIR names no folder with upstream's scripts");
+        let reason = "ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value";
+        tests::tier("upstream", Some(reason.to_owned()));
     }
     folder.map(PathBuf::from)
 }

@@ -56,7 +56,7 @@ fn launch(data: &Path, flags: &[&str], how: &Launch) -> Result<Node> {
 
 #[test]
 fn a_clock_that_is_ahead_for_some_seconds_hides_and_refuses_nothing() -> Result<()> {
-    if !tests::tier("faketime", clock::missing()) {
+    if !tests::tier("tools", clock::missing()) {
         return Ok(());
     }
     let folder = tempfile::tempdir()?;

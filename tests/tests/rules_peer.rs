@@ -152,7 +152,7 @@ fn rules_give_what_prometheus_gives() -> Result<()> {
     let program = match tests::peer::prometheus() {
         Ok(program) => program,
         Err(why) => {
-            tier("peer", Some(why));
+            tier("peers", Some(why));
             return Ok(());
         }
     };

@@ -16,7 +16,7 @@ fn words(path: &Path) -> Vec<u64> {
 #[test]
 fn recorded_values_come_back_and_are_small() {
     let Some(dir) = std::env::var_os("ISOBAR_RECORDED_DIR") else {
-        println!("skipped: ISOBAR_RECORDED_DIR is not set");
+        println!("skipped: tier recorded: ISOBAR_RECORDED_DIR is not set");
         return;
     };
     let mut encoder = Encoder::new();

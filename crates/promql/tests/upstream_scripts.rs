@@ -1,5 +1,5 @@
 //! Parses every query and series of Prometheus's own test scripts, which are not part of the repository: the
-//! environment variable `ISOBAR_PROMQLTEST_DIR` names their folder. Without it the test says so and passes.
+//! environment variable `ISOBAR_PROMQLTEST_DIR` names their directory. Without it the test is skipped.
 //!
 //! Not here: evaluating them (`tests`).
 
@@ -42,7 +42,9 @@ fn query(line: &str) -> Option<&str> {
 #[test]
 fn every_script_parses() {
     let Some(folder) = folder() else {
-        println!("skipped: ISOBAR_PROMQLTEST_DIR is not set, so there are no scripts to parse");
+        println!(
+            "skipped: tier upstream: ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value"
+        );
         return;
     };
     let mut scripts: Vec<PathBuf> = std::fs::read_dir(&folder)

@@ -133,7 +133,10 @@ fn every_folder_and_seed_is_of_a_target() {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "the environment names the folder")]
 fn seeds_are_written_where_asked() {
-    let Ok(folder) = std::env::var("ISOBAR_SEEDS") else { return };
+    let Ok(folder) = std::env::var("ISOBAR_SEEDS") else {
+        println!("skipped: tier fuzz: ISOBAR_SEEDS names no directory to write the seed corpus to");
+        return;
+    };
     for (target, name, bytes) in seeds() {
         let folder = Path::new(&folder).join(target);
         std::fs::create_dir_all(&folder).expect("a folder");
