@@ -1,17 +1,16 @@
-# Isobar: `make run` starts one node, `make test` runs every check. See README.md.
+# Isobar: `make run` starts one node, `make check` runs the quick checks, `make test` all of them. See CONTRIBUTING.md.
 .DEFAULT_GOAL := help
 SHELL := /bin/bash
 
 RUN_FLAGS ?=
-TEST_FLAGS ?=
 
-.PHONY: help run quick build package image test soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
+.PHONY: help run quick build package image check test soak seeded-bugs upgrade lint bench demo demo-cluster demo-scrape demo-federation scale deny fmt deps
 
 help: ## list the targets
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 10
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
-# Cargo would compile the libraries too, without showing how far it is.
-deps: ## install what a build needs and compile RocksDB and jemalloc once, for all profiles and clones
+# Cargo would compile the libraries too, without showing progress.
+deps: ## install build dependencies and compile RocksDB and jemalloc once, for all profiles and clones
 	@scripts/deps.sh build
 	@scripts/native.sh
 
@@ -31,20 +30,25 @@ package: build ## a Debian package, in target/package
 image: build ## a container image without a container engine, in target/image
 	@scripts/image.sh "$${CARGO_TARGET_DIR:-target}/release/isobar" target/image
 
-test: ## format, lints, docs, all tests and script checks, with the time of each stage
+check: ## quick checks: format, word list, clippy and the tests that start no Isobar process
+	@scripts/deps.sh check
+	@scripts/native.sh
+	@scripts/test.sh check
+
+test: ## the whole suite: all linters, docs and tests, with every skip and the time of each stage
 	@scripts/deps.sh test
 	@scripts/native.sh
-	@scripts/test.sh $(TEST_FLAGS)
+	@scripts/test.sh
 
-soak: deps ## long fault runs: MINUTES=30 SEED=N, and figures of failover: KILLS=50 (what=faults or failover for one of them; BUSY=10 minutes of busy cores)
+soak: deps ## long fault runs (MINUTES=30 SEED=N) and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults or what=failover selects one
 	@scripts/deps.sh test
 	@scripts/soak.sh $(what)
 
-seeded-bugs: deps ## build the program with bugs in it and show that the fault scenarios find each one
+seeded-bugs: deps ## build the binary with seeded bugs and verify that the fault scenarios detect each one
 	@scripts/deps.sh test
 	@scripts/seeded-bugs.sh
 
-upgrade: quick ## three nodes under load go from the released version to this one and back
+upgrade: quick ## rolling upgrade of three nodes under load from an earlier version (RELEASED=COMMIT), then a rollback
 	@scripts/upgrade.sh
 
 lint: deps ## format check, clippy with warnings denied, docs
@@ -55,29 +59,28 @@ lint: deps ## format check, clippy with warnings denied, docs
 fmt: ## format the sources
 	cargo fmt --all
 
-deny: ## check licences, bans and sources of the dependencies (needs cargo-deny)
-	@command -v cargo-deny >/dev/null || { echo "cargo-deny is not installed: cargo install --locked cargo-deny"; exit 1; }
-	cargo deny check licenses bans sources
+deny: ## check licences, bans and sources of the dependencies with cargo-deny
+	@deny=$$(scripts/tool.sh cargo-deny) && "$$deny" --locked check licenses bans sources
 
 bench: deps ## micro benchmarks, then the macro run (generate, send, query)
 	cargo bench --locked -p benches
 	scripts/bench.sh
 
-demo: quick ## node-exporter, three example services and a Prometheus beside one Isobar node, with rules, a silence, and stand-ins for Slack and PagerDuty
+demo: quick ## node-exporter, three example services and a Prometheus beside one Isobar node, with rules, a silence, and mock Slack and PagerDuty receivers
 	@scripts/deps.sh demo
 	@scripts/demo.sh
 
-demo-cluster: quick ## three nodes under load, one killed and started again; ends by itself (DEMO_SECONDS=60)
+demo-cluster: quick ## three nodes under load, one killed and restarted; ends by itself (DEMO_SECONDS=60)
 	@scripts/deps.sh demo
 	@scripts/demo-cluster.sh
 
-scale: ## what a cluster of 300 nodes and a thousand million series costs, computed
+scale: ## compute the metadata cost of a cluster with 300 nodes and a billion series
 	@cargo test --locked --workspace --lib -- meta::scale_test --nocapture
 
-demo-scrape: quick ## nodes that only scrape come, go and die, and share 500 targets all the time; ends by itself (TARGETS=10000)
+demo-scrape: quick ## scrape-only nodes share 500 targets while they join, leave and fail; ends by itself (TARGETS=10000)
 	@scripts/deps.sh demo
 	@scripts/demo-scrape.sh
 
-demo-federation: quick ## three regions behind one frontend, one killed and started again; ends by itself
+demo-federation: quick ## three regions behind one frontend, one killed and restarted; ends by itself
 	@scripts/deps.sh demo
 	@scripts/demo-federation.sh

@@ -1,26 +1,42 @@
 #!/usr/bin/env bash
-# Every check of the repository, stage by stage; prints the time of each and the slowest tests at the end.
+# Runs the checks of the repository stage by stage, then prints every skip, the slowest tests and the time of each stage.
+# CONTRIBUTING.md describes the tiers, the lanes and the environment variables.
+# Usage: scripts/test.sh [all | check | lint]     all: `make test` (default); check: `make check`; lint: no compilation
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 
-# A crate that is compiled in one piece takes a third less CPU. CARGO_INCREMENTAL=1 shares the build with plain `cargo test` instead.
-[ "${CARGO_INCREMENTAL:-0}" = 1 ] || export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+mode=${1:-all}
+case $mode in all | check | lint) ;; *) sed -n '2,4p' "$0" >&2; exit 2 ;; esac
+# Skips are found in the captured output of each test, and the summary parses plain text.
+unset RUST_TEST_NOCAPTURE
+export CARGO_TERM_COLOR=never CARGO_TERM_QUIET=false
 
-report=()
+# Test targets of the `tests` package that start no process. `make check` adds them to the tests of all other packages.
+in_process_targets=(distributed naive workspace)
+# Optional data beside the clone.
+shared=${ISOBAR_SHARED_DIR:-../shared}/data
+
 failed=0
-logs=$(mktemp -d)
-trap 'rm -rf "$logs"' EXIT
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir "$work/lanes"
+touch "$work/stages"
+
 stage() { # stage NAME COMMAND...
-    local name=$1 started=$SECONDS
+    local name=$1 started=$SECONDS result=ok
     shift
     echo "== $name"
-    if "$@"; then
-        report+=("$(printf '%5ds  ok      %s' $((SECONDS - started)) "$name")")
-    else
-        report+=("$(printf '%5ds  FAILED  %s' $((SECONDS - started)) "$name")")
-        failed=1
-    fi
+    skip_reason=""
+    "$@" || { result=FAILED failed=1; }
+    [ -z "$skip_reason" ] || result=skipped
+    printf '%s\t%s\t%s\t%s\n' "$name" "$result" $((SECONDS - started)) "$skip_reason" >>"$work/stages"
+    [ "$result" != FAILED ]
 }
+skip() { # skip TIER REASON: marks the current stage as skipped
+    skip_reason="tier $1: $2"
+    echo "skipped: $skip_reason"
+}
+
 lint_scripts() {
     local script status=0
     for script in scripts/*.sh .ci/run; do
@@ -30,62 +46,159 @@ lint_scripts() {
     scripts/proto.sh check || status=1
     return "$status"
 }
-lint_pages() {
-    command -v npx >/dev/null || { echo "skipped: the pages' JavaScript is not linted: npx (Node.js) is not installed"; return 0; }
+lint_web_ui() {
+    command -v npx >/dev/null || { skip lint "npx (Node.js) is not installed"; return; }
     npx --yes eslint@9.39.5 --config crates/api/ui/eslint.config.js crates/api/ui
 }
-build_helm() {
-    # Before the tests, whose times it would spoil. Where it cannot be built, they are skipped, or fail, and say why.
-    wait "$helm" || echo "skipped: the chart is not tested"
+lint_python() {
+    local python file files status=0
+    python=$(scripts/python.sh scripts/lint/requirements.txt lint) || { skip lint "failed to install ruff and mypy"; return; }
+    mapfile -t files < <(git ls-files --cached --others --exclude-standard '*.py' | grep -vxFf scripts/lint/python-exempt.txt)
+    [ ${#files[@]} -gt 0 ] || { skip lint "git lists no Python files"; return; }
+    "$python" -m ruff check --quiet --no-cache --config scripts/lint/ruff.toml "${files[@]}" || status=1
+    "$python" -m ruff format --quiet --diff --no-cache --config scripts/lint/ruff.toml "${files[@]}" || status=1
+    # One by one: scripts in different directories may have the same module name.
+    for file in "${files[@]}"; do
+        "$python" -m mypy --strict --no-error-summary --cache-dir "$work/mypy" "$file" || status=1
+    done
+    return "$status"
 }
-lane() { # lane NAME NICENESS ARGUMENTS OF cargo test...
-    # A command in the background would not hear Ctrl-C.
-    env --default-signal=INT,QUIT nice -n "$2" cargo test --locked --workspace --no-fail-fast "${@:3}" \
-        -- --test-threads="${TEST_THREADS:-2}" >"$logs/$1" 2>&1
+lint_workflows() {
+    local actionlint
+    actionlint=$(scripts/tool.sh actionlint) || { skip lint "failed to install actionlint"; return; }
+    "$actionlint" .github/workflows/*.yml
 }
-computing_and_rest() {
+lint_dependencies() {
+    local deny
+    deny=$(scripts/tool.sh cargo-deny) || { skip lint "failed to install cargo-deny"; return; }
+    "$deny" --locked --log-level error check licenses bans sources
+}
+lint_without_compiler() {
+    stage "shell scripts" lint_scripts
+    stage "web UI" lint_web_ui
+    stage "Python" lint_python
+    stage "tests of the scripts" python3 -B -m unittest discover --quiet --start-directory scripts
+    stage "workflows" lint_workflows
+    stage "licences, bans and sources" lint_dependencies
+}
+lint_sources() {
+    stage "format" cargo fmt --all --check
+    stage "word list" python3 scripts/words.py
+}
+clippy() {
+    cargo clippy --locked --workspace --all-targets --quiet -- -D warnings
+}
+
+test_data() {
+    if [ -z "${ISOBAR_STORED_DIR:-}" ] && [ -d "$shared/stored" ]; then
+        ISOBAR_STORED_DIR=$(realpath "$shared/stored")
+        export ISOBAR_STORED_DIR
+    fi
+    if [ -z "${ISOBAR_RECORDED_DIR:-}" ] && [ -f "$shared/recorded.tar.zst" ] && command -v zstd >/dev/null; then
+        mkdir "$work/recorded"
+        tar --zstd --extract --file "$shared/recorded.tar.zst" --directory "$work/recorded" || return
+        export ISOBAR_RECORDED_DIR=$work/recorded
+    fi
+    if [ -z "${ISOBAR_PROMQLTEST_DIR:-}" ]; then
+        local directory
+        directory=$(scripts/promqltest.sh) || { skip upstream "failed to download Prometheus's PromQL scripts"; return; }
+        export ISOBAR_PROMQLTEST_DIR=$directory
+    fi
+}
+wait_for_helm() {
+    # Before the tests, so that the build does not compete with them for the cores.
+    wait "$helm" || skip peers "failed to build Helm"
+}
+
+cargo_test() { # cargo_test LANE NICENESS ARGUMENTS...: the output goes to the log of the lane
+    # A background command would otherwise ignore Ctrl-C. Always the whole workspace: features then unify to a single build.
+    env --default-signal=INT,QUIT nice -n "$2" cargo test --locked --workspace --no-fail-fast "${@:3}" >"$work/lanes/$1" 2>&1
+}
+lane() { # lane NAME NICENESS TARGETS...: tests that may share the cores
+    cargo_test "$@" -- --show-output --skip timed_ --test-threads="${TEST_THREADS:-2}"
+}
+progress() { # copies the output of cargo test without the captured output of tests that passed
+    sed -uE '/^successes:$/,/^(failures:$|test result: )/{/^(failures:$|test result: )/!d}; /^(|running 0 tests|.* ok\. 0 passed.*)$/d'
+}
+follow() { # follow LANE PID: shows the progress of a lane and returns its status
+    tail --pid="$2" -n +1 -F "$work/lanes/$1" 2>/dev/null | progress
+    wait "$2"
+}
+unit_and_rest() {
     local status=0
-    lane computing 5 --lib --bins || status=1
+    lane unit 5 --lib --bins || status=1
     lane rest 0 --test '[r-z]*' || status=1
     return "$status"
 }
-run_tests() {
-    # Three lanes side by side: clusters of processes mostly wait, and what only computes takes what they leave of the cores.
-    local status=0 pids=()
-    computing_and_rest & pids+=($!)
-    lane faults 0 --test faults & pids+=($!)
-    # All other programs of tests.
-    lane processes 0 --test '[!fr-z]*' --test 'f[!a]*' --test 'fa[!u]*' & pids+=($!)
-    tail --pid="${pids[2]}" -n +1 -F "$logs/processes" 2>/dev/null
-    for pid in "${pids[@]}"; do wait "$pid" || status=1; done
+all_tests() {
+    # Three lanes in parallel: clusters of processes mostly wait, and CPU-bound tests use the time that they leave.
+    local status=0 unit faults
+    unit_and_rest & unit=$!
+    lane faults 0 --test faults & faults=$!
+    lane processes 0 --test '[!fr-z]*' --test 'f[!a]*' --test 'fa[!u]*' &
+    follow processes $! || status=1
+    wait "$unit" || status=1
+    wait "$faults" || status=1
     lane examples 0 --doc || status=1
-    cat "$logs/computing" "$logs/rest" "$logs/faults" "$logs/examples"
+    cat "$work"/lanes/{unit,rest,faults,examples} | progress
     return "$status"
 }
+select_quick_targets() {
+    local names name
+    names=$(cargo metadata --no-deps --format-version=1 | python3 -c '
+import json, sys
+for package in json.load(sys.stdin)["packages"]:
+    if package["name"] != "tests":
+        print(*(target["name"] for target in package["targets"] if target["kind"] == ["test"]))') || return
+    targets=(--lib --bins)
+    for name in $names "${in_process_targets[@]}"; do targets+=(--test "$name"); done
+}
+build_quick_tests() {
+    select_quick_targets && cargo test --locked --workspace --quiet --no-run "${targets[@]}"
+}
+quick_tests() {
+    TEST_THREADS=${TEST_THREADS:-4} lane quick 0 "${targets[@]}" &
+    follow quick $!
+}
+timed_tests() { # timed_tests TARGETS...: tests that assert durations, one at a time while nothing else runs
+    cargo_test timed 0 "$@" -- --show-output --test-threads=1 timed_ &
+    follow timed $!
+}
 
-# On what the compiler leaves of the cores.
-env --default-signal=INT,QUIT nice -n 19 scripts/helm.sh >/dev/null &
-helm=$!
-stage "lint of the scripts" lint_scripts
-stage "lint of the pages" lint_pages
-stage "format" cargo fmt --all --check
-stage "clippy" cargo clippy --locked --workspace --all-targets --quiet -- -D warnings
-stage "docs" env RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --locked --workspace --no-deps --document-private-items --quiet
-# With the tests, though only the programs are missing: tests ask for other features of dependencies, and a build of the
-# programs alone would compile every one of them twice.
-stage "build of the programs and tests" cargo build --locked --quiet --workspace --bins --tests
-stage "build of Helm, once" build_helm
-stage "tests" run_tests
+case $mode in
+lint)
+    lint_without_compiler
+    lint_sources
+    ;;
+check)
+    lint_sources
+    stage "clippy" clippy
+    stage "test data" test_data
+    if stage "build of the tests" build_quick_tests; then
+        stage "tests" quick_tests
+        stage "timed tests" timed_tests "${targets[@]}"
+    fi
+    ;;
+all)
+    # A crate that is compiled as one unit takes a third less CPU. CARGO_INCREMENTAL=1 shares the build with `make check` instead.
+    [ "${CARGO_INCREMENTAL:-0}" = 1 ] || export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+    # Uses the CPU time that the compiler leaves.
+    env --default-signal=INT,QUIT nice -n 19 scripts/helm.sh >/dev/null &
+    helm=$!
+    lint_without_compiler
+    lint_sources
+    stage "clippy" clippy
+    stage "docs" env RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" \
+        cargo doc --locked --workspace --no-deps --document-private-items --quiet
+    stage "test data" test_data
+    # Together: tests enable other features of dependencies, so a build of the binaries alone would compile those twice.
+    if stage "build of the binaries and tests" cargo build --locked --quiet --workspace --bins --tests; then
+        stage "build of Helm, once" wait_for_helm
+        stage "tests" all_tests
+        stage "timed tests" timed_tests --tests
+    fi
+    ;;
+esac
 
-echo
-echo "skipped:"
-grep -h 'skipped:' "$logs"/* | sort -u | sed 's/^/  /' || true
-echo "slowest test programs:"
-grep -hE '^     Running|finished in' "$logs"/* |
-    awk '/Running/{name=$2" "$3} /finished in/{match($0,/finished in [0-9.]+/); print substr($0,RSTART+12,RLENGTH-12)"s", name}' |
-    sort -rn | head -n 8 | sed 's/^/  /'
-echo "stages:"
-printf '%s\n' "${report[@]}"
-passed=$(grep -hE '^test result' "$logs"/* | awk '{p+=$4; f+=$6; i+=$8} END {printf "%d passed, %d failed, %d skipped", p, f, i}')
-echo "$passed"
+python3 scripts/summary.py "$work/stages" "$work/lanes" || failed=1
 exit $failed

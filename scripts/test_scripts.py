@@ -1,0 +1,83 @@
+"""Tests of summary.py and words.py."""
+
+import unittest
+from pathlib import Path
+
+from summary import Results, summarize
+from words import WordList
+
+LOG = """\
+     Running tests/crash.rs (target/debug/deps/crash-0123abcd)
+test slow ... ignored, takes an hour
+
+successes:
+
+---- power stdout ----
+skipped: tier root: not root
+skipped: tier root: not root
+
+---- plain stdout ----
+3 evaluations skipped: none
+
+successes:
+    plain
+    power
+
+failures:
+
+---- broken stdout ----
+skipped: tier tools: no strace
+
+test result: FAILED. 2 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; finished in 4.20s
+"""
+
+
+class Summary(unittest.TestCase):
+    def summary(self, *required: str) -> tuple[list[str], bool]:
+        results = Results()
+        results.read(LOG)
+        return summarize([["web UI", "skipped", "0", "tier lint: no npx"]], results, list(required))
+
+    def test_a_skip_is_not_a_pass(self) -> None:
+        lines, complete = self.summary("tools")
+        self.assertTrue(complete)
+        self.assertEqual(lines[-2:], ["stages: 0 ok, 0 failed, 1 skipped", "tests: 1 passed, 1 failed, 2 skipped"])
+        self.assertEqual(lines.count("  crash::power: tier root: not root"), 1)
+        self.assertIn("  crash::broken", lines)
+
+    def test_a_required_skip_fails(self) -> None:
+        for tier in ("root", "lint", "all"):
+            self.assertFalse(self.summary(tier)[1], tier)
+        self.assertEqual(self.summary("root")[0][-1], "tests: 1 passed, 2 failed, 1 skipped")
+
+
+class Words(unittest.TestCase):
+    def check(self, name: str, *lines: str) -> None:
+        """Exactly the lines that contain BAD have a finding."""
+        found = [line for line, _, _ in WordList().findings(Path(name), "\n".join(lines))]
+        self.assertEqual(found, [number for number, line in enumerate(lines, 1) if "BAD" in line])
+
+    def test_markdown(self) -> None:
+        self.check("a.md", "`a folder`, [x](a#folder)", "```", "folder", "```", "A Folder. BAD", "connection refused")
+
+    def test_rust(self) -> None:
+        self.check(
+            "a.rs",
+            "/// a folder",
+            """fn f<'a>() { g('"', "refused", "in {folder}", "a_folder b"); }""",
+            'const A: &str = r#"the "x" folder"#; // BAD',
+            '#[allow(x, reason = "a folder")]',
+            "#[derive(Args)] struct S {",
+            "    /// The folder. BAD",
+            "}",
+            '#[cfg(test)] mod tests { fn f() { g("} a folder"); } }',
+            'const B: &str = "it was refused"; // BAD',
+        )
+
+    def test_javascript(self) -> None:
+        self.check(
+            "a.js",
+            "const told = x.replace(/['`]/g, 'told'); // a folder",
+            "f(`a ${told ? `${{ told }.told}` : ''} folder`); // BAD",
+            "f('Told'); // BAD",
+        )
