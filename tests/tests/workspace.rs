@@ -113,12 +113,12 @@ fn licences_of_all_dependencies_are_allowed() {
     assert!(refused.is_empty(), "{refused:#?}");
 }
 
-/// All files below `dir` whose names end in `.rs`.
-fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
+/// All files below `dir` with the extension `wanted`.
+fn files_below(dir: &Path, wanted: &str, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).expect("a folder").map(|entry| entry.expect("an entry").path()) {
         if entry.is_dir() {
-            sources(&entry, into);
-        } else if entry.extension().is_some_and(|extension| extension == "rs") {
+            files_below(&entry, wanted, into);
+        } else if entry.extension().is_some_and(|extension| extension == wanted) {
             into.push(entry);
         }
     }
@@ -129,13 +129,12 @@ fn pages_name_files_that_are_there() {
     let root = root();
     let mut files = Vec::new();
     for folder in ["crates", "tests", "benches", "fuzz/targets", "native"] {
-        sources(&root.join(folder), &mut files);
+        files_below(&root.join(folder), "rs", &mut files);
     }
-    let pages = std::fs::read_dir(root.join("docs")).expect("docs").map(|page| page.expect("a page").path());
+    let mut pages = ["ARCHITECTURE.md", "CONTRIBUTING.md", "README.md"].map(|name| root.join(name)).to_vec();
+    files_below(&root.join("docs"), "md", &mut pages);
     let mut missing = Vec::new();
-    for page in
-        pages.filter(|page| page.is_file()).chain([root.join("ARCHITECTURE.md"), root.join("README.md")])
-    {
+    for page in pages {
         let text = std::fs::read_to_string(&page).expect("a page is text");
         for named in
             text.split('`').skip(1).step_by(2).filter(|named| named.ends_with(".rs") && !named.contains(' '))
