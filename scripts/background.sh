@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# For the demos, which source it: a scratch folder, and the processes of what they start, by name. Both end with the script.
+# For the demos, which source it: a scratch directory, and the processes of what they start, by name. Both end with the script.
 folder=$(mktemp -d)
 declare -A pids=()
 stop() {

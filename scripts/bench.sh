@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# The macro runs, with the program as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|all]   (default: all)
-#   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); figures in benchmark.json
-#   cluster  one node, and three with one and three copies; catching up and growing; figures in benchmark-cluster.json
-#   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; figures in benchmark-rules.json (RULES=N)
-#   scrape   1,000 targets by stores and agents of all three; figures in benchmark-scrape.json (TARGETS=N)
-#   regions  three regions behind a frontend: bytes and times; figures in benchmark-regions.json
-# Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the figures of `peers`,
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|all]   (default: all)
+#   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
+#   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
+#   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
+#   scrape   1,000 targets by stores and agents of all three; results in benchmark-scrape.json (TARGETS=N)
+#   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
+# Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the results of `peers`,
 # QUERIES what the names of the queries contain that it times, and TURNS how often it writes alone and beside queries.
 set -euo pipefail
 cd "$(dirname "$0")/.."

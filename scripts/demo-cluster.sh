@@ -58,6 +58,6 @@ outcome=0
 wait "${pids[load]}" || outcome=$?
 unset 'pids[load]'
 echo
-echo "# the account"
+echo "# summary"
 sed 's/^/    /' "$folder/load.txt"
 exit $outcome

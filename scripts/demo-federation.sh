@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The demo of regions: three on loopback, each of which scrapes itself, and a frontend that answers for all. One is killed (-9) and
-# started again. Ends by itself; the exit code is 1 when an answer is not as it should be.
+# The demo of regions: three on loopback, each of which scrapes itself, and a frontend that queries all of them. One is killed (-9) and
+# started again. Ends by itself; the exit code is 1 when a response is wrong.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -42,7 +42,7 @@ node() { # node NAME ROLES: in the background, its log in a file; waits until it
     exit 1
 }
 scraper() {
-    echo "# $1 comes: isobar --role=scrape --node.name=$1 --cluster.join=127.0.0.1:9389 --config.file=prometheus.yml"
+    echo "# $1 joins: isobar --role=scrape --node.name=$1 --cluster.join=127.0.0.1:9389 --config.file=prometheus.yml"
     node "$1" scrape
 }
 phase() { sleep $((interval * 6)); }
@@ -61,10 +61,10 @@ kill -9 "${pids[s2]}"
 wait "${pids[s2]}" 2>/dev/null || true
 kill -STOP "${pids[s3]}"
 phase
-echo "# s3 wakes up"
+echo "# s3 resumes"
 kill -CONT "${pids[s3]}"
 phase
-echo "# s5 is told to stop"
+echo "# s5 shuts down gracefully"
 kill "${pids[s5]}"
 wait "${pids[s5]}"
 unset 'pids[s2]' 'pids[s5]'

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # The demo: node-exporter and three example services scraped by one Isobar node, a Prometheus that remote-writes to it, and
-# rules whose alerts reach stand-ins for Slack and PagerDuty, but for one that is silenced. Prints some answers once there is data,
-# then what people are told, until Ctrl-C. DEMO_SECONDS=N ends it after N seconds. ISOBAR_BIN names another isobar, EXAMPLES_BIN
-# the folder of example-services and example-receivers; what is named is not built.
+# rules whose alerts reach mock Slack and PagerDuty receivers, but for one that is silenced. Prints query results once there is data,
+# then the notifications, until Ctrl-C. DEMO_SECONDS=N ends it after N seconds. ISOBAR_BIN names another isobar, EXAMPLES_BIN
+# the directory of example-services and example-receivers; what is named is not built.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -72,7 +72,7 @@ ask "alerts" 'ALERTS'
 ask "series that the Prometheus beside it has sent" 'count({via="prometheus"})'
 echo
 echo "open $server/graph or $server/alerts; Ctrl-C ends the demo"
-echo "what Slack and PagerDuty are told (more errors come in the second minute):"
+echo "notifications to Slack and PagerDuty (the error rate rises in the second minute):"
 tail -n +3 -f "$folder/example-receivers.log" &
 pids["tail"]=$!
 if [ -n "${DEMO_SECONDS:-}" ]; then

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Prints the path of Helm, built from its source with Go when missing (some minutes, once).
-# Several callers may ask at once: one builds it, the others wait.
+# With concurrent callers, one builds it and the others wait.
 # Usage: scripts/helm.sh
 set -euo pipefail
 
@@ -12,7 +12,7 @@ if [ ! -x "$cache/helm" ]; then
     exec 9>"$cache/.lock"
     flock 9
 fi
-# Asked again: who held the lock before may have built it.
+# Checked again: the previous holder of the lock may have built it.
 if [ ! -x "$cache/helm" ]; then
     echo "building Helm $version, once" >&2
     part=$(mktemp -d "$cache/part.XXXXXX")
@@ -20,7 +20,7 @@ if [ ! -x "$cache/helm" ]; then
     GOBIN=$part go install -trimpath -ldflags "-s -w -X helm.sh/helm/v3/internal/version.version=$version" \
         "helm.sh/helm/v3/cmd/helm@$version" >"$part/log" 2>&1 || {
         tail -n 3 "$part/log" >&2
-        echo "Helm $version cannot be built" >&2
+        echo "failed to build Helm $version" >&2
         exit 1
     }
     mv "$part/helm" "$cache/helm"

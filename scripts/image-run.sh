@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs the program of an unpacked image as a container engine does: as the image's user, in a root that is read-only but for the
-# volume, with no more than the image's files and those given. Becomes the program. Needs root; the mounts end with it.
+# Runs the binary of an unpacked image as a container engine does: as the image's user, in a root that is read-only but for the
+# volume, with no more than the image's files and those given. Becomes the binary. Needs root; the mounts end with it.
 # Usage: scripts/image-run.sh unpack ARCHIVE IMAGE
 #        scripts/image-run.sh IMAGE POD
-#   IMAGE  folder for the image's files; its configuration is IMAGE.json
-#   POD    folder with what the engine adds: `files` (a tree), `hosts`, `volume`, and `arguments`, one a line
+#   IMAGE  directory for the image's files; its configuration is IMAGE.json
+#   POD    directory with what the engine adds: `files` (a tree), `hosts`, `volume`, and `arguments`, one a line
 set -euo pipefail
 
 if [ "${1:-}" = unpack ]; then

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Makes a container image of a built program, without a container engine, and prints its path: an OCI archive that `docker load`
-# reads, too. It holds the program, the libraries that it was linked with, and the authorities of certificates; no shell.
-# Usage: scripts/image.sh PROGRAM FOLDER     e.g. scripts/image.sh target/release/isobar target/image
+# Makes a container image of a built binary, without a container engine, and prints its path: an OCI archive that `docker load`
+# reads, too. It holds the binary, the libraries that it was linked with, and the authorities of certificates; no shell.
+# Usage: scripts/image.sh BINARY DIRECTORY     e.g. scripts/image.sh target/release/isobar target/image
 set -euo pipefail
 
-program=$(realpath "${1:?usage: scripts/image.sh PROGRAM FOLDER}")
-out=$(realpath -m "${2:?usage: scripts/image.sh PROGRAM FOLDER}")
+program=$(realpath "${1:?usage: scripts/image.sh BINARY DIRECTORY}")
+out=$(realpath -m "${2:?usage: scripts/image.sh BINARY DIRECTORY}")
 root=$(cd "$(dirname "$0")/.." && pwd)
 version=$("$program" version | cut -d' ' -f2)
 architecture=$(dpkg --print-architecture)
 created=$(git -C "$root" log -1 --format=%cI)
-# The user that the program runs as: deploy/helm/isobar/values.yaml names it too.
+# The user that the binary runs as: deploy/helm/isobar/values.yaml names it too.
 user=65532
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

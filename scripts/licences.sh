@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Prints what is compiled into the program, and the licences of all of it.
+# Prints what is compiled into the binary, and the licences of all of it.
 # Usage: scripts/licences.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Compiles the C and C++ libraries that the program contains (RocksDB, LZ4, Zstandard, jemalloc) once for all profiles and
+# Compiles the C and C++ libraries that the binary contains (RocksDB, LZ4, Zstandard, jemalloc) once for all profiles and
 # clones, and keeps them in a cache outside the clone. Prints nothing when they are there. Takes about 4 minutes on two
 # cores; progress is shown.
 # Sources are joined into few files, so that headers are read a few times instead of once for each of 400 files: a quarter
 # of the time that the crates' own builds take, with the same versions, defines and optimisation.
 # The build scripts in native/ call this too, so that cargo alone does.
-# Usage: scripts/native.sh [dir | sources PACKAGE]     "dir" only prints the folder where the libraries are or will be,
+# Usage: scripts/native.sh [dir | sources PACKAGE]     "dir" only prints the directory where the libraries are or will be,
 # "sources" that of a package's sources.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# Another version or another way to compile has another folder: clones of different ages do not disturb each other.
+# Another version or another way to compile has another directory: clones of different ages do not disturb each other.
 key=$(grep -hv '^ *#' native/source/Cargo.lock scripts/native.sh | sha256sum | head -c 12)
 dir=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/native-$key-$(uname -m)
 [ "${1:-}" = dir ] && { echo "$dir"; exit 0; }
@@ -18,7 +18,7 @@ dir=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/native-$key-$(uname 
 locked() { # locked PACKAGE: its version
     sed -n "/^name = \"$1\"\$/{n;s/version = \"\(.*\)\"/\1/p}" native/source/Cargo.lock
 }
-found() { # found PACKAGE: the folder of its sources
+found() { # found PACKAGE: the directory of its sources
     local path
     path=$(compgen -G "${CARGO_HOME:-$HOME/.cargo}/registry/src/*/$1-$(locked "$1")" | head -n 1)
     [ -n "$path" ] || { echo "the sources of $1 are not in cargo's registry" >&2; return 1; }
@@ -50,7 +50,7 @@ export rocksdb lz4 zstd jemalloc jemalloc_version work
 cores=$(nproc)
 parts=$((cores < 2 ? 4 : cores > 7 ? 15 : cores * 2))
 [ "$(sed -n 's/^MemAvailable: *\([0-9]*\) kB/\1/p' /proc/meminfo)" -ge $((cores * 3000000)) ] || parts=15
-# The version's file is the crate's own; it stands beside the folder of the sources.
+# The version's file is the crate's own; it stands beside the directory of the sources.
 { grep -v build_version.cc "$rocksdb/rocksdb_lib_sources.txt"; echo ../build_version.cc; } |
     sed 's/^ *//; /^$/d; s/.*/#include "&"/' >"$work/all"
 split -n "l/$parts" -d --additional-suffix=.cc "$work/all" "$work/rocksdb"

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Installs, starts, upgrades, removes and purges the Debian package of a built program, in a copy of this machine's root that is
+# Installs, starts, upgrades, removes and purges the Debian package of a built binary, in a copy of this machine's root that is
 # gone afterwards: an overlay in memory, with a network of its own. Needs root.
-# Usage: scripts/package-check.sh PROGRAM
+# Usage: scripts/package-check.sh BINARY
 set -euo pipefail
 
-program=$(realpath "${1:?usage: scripts/package-check.sh PROGRAM}")
+program=$(realpath "${1:?usage: scripts/package-check.sh BINARY}")
 if [ -z "${ISOBAR_OVERLAY:-}" ]; then
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
@@ -35,7 +35,7 @@ install() { # install REVISION
 }
 
 # Starts what the unit says, as its user, until it is ready; then stops it.
-start_and_stop() { # start_and_stop [TRACER...]: a command that becomes the program
+start_and_stop() { # start_and_stop [TRACER...]: a command that becomes the binary
     local unit=$root/usr/lib/systemd/system/isobar.service line listener node
     line=$(sed -n 's/^ExecStart=//p' "$unit")
     # As systemd does: the variable's words are arguments.
@@ -62,7 +62,7 @@ while b"READY=1" not in listener.recv(4096).split(b"\n"):
         kill -0 "$node" 2>/dev/null || break
         sleep 0.2
     done
-    inside isobar query instant http://localhost:9090 up >answer || { cat node.log >&2; fail "the service does not answer"; }
+    inside isobar query instant http://localhost:9090 up >answer || { cat node.log >&2; fail "the service does not respond"; }
     kill -TERM "$node"
     wait "$node" || { cat node.log >&2; fail "the service does not stop in order"; }
 }
@@ -90,18 +90,18 @@ members() {
         case $name in @*) members "$name" ;; *) echo "$name" ;; esac
     done
 }
-# The tracer writes a moment after the program's end.
+# The tracer writes a moment after the binary's end.
 for _ in {1..100}; do [ -s "$root/var/lib/isobar/calls" ] && break; sleep 0.1; done
 members @system-service | sort -u >allowed
 members @privileged | sort -u >forbidden
 sed -nE 's/^ *([a-z0-9_]+)$/\1/p' "$root/var/lib/isobar/calls" | grep -vxF -e syscall -e total | sort -u >called
 [ "$(wc -l <called)" -gt 40 ] || fail "the system calls were not seen"
 comm -23 called <(comm -23 allowed forbidden) >refused
-[ ! -s refused ] || fail "the unit forbids system calls that the program makes: $(tr '\n' ' ' <refused)"
+[ ! -s refused ] || fail "the unit forbids system calls that the binary makes: $(tr '\n' ' ' <refused)"
 say "upgraded, with its data and configuration"
 
 inside dpkg --no-triggers --remove isobar >log.remove 2>&1 || { cat log.remove >&2; fail "it cannot be removed"; }
-[ ! -e "$root/usr/bin/isobar" ] || fail "removal leaves the program"
+[ ! -e "$root/usr/bin/isobar" ] || fail "removal leaves the binary"
 [ ! -L "$root/etc/systemd/system/multi-user.target.wants/isobar.service" ] || fail "removal leaves the unit enabled"
 [ -d "$root/var/lib/isobar/data" ] || fail "removal takes the data"
 grep -q '^# mine$' "$root/etc/isobar/prometheus.yml" || fail "removal takes the configuration"

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Makes a Debian package of a built program and prints its path.
-# Usage: scripts/package.sh PROGRAM FOLDER [REVISION]     e.g. scripts/package.sh target/release/isobar target/package
+# Makes a Debian package of a built binary and prints its path.
+# Usage: scripts/package.sh BINARY DIRECTORY [REVISION]     e.g. scripts/package.sh target/release/isobar target/package
 set -euo pipefail
 
-program=$(realpath "${1:?usage: scripts/package.sh PROGRAM FOLDER [REVISION]}")
-out=${2:?usage: scripts/package.sh PROGRAM FOLDER [REVISION]}
+program=$(realpath "${1:?usage: scripts/package.sh BINARY DIRECTORY [REVISION]}")
+out=${2:?usage: scripts/package.sh BINARY DIRECTORY [REVISION]}
 root=$(cd "$(dirname "$0")/.." && pwd)
 from=$root/deploy/package
 version=$("$program" version | sed -nE 's/^isobar ([^ ]+).*/\1/p')-${3:-1}

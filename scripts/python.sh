@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Installs packages for Python into a folder of their own, once, and prints the path of the Python that has them.
-# Several callers may ask for the same at once: one installs them, the others wait.
+# Installs packages for Python into a directory of their own, once, and prints the path of the Python that has them.
+# With concurrent callers, one installs them and the others wait.
 # Usage: scripts/python.sh REQUIREMENTS NAME     e.g. scripts/python.sh tests/otlp/requirements.txt otel
 set -euo pipefail
 
 requirements=${1:?usage: scripts/python.sh REQUIREMENTS NAME} name=${2:?usage: scripts/python.sh REQUIREMENTS NAME}
 cache=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}
-# Other versions get another folder.
+# Other versions get another directory.
 environment=$cache/$name-$(sha256sum "$requirements" | cut -c1-16)
 if [ ! -e "$environment/complete" ]; then
     command -v python3 >/dev/null || { echo "python3 is not installed" >&2; exit 1; }
@@ -18,7 +18,7 @@ if [ ! -e "$environment/complete" ]; then
     rm -rf "$environment"
     python3 -m venv "$environment" 2>&1 | tail -n 1 >&2
     "$environment/bin/python" -m pip install --quiet --disable-pip-version-check --requirement "$requirements" >&2 || {
-        echo "the packages of $requirements cannot be installed with pip" >&2
+        echo "failed to install the packages of $requirements with pip" >&2
         exit 1
     }
     touch "$environment/complete"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Starts one node on port 9090 that scrapes itself (or what prometheus.yml in this folder says), and prints where it
-# is and a first query once it answers.
+# Starts one node on port 9090 that scrapes itself (or what prometheus.yml in this directory says), and prints where it
+# is and a first query once it is ready.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

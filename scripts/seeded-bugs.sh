@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Proves that the tests of crashes, damage and faults find bugs: builds the program with bugs in it (cargo feature
+# Proves that the tests of crashes, corruption and faults find bugs: builds the binary with bugs in it (cargo feature
 # seeded_bugs, which no product has), switches on one after the other, and runs the test that must find it, at most TRIES
 # times with other seeds (default 5). Each test must pass without a bug first. Fails when a bug is not found.
 # Usage: scripts/seeded-bugs.sh [BUG...]     (default: all)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# bug, test program, test, and what its failure must say (dots for spaces)
+# bug, test binary, test, and what its failure must say (dots for spaces)
 bugs=(
     "unsynced-append faults f2_f6_power I1.lost|I9.sums|I6.shrunk"
     "early-flushed faults f2_f6_power I1.lost|I9.sums|I6.shrunk"
@@ -37,7 +37,7 @@ build=(--locked --quiet --workspace --features server/seeded_bugs)
 cargo build "${build[@]}"
 cp "$target/debug/isobar" "$folder/isobar"
 export ISOBAR_BIN=$folder/isobar REQUIRE_TIERS=root,tools
-run() { # run BUG PROGRAM TEST SEED: output in a file; the simulation runs a hundred of its own seeds, with the bug in it
+run() { # run BUG BINARY TEST SEED: output in a file; the simulation runs a hundred of its own seeds, with the bug in it
     if [ "$2" = lib ]; then
         ISOBAR_SEEDED_BUG=$1 ISOBAR_SIM_FIRST=$(($4 * 100)) \
             cargo test "${build[@]}" --lib -- "$3" --nocapture >"$folder/out" 2>&1

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Long runs of the fault scenarios, with the program as released.
+# Long runs of the fault scenarios, with the binary as released.
 # Usage: scripts/soak.sh [faults|failover|all]   (default: all)
 #   MINUTES=N  how long clusters go through random faults (default 30)
 #   SEED=N     which faults, targets and moments (default: the time; it is printed)
-#   ISOBAR_BIN=FILE  another program than the one built here
-#   KILLS=N    leaders to kill for the figures of failover (default 50)
+#   ISOBAR_BIN=FILE  another binary than the one built here
+#   KILLS=N    leaders to kill for the results of failover (default 50)
 #   BUSY=N     minutes with all cores kept busy in which no leadership may change (default 10)
 # Prints for each episode what its faults were seen to do, at the end which faults were covered; fails when a promise was
 # broken, a fault never happened, or a node panicked.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Three nodes of the released version under load become this one, node by node, and the released one again. At its end: how many
 # queries failed and how many samples were lost (none, or the exit code is 1).
-# Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new program
+# Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -30,13 +30,13 @@ cat >"$folder/prometheus.yml" <<EOF
 # A target that new nodes share.
 scrape_configs: [{job_name: a, scrape_interval: 2s, static_configs: [{targets: ['127.0.0.1:9490'], labels: {instance: a}}]}]
 EOF
-node() { # node NAME PROGRAM: in the background, its log in a file
+node() { # node NAME BINARY: in the background, its log in a file
     "$2" --config.file="$folder/prometheus.yml" --storage.tsdb.path="$folder/$1" --node.name="$1" --cluster.bootstrap-expect=3 \
         --cluster.join=127.0.0.1:9495,127.0.0.1:9496,127.0.0.1:9497 \
         --cluster.listen-address="127.0.0.1:$((web[$1] + 5))" --web.listen-address="127.0.0.1:${web[$1]}" >>"$folder/$1.log" 2>&1 &
     pids[$1]=$!
 }
-roll() { # roll PROGRAM WHAT
+roll() { # roll BINARY WHAT
     for name in a b c; do
         sleep 5
         kill "${pids[$name]}"
