@@ -173,7 +173,7 @@ fn figures(what: &str, trials: usize, mut all: Vec<Duration>) -> String {
 #[test]
 fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
     let Some(kills) = kills() else {
-        println!("skipped: measurement: set ISOBAR_FAILOVER_KILLS=50 to measure how long writes stand still");
+        tier("soak", Some("ISOBAR_FAILOVER_KILLS is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
     let mut cluster = Cluster::start(Options::new(12))?;
@@ -276,13 +276,20 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
         let count = number(&own, &format!("sum(prometheus_remote_storage_{counter})"))?;
         ensure!(count == 0.0, "{counter}: {count}");
     }
-    // What both hold of one series is the same, up to what is still on its way.
+    // Every sample that Prometheus holds of one series arrives, and no other sample comes before them.
     let range = "prometheus_tsdb_head_samples_appended_total{job=\"prometheus\",type!=\"histogram\"}[1h]";
     let theirs = values(&own, range)?;
-    let ours = values(&cluster.addresses[1], range)?;
-    ensure!(ours.len() > 5 && ours.len() <= theirs.len(), "{} of {}", ours.len(), theirs.len());
-    ensure!(theirs.len() - ours.len() <= 5, "{} of {}", ours.len(), theirs.len());
-    ensure!(ours[..] == theirs[..ours.len()], "the same samples: {ours:?} {theirs:?}");
+    ensure!(theirs.len() > 5, "Prometheus holds {} samples", theirs.len());
+    let clock = SystemClock::new();
+    let ours = loop {
+        let ours = values(&cluster.addresses[1], range)?;
+        if ours.len() >= theirs.len() {
+            break ours;
+        }
+        ensure!(clock.monotonic() < PATIENCE, "{} of {} samples arrived", ours.len(), theirs.len());
+        std::thread::park_timeout(Duration::from_millis(50));
+    };
+    ensure!(ours[..theirs.len()] == theirs[..], "the same samples: {ours:?} {theirs:?}");
     println!(
         "Prometheus through {kills} kills of leaders: {before} samples sent, 0 failed, 0 dropped, none missing"
     );
@@ -365,9 +372,7 @@ fn idle() -> Result<(u64, u64)> {
 #[test]
 fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let Some(minutes) = asked("ISOBAR_BUSY_MINUTES") else {
-        println!(
-            "skipped: measurement: set ISOBAR_BUSY_MINUTES=10 to see leaders stay while all cores are busy"
-        );
+        tier("soak", Some("ISOBAR_BUSY_MINUTES is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
     let mut cluster = Cluster::start(Options::new(15))?;
