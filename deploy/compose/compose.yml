@@ -1,10 +1,10 @@
-# One Isobar node that watches itself and keeps its data, and Grafana with data sources and dashboards. For a look, not for others:
-# both listen on this machine only, and Grafana lets everybody read.
+# One Isobar node that monitors itself, and Grafana with data sources and dashboards. For a local trial only:
+# both listen on localhost, and Grafana allows anonymous read access.
 name: isobar
 
 services:
   isobar:
-    # Made by `make image`.
+    # Built by `make image`.
     image: isobar:0.1.0
     command:
       - serve
@@ -19,7 +19,7 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # It hands over and writes out what it has before it ends.
+    # Leaves time to transfer leaderships and flush.
     stop_grace_period: 1m
     restart: unless-stopped
 

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Completions of isobar for bash: commands and flags as the program's own help has them.
+# Bash completion for isobar. Commands and flags come from the binary's --help.
 _isobar() {
     local word=${COMP_WORDS[COMP_CWORD]} help
     local -a before=() found=()

@@ -1,5 +1,5 @@
-# Prometheus's configuration format: docs/configuration.md of Isobar. `isobar check config` says what is wrong with it,
-# `systemctl reload isobar` takes it over.
+# Prometheus's configuration format: see Isobar's docs/reference/configuration.md. Check it with `isobar check config`,
+# and apply it with `systemctl reload isobar`.
 global:
   scrape_interval: 15s
 

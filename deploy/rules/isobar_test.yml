@@ -19,38 +19,38 @@ tests:
     exp_alerts:
     - exp_labels: {job: isobar, instance: 'a:9090', severity: page}
       exp_annotations:
-        summary: Node a:9090 does not answer
-        runbook_url: docs/runbooks.md#isobarnodedown
+        summary: Node a:9090 is unreachable
+        runbook_url: docs/operate/runbooks.md#isobarnodedown
   - eval_time: 7m
     alertname: IsobarShardWithoutLeader
     exp_alerts:
     - exp_labels: {instance: 'a:9090', severity: page}
       exp_annotations:
-        summary: 2 shards take no writes, seen from a:9090
-        runbook_url: docs/runbooks.md#isobarshardwithoutleader
+        summary: 2 shards have no leader, as seen from a:9090
+        runbook_url: docs/operate/runbooks.md#isobarshardwithoutleader
   - eval_time: 10m
     alertname: IsobarNotificationsFail
     exp_alerts:
     - exp_labels: {integration: slack, severity: page}
       exp_annotations:
-        summary: Notifications by slack fail
-        runbook_url: docs/runbooks.md#isobarnotificationsfail
+        summary: Notifications to slack are failing
+        runbook_url: docs/operate/runbooks.md#isobarnotificationsfail
   - eval_time: 5m
     alertname: IsobarRulesFail
-  # The group went on failing on another node: that is one alert.
+  # The group kept failing on another node, which is still one alert.
   - eval_time: 20m
     alertname: IsobarRulesFail
     exp_alerts:
     - exp_labels: {rule_group: 'f;g', severity: ticket}
       exp_annotations:
-        summary: Rules of f;g fail
-        runbook_url: docs/runbooks.md#isobarrulesfail
+        summary: Rule evaluations of f;g are failing
+        runbook_url: docs/operate/runbooks.md#isobarrulesfail
   - eval_time: 100m
     alertname: IsobarDiskFillsUp
     exp_alerts:
     - exp_labels: {instance: 'a:9090', severity: ticket}
       exp_annotations:
-        summary: The disk of a:9090 is full within a day, at this pace
-        runbook_url: docs/runbooks.md#isobardiskfillsup
+        summary: The disk of a:9090 will be full within a day
+        runbook_url: docs/operate/runbooks.md#isobardiskfillsup
   - eval_time: 90m
     alertname: IsobarCertificateRunsOut

@@ -1,4 +1,4 @@
-# Yours. What Isobar says about itself is in deploy/rules/isobar.yml.
+# Your rules. The alerts that monitor Isobar are in deploy/rules/isobar.yml.
 groups:
   - name: targets
     rules:

@@ -300,7 +300,7 @@ def check(program, isobar):
         print(f"{values.name}: {len(things)} objects, right for Kubernetes {', '.join(VERSIONS)}")
     everything = [f"--set={name}=true" for name in ("grafanaDashboards.enabled", "rules.prometheusRule")]
     published = str(render(program, *everything, "--set=runbooks=https://wiki.example.org/isobar"))
-    assert "wiki.example.org/isobar#" in published and "docs/runbooks.md" not in published, "links lead to other runbooks"
+    assert "wiki.example.org/isobar#" in published and "docs/operate/runbooks.md" not in published, "links lead to other runbooks"
     refused(program, "replica", "--set", "replica=3")
     refused(program, "replicas", "--set", "replicas=0")
     refused(program, "retention", "--set", "retention.time=soon")

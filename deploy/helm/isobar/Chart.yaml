@@ -1,6 +1,6 @@
 apiVersion: v2
 name: isobar
-description: A metrics cluster compatible with Prometheus, three nodes that survive the loss of one
+description: A highly available metrics cluster, compatible with Prometheus
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -1,16 +1,16 @@
-# Nodes that store. With three or more, each shard has copies on three of them, and one may be lost at any moment.
-# With a lower number than before, a hook drains the nodes that go, which needs --web.enable-admin-api among extraArgs.
+# Storage nodes. With three or more, each shard has three replicas, and any one node can fail.
+# On a scale-down, a hook drains the surplus nodes, which needs --web.enable-admin-api in extraArgs.
 replicas: 3
 
-# Workloads that store nothing. The nodes that store do what is not switched on here.
-# Scrape shards, which share the targets. With autoscaling, `replicas` is their least number.
+# Stateless workloads. The storage nodes take every role that is not enabled here.
+# Scrapers, which share the targets. With autoscaling, `replicas` is the minimum.
 scrapers:
   enabled: false
   replicas: 2
   autoscaling: {enabled: false, maxReplicas: 10, cpuPercent: 70}
   resources:
     requests: {cpu: 250m, memory: 512Mi}
-# Query frontends, behind the Service NAME-query, to which Grafana's data source then leads.
+# Query frontends, behind the Service NAME-query, which Grafana's data source then uses.
 frontends:
   enabled: false
   replicas: 2
@@ -24,9 +24,9 @@ alerting:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 
-# The region that this cluster is.
+# The name of this cluster's region.
 region: ""
-# The regions that queries are about, this one among them: `isobar.federation.regions` of the frontends, or of all pods without those.
+# The regions to query, including this one. Sets `isobar.federation.regions` on the frontends, or on all pods if there are none.
 regions: []
 
 image:
@@ -40,24 +40,24 @@ nameOverride: ""
 fullnameOverride: ""
 
 cluster:
-  # A DNS name. It cannot change once the cluster is formed.
+  # A DNS name. It cannot change after bootstrap.
   name: isobar
-  # Heed these only when the cluster is formed: shards, and copies of each (1, 3, 5; auto = 3 with three nodes or more).
+  # Used only at bootstrap: the number of shards, and replicas per shard (1, 3, 5; auto = 3 with three nodes or more).
   shards: 8
   replicationFactor: auto
-  # The secret that nodes show each other. The chart makes one and keeps it. Where charts are only rendered (Argo CD, `helm
-  # template`) it cannot know the one before: name a Secret of yours with the key `secret` there, 16 bytes at least.
+  # The cluster secret. The chart generates one and keeps it. If the chart is only rendered (Argo CD, `helm
+  # template`), it cannot read the existing one: name your own Secret, with at least 16 bytes in the key `secret`.
   existingSecret: ""
   tls:
-    # TLS between nodes. Without it they speak in plain text.
+    # mTLS between nodes. If disabled, peer traffic is plain text.
     enabled: true
-    # A Secret with tls.crt, tls.key and ca.crt, as cert-manager makes it; cluster.name is among the certificate's DNS names.
-    # When empty, the chart makes a certificate for ten years and keeps it.
+    # A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it; cluster.name must be among the certificate's DNS names.
+    # When empty, the chart generates a ten-year certificate and keeps it.
     existingSecret: ""
-    # Or an issuer of cert-manager that gives its CA along, such as {name: internal-ca, kind: ClusterIssuer}.
+    # Or a cert-manager issuer that includes its CA, such as {name: internal-ca, kind: ClusterIssuer}.
     issuerRef: {}
 
-# prometheus.yml. The pods share the targets, each of which is scraped once, and the rules; one of them tells people for all.
+# prometheus.yml. The pods share the targets and rule groups, and one of them sends all notifications.
 # The pods themselves are scraped as job `isobar`, unless you define that job.
 config: {}
 # config:
@@ -73,19 +73,19 @@ files: {}
 # A Secret whose keys are files in /etc/isobar/secrets, for the *_file settings (password_file, slack_api_url_file, …).
 filesSecret: ""
 
-# `kubernetes_sd_configs` in `config` find targets in this cluster: pods get a service account that may read what becomes one.
+# Gives the pods a service account with the read access that `kubernetes_sd_configs` in `config` needs.
 kubernetesDiscovery: false
 
-# Objects of the Prometheus Operator are part of the configuration: ServiceMonitor, PodMonitor, Probe, ScrapeConfig,
-# PrometheusRule, AlertmanagerConfig. The service account may then read them, what they find, and secrets.
+# Reads these Prometheus Operator objects: ServiceMonitor, PodMonitor, Probe, ScrapeConfig,
+# PrometheusRule, AlertmanagerConfig. The service account can then read them, their targets, and secrets.
 operatorObjects:
   enabled: false
-  # Labels that they need (release=monitoring) and namespaces that they are in; all when empty.
+  # A label selector (release=monitoring) and namespaces; empty selects all.
   selector: ""
   namespaces: []
 
-# How long samples are kept (such as 30d; 0 = for ever), and how much of its volume a node fills at most, in percent: whole oldest
-# days go first. `storage.tsdb.retention` in `config` takes the place of both.
+# Retention by age (such as 30d; 0 = forever) and by percentage of the volume. The oldest
+# days are deleted first. `storage.tsdb.retention` in `config` overrides both.
 retention:
   time: 15d
   percentage: 80
@@ -95,10 +95,10 @@ persistence:
   size: 50Gi
   # The cluster's default when empty.
   storageClass: ""
-  # Whether pods that are added may start on claims that are left from before: only if their nodes were never taken out.
+  # Lets added pods start on leftover claims. Safe only if their nodes were never removed from the cluster.
   reuse: false
 
-# A limit of CPU should be at least one core above what writes need: docs/sizing.md.
+# Set any CPU limit at least one core above the needs of ingestion: docs/operate/sizing.md.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
 
@@ -126,7 +126,7 @@ httpRoute:
   parentRefs: []
   hostnames: []
 
-# Nodes reach each other's peer port and nobody else does. Clients may come from everywhere, or only `from` these peers.
+# Restricts the peer port to the nodes. The HTTP port is open to all clients, or only to those in `from`.
 networkPolicy:
   enabled: true
   from: []
@@ -140,8 +140,8 @@ serviceMonitor:
   labels: {}
   interval: 15s
 
-# Alerts about Isobar itself, of the files in rules/: evaluated here, and as an object for Prometheus Operator. One of
-# them always fires, so that its silence is noticed.
+# The alerts in rules/ that monitor Isobar: evaluated by the cluster, or exported as a PrometheusRule. One of
+# them always fires, for a dead man's switch.
 rules:
   evaluate: true
   prometheusRule: false
@@ -155,7 +155,7 @@ grafanaDatasource:
   labels: {grafana_datasource: "1"}
   isDefault: false
 
-# Dashboards for Isobar itself, in a ConfigMap that the same sidecar finds. They want the nodes scraped as job `isobar`.
+# Dashboards for Isobar itself, in a ConfigMap that the same sidecar finds. They expect the nodes to be scraped as job `isobar`.
 grafanaDashboards:
   enabled: false
   # The release's namespace when empty.
@@ -164,10 +164,10 @@ grafanaDashboards:
   # Such as grafana_folder, where the sidecar sorts by it.
   annotations: {}
 
-# URL where you publish docs/runbooks.md: alerts and dashboards link to its sections.
+# URL where you publish docs/operate/runbooks.md: alerts and dashboards link to its sections.
 runbooks: ""
 
-# How strictly pods are spread: ScheduleAnyway (where possible) or DoNotSchedule (else they wait).
+# How strictly pods are spread: ScheduleAnyway (where possible) or DoNotSchedule (else they stay pending).
 spread:
   zones: ScheduleAnyway
   hosts: ScheduleAnyway

@@ -1,5 +1,5 @@
-# Beside kube-prometheus-stack, in its namespace: its Prometheus scrapes on and writes here, its Grafana asks here. Its own
-# values get, with the names of this release and namespace:
+# Beside kube-prometheus-stack, in its namespace: its Prometheus keeps scraping and writes to Isobar, which its Grafana queries. Add
+# this to its values, with the names of this release and namespace:
 #
 #   prometheus:
 #     prometheusSpec:
@@ -9,7 +9,7 @@
 # Its Prometheus looks for ServiceMonitors and rules that have the name of its release as label, its Grafana for data sources and
 # dashboards in its own namespace.
 #
-# It scrapes the pods too, so that these need not: their own job is empty.
+# It also scrapes the pods, so their own job is empty.
 config: {scrape_configs: [{job_name: isobar}]}
 serviceMonitor: {enabled: true, labels: {release: kube-prometheus-stack}}
 rules: {prometheusRule: true, evaluate: false, labels: {release: kube-prometheus-stack}}

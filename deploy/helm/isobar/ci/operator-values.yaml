@@ -1,4 +1,4 @@
-# In the place of the Prometheus Operator's Prometheus and Alertmanager, with the objects that are there already.
+# Replaces the Prometheus Operator's Prometheus and Alertmanager, and keeps the existing objects.
 operatorObjects: {enabled: true, selector: release=monitoring, namespaces: [shop]}
 config:
   global: {scrape_interval: 30s}

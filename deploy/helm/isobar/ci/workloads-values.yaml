@@ -1,4 +1,4 @@
-# Scraping, queries and alerting in workloads of their own; the frontends answer for two regions.
+# Scraping, queries and alerting in workloads of their own; the frontends query two regions.
 scrapers:
   enabled: true
   autoscaling: {enabled: true, maxReplicas: 20}

@@ -2,7 +2,7 @@
 {{- .Values.nameOverride | default .Chart.Name | trunc 63 | trimSuffix "-" }}
 {{- end }}
 
-{{/* Names of pods and services are made of it: it leaves room for their endings. */}}
+{{/* The prefix of pod and service names; leaves room for their suffixes. */}}
 {{- define "isobar.fullname" -}}
 {{- $name := include "isobar.name" . }}
 {{- $both := ternary .Release.Name (printf "%s-%s" .Release.Name $name) (contains $name .Release.Name) }}
@@ -14,7 +14,7 @@ app.kubernetes.io/name: {{ include "isobar.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* The workloads beside the nodes that store which are switched on, as YAML: their values by component. */}}
+{{/* The values of the enabled stateless workloads by component, as YAML. */}}
 {{- define "isobar.workloads" -}}
 {{- $on := dict }}
 {{- range $component, $own := dict "scrape" .Values.scrapers "query" .Values.frontends "alert" .Values.alerting }}
@@ -23,14 +23,14 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- toYaml $on }}
 {{- end }}
 
-{{/* What finds the pods of a component, and no others: (list $ component). */}}
+{{/* The selector labels of a component: (list $ component). */}}
 {{- define "isobar.selectorOf" -}}
 {{- $name := include "isobar.name" (first .) -}}
 app.kubernetes.io/name: {{ ternary $name (printf "%s-%s" (trunc 56 $name) (last .)) (eq (last .) "store") }}
 app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{- end }}
 
-{{/* --role of a component: (list $ component). Nodes that store do what has no workload of its own. */}}
+{{/* --role of a component: (list $ component). Storage nodes take every role without a workload of its own. */}}
 {{- define "isobar.roles" -}}
 {{- $values := (first .).Values }}
 {{- $store := printf "store%s%s" (ternary "" ",scrape" $values.scrapers.enabled) (ternary "" ",rule,alert" $values.alerting.enabled) }}
@@ -42,7 +42,7 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{ include "isobar.fullname" . }}{{ if .Values.frontends.enabled }}-query{{ end }}
 {{- end }}
 
-{{/* A pod that runs commands side by side and ends: (list $ arguments), the latter by name of the container. */}}
+{{/* A pod that runs commands in parallel and exits: (list $ arguments), the latter by name of the container. */}}
 {{- define "isobar.commands" -}}
 {{- $root := first . -}}
 automountServiceAccountToken: false
@@ -83,14 +83,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- with .Values.externalUrl }}{{ (urlParse .).path | trimSuffix "/" }}{{ end }}
 {{- end }}
 
-{{/* A file of rules or a dashboard, whose links lead to where the runbooks can be read: (list $ text). */}}
+{{/* A file of rules or a dashboard, with its runbook links set to the published URL: (list $ text). */}}
 {{- define "isobar.linked" -}}
 {{- $text := toString (last .) }}
-{{- with (first .).Values.runbooks }}{{ $text = replace "docs/runbooks.md" . $text }}{{ end }}
+{{- with (first .).Values.runbooks }}{{ $text = replace "docs/operate/runbooks.md" . $text }}{{ end }}
 {{- $text }}
 {{- end }}
 
-{{/* What this chart decides must not be said twice, and what it cannot probe must not be asked for. */}}
+{{/* Rejects values that conflict with the chart's own flags or would break its probes. */}}
 {{- define "isobar.check" -}}
 {{- range .Values.extraArgs }}
 {{- $flag := (splitList "=" .) | first }}
@@ -98,7 +98,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- fail (printf "extraArgs: the chart sets %s itself; use the value for it" $flag) }}
 {{- end }}
 {{- if eq $flag "--web.config.file" }}
-{{- fail "extraArgs: with --web.config.file the probes would be refused; put TLS and passwords in front, at the ingress" }}
+{{- fail "extraArgs: with --web.config.file the probes would be rejected; put TLS and passwords in front, at the ingress" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.ingress.enabled (not .Values.ingress.host) }}
@@ -111,13 +111,13 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- fail "cluster.tls: give issuerRef or existingSecret, not both" }}
 {{- end }}
 {{- range list "prometheus.yml" "frontend.yml" "replicas" }}
-{{- if hasKey $.Values.files . }}{{ fail (printf "files: the chart makes %s itself; the configuration is the value `config`" .) }}{{ end }}
+{{- if hasKey $.Values.files . }}{{ fail (printf "files: the chart generates %s itself; the configuration is the value `config`" .) }}{{ end }}
 {{- end }}
 {{- range $key := list "scrapers" "frontends" }}
 {{- $own := index $.Values $key }}
 {{- if and $own.enabled $own.autoscaling.enabled }}
 {{- if lt (int $own.autoscaling.maxReplicas) (int $own.replicas) }}
-{{- fail (printf "%s.autoscaling.maxReplicas is less than %s.replicas, which is the least number" $key $key) }}
+{{- fail (printf "%s.autoscaling.maxReplicas is less than %s.replicas, which is the minimum" $key $key) }}
 {{- end }}
 {{- if not (dig "requests" "cpu" "" ($own.resources | default dict)) }}
 {{- fail (printf "%s.resources.requests.cpu is missing: the autoscaler goes by it" $key) }}

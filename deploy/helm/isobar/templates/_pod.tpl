@@ -70,16 +70,16 @@ spec:
     env:
     - name: POD_NAME
       valueFrom: {fieldRef: {fieldPath: metadata.name}}
-    # Kubernetes 1.35 and newer tell a pod its zone; before, it is empty.
+    # Kubernetes 1.35 and later expose the zone to the pod; on older versions it is empty.
     - name: ZONE
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-    # Not among the arguments, so that another number starts no pod again.
+    # Not an argument, so that scaling restarts no pod.
     - name: REPLICAS
       valueFrom: {configMapKeyRef: {name: {{ $name }}, key: replicas}}
     ports:
     - {name: http, containerPort: 9090}
     - {name: peers, containerPort: 9095}
-    # None of these asks whether the cluster has a majority: a node that is cut off is left alone.
+    # No probe depends on a quorum, so a partitioned node is not restarted.
     startupProbe:
       httpGet: {path: {{ include "isobar.prefix" . }}/-/healthy, port: http}
       periodSeconds: 5
@@ -94,7 +94,7 @@ spec:
       periodSeconds: 5
       timeoutSeconds: 3
     {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
-    # Until everybody knows that this pod takes no more requests.
+    # Waits until the pod has been removed from all endpoints.
     lifecycle:
       preStop: {sleep: {seconds: 5}}
     {{- end }}

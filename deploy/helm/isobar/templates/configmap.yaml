@@ -1,5 +1,5 @@
 {{- /* The same file for each pod: the nodes share targets and rules. */}}
-{{- /* Each pod by its name, so that others notice when it is gone. */}}
+{{- /* Each pod by its name, so that a missing one is noticed. */}}
 {{- $pods := list }}
 {{- range $pod := until (int .Values.replicas) }}
 {{- $name := printf "%s-%d" (include "isobar.fullname" $) $pod }}
@@ -35,7 +35,7 @@
 {{- range $path, $text := .Files.Glob "rules/*.yml" }}{{ $_ := set $own (printf "chart-%s" (base $path)) (include "isobar.linked" (list $ $text)) }}{{ end }}
 {{- $_ := set $config "rule_files" (concat ($config.rule_files | default list) (keys $own | sortAlpha)) }}
 {{- end }}
-{{- /* Frontends neither scrape nor evaluate, and may not ask Kubernetes. */}}
+{{- /* Frontends neither scrape nor evaluate, and have no access to the Kubernetes API. */}}
 {{- $frontend := omit (deepCopy $config) "scrape_configs" "scrape_config_files" "rule_files" "alerting" }}
 {{- with $frontend.isobar }}{{ $_ := unset . "prometheus_operator" }}{{ end }}
 {{- with .Values.regions }}

@@ -11,7 +11,7 @@ automountServiceAccountToken: false
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  # It belongs to no namespace, so its name says which release it is for.
+  # It is cluster-scoped, so its name includes the release.
   name: {{ $name }}-{{ .Release.Namespace }}
   labels:
     {{- include "isobar.labels" . | nindent 4 }}

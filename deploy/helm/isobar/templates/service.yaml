@@ -17,7 +17,7 @@ spec:
   ports:
   - {name: http, port: {{ .Values.service.port }}, targetPort: http}
 ---
-# How nodes find each other, before they are ready too.
+# Lets nodes find each other, even before they are ready.
 apiVersion: v1
 kind: Service
 metadata:

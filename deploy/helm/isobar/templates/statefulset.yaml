@@ -9,7 +9,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-peers
-  # All must run to form the cluster. Updates still go one by one, each when the one before is ready.
+  # Bootstrap needs all pods. Updates still roll one pod at a time, each after the previous one is ready.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:

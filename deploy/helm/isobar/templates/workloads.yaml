@@ -1,4 +1,4 @@
-{{- /* Nodes that store nothing. */}}
+{{- /* Stateless nodes. */}}
 {{- range $component, $own := include "isobar.workloads" . | fromYaml }}
 {{- $name := printf "%s-%s" (include "isobar.fullname" $) $component }}
 {{- $selector := include "isobar.selectorOf" (list $ $component) }}
@@ -14,7 +14,7 @@ spec:
   {{- if not $scales }}
   replicas: {{ $own.replicas }}
   {{- end }}
-  # Who stops hands its work to those who are there.
+  # A stopping pod hands its work to the remaining ones.
   strategy: {rollingUpdate: {maxUnavailable: 0, maxSurge: 1}}
   minReadySeconds: 10
   selector:
@@ -23,7 +23,7 @@ spec:
   template:
     {{- include "isobar.pod" (list $ $component $own) | nindent 4 }}
 ---
-# Each of its pods, for those who scrape them.
+# Resolves to each pod, for scraping.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-# `helm test`: asks for series of every shard, which fails when one of them has no leader.
+# `helm test`: queries every shard, which fails when one of them has no leader.
 apiVersion: v1
 kind: Pod
 metadata:
