@@ -9,4 +9,4 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.job }} on {{ $labels.instance }} does not answer"
+          summary: "{{ $labels.job }} on {{ $labels.instance }} is down"
