@@ -1,4 +1,4 @@
-# Yours. What Isobar says about itself is in deploy/rules/isobar.yml.
+# Your rules. The alerts that monitor Isobar are in deploy/rules/isobar.yml.
 groups:
   - name: targets
     rules:
@@ -9,4 +9,4 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.job }} on {{ $labels.instance }} does not answer"
+          summary: "{{ $labels.job }} on {{ $labels.instance }} is down"
