@@ -83,7 +83,7 @@ async function load(filters) {
 function mutedPills({ status: { silencedBy = [], inhibitedBy = [], mutedBy = [] } }) {
   return [
     silencedBy.length ? el("a", { class: "pill info", href: `silences?search=${encodeURIComponent(silencedBy[0])}` }, "silenced") : null,
-    inhibitedBy.length ? pill("info", "held back by another alert") : null,
+    inhibitedBy.length ? pill("info", "inhibited by another alert") : null,
     mutedBy.length ? pill("info", `muted: ${mutedBy.join(", ")}`) : null,
   ];
 }
@@ -93,11 +93,11 @@ function toldNodes({ labels, receivers }, told) {
   return receivers.map((name) => {
     const last = told.get(name + keyOf(labels));
     const href = `notifications?search=${encodeURIComponent(name)}`;
-    if (!last) return el("span", { class: "soft" }, `tells ${name}`);
+    if (!last) return el("span", { class: "soft" }, `notifies ${name}`);
     const other = told.get(inPlaceOf(name) + keyOf(labels))?.find(({ error, time }) => !error && Date.parse(time) >= Date.parse(last[0].time));
-    if (other) return el("a", { class: "pill warn", href }, `told ${other.receiver} instead of ${name}`);
-    if (last.some(({ error }) => error)) return el("a", { class: "pill bad", href }, `${name} was not told`);
-    return el("a", { class: "soft plain", href }, `told ${name} at ${moment(last[0].time)}`);
+    if (other) return el("a", { class: "pill warn", href }, `notified ${other.receiver} instead of ${name}`);
+    if (last.some(({ error }) => error)) return el("a", { class: "pill bad", href }, `failed to notify ${name}`);
+    return el("a", { class: "soft plain", href }, `notified ${name} at ${moment(last[0].time)}`);
   });
 }
 
@@ -144,7 +144,7 @@ function groupCard(group, { tells, told, ofRules }, { silence, opened, redraw })
     el("div", { class: "head" }, el("h2", {}, alertname ?? "Alerts", " ", severity), badges(others),
       tells ? el("span", { class: "told" }, toldNodes(group, told)) : null, all),
     about(said, alerts.at(-1)),
-    table(["Since", "What", ...(tells ? [""] : [])], rows), more);
+    table(["Since", "Alert", ...(tells ? [""] : [])], rows), more);
 }
 
 function pendingCard(alerts, ofRules) {
@@ -153,7 +153,7 @@ function pendingCard(alerts, ofRules) {
     const [severity, labels] = severityOf(rest);
     return [sinceCell(alert.activeAt), el("td", { class: "what" }, el("b", {}, alertname), " ", severity, el("div", {}, says(alert, ofRules)), aboutNodes(alert, summaryOf(alert)), badges(labels))];
   });
-  return el("section", { class: "card alerts stack" }, el("h2", {}, "Pending: they fire if it stays so"), table(["Since", "What"], rows));
+  return el("section", { class: "card alerts stack" }, el("h2", {}, "Pending: these fire if their condition keeps holding"), table(["Since", "Alert"], rows));
 }
 
 export async function alertsPage(main) {
@@ -191,9 +191,9 @@ export async function alertsPage(main) {
       return [groupCard({ ...group, alerts }, known, doing)];
     });
     const soon = pending.filter(fits).slice(0, MAX_ROWS);
-    const nothing = firing ? "No alert fits." : quorumIsLost() ? "Unknown: no rule is evaluated without a quorum." : "Nothing fires.";
+    const nothing = firing ? "No alerts match." : quorumIsLost() ? "Unknown: rules are not evaluated without a quorum." : "No alerts are firing.";
     return [
-      tells ? null : note("warn", "Nobody is told of alerts: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), "."),
+      tells ? null : note("warn", "No notifications are sent: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), "."),
       el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${held.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
       ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
       room > 0 ? null : note("info", "Not all groups are shown: search for the others."),

@@ -50,7 +50,7 @@ async function request(url, how, again = !how.method) {
     if (error.name === "AbortError") throw error;
     // The network may have changed under it. What only reads can be asked once more.
     if (again) return new Promise((done) => setTimeout(done, 300)).then(() => request(url, how, false));
-    throw new ApiError("no answer", `this node cannot be reached (${error.message})`);
+    throw new ApiError("no response", `this node cannot be reached (${error.message})`);
   }
   const date = Date.parse(response.headers.get("date"));
   if (!Number.isNaN(date)) clock.ahead = date - Date.now();
@@ -97,7 +97,7 @@ export async function alertmanager(path, { params = {}, signal, method, body } =
   try {
     answer = JSON.parse(text);
   } catch {
-    if (response.ok && text) throw new ApiError("http", `not an answer of Alertmanager's API: ${text.slice(0, 300)}`);
+    if (response.ok && text) throw new ApiError("http", `not an Alertmanager API response: ${text.slice(0, 300)}`);
   }
   if (response.ok) return answer;
   // Its errors are a text, or an object with one.
@@ -114,7 +114,7 @@ export async function copy(text) {
   area.select();
   const done = document.execCommand("copy");
   area.remove();
-  if (!done) throw new Error("the browser does not let this page copy");
+  if (!done) throw new Error("the browser denied clipboard access");
 }
 
 export const note = (kind, ...children) => el("div", { class: "note " + kind, role: kind === "bad" ? "alert" : undefined }, children);

@@ -8,7 +8,7 @@ const COLORS = 12;
 const NEAR = 8;
 
 /** How the legend can be sorted: what of, name, title. */
-const ORDERS = [["last", "Last", "Largest last value first"], ["max", "Max", "Largest value first"], ["", "Series", "In the order of their labels"]];
+const ORDERS = [["last", "Last", "Largest last value first"], ["max", "Max", "Largest value first"], ["", "Series", "Sort by labels"]];
 
 const swatch = (color) => el("span", { class: `swatch c${color}` });
 
@@ -208,6 +208,6 @@ export function chart({ series, start, end, gap, zoom, stacked, least, exemplars
   };
   arrange(store.get("legend", ""));
   show((at) => !hidden.has(at));
-  const hint = series.length > 1 ? el("p", { class: "hint" }, "Click a series to see it alone, with Ctrl to hide or show it. Draw over the chart to zoom in. ", all) : null;
+  const hint = series.length > 1 ? el("p", { class: "hint" }, "Click a series to isolate it, Ctrl+click to hide or show it. Drag over the chart to zoom in. ", all) : null;
   return el("div", {}, node, commonNote(common), el("div", { class: "legend" }, el("div", { class: "heads" }, heads), list), hint);
 }

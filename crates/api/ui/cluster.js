@@ -13,20 +13,20 @@ function troubles(cluster, names) {
   if (cluster.waitsFor) notes.push(["warn", `Not in a cluster yet: ${cluster.waitsFor}.`]);
   const shards = (wanted) => cluster.shards.filter(wanted).map((shard) => shard.shard).join(", ");
   const leaderless = shards((shard) => shard.leader === null);
-  if (leaderless) notes.push(["bad", `Without a leader, so that writes to them and queries wait or are refused: shard ${leaderless}.`]);
+  if (leaderless) notes.push(["bad", `Shards without a leader (writes and queries wait or are rejected): ${leaderless}.`]);
   const withCopy = (state) => shards((shard) => shard.replicas.some((replica) => replica.state === state));
   const quarantined = withCopy("quarantined");
-  if (quarantined) notes.push(["bad", `With a copy in quarantine, which differed from the majority and is fetched again: shard ${quarantined}.`]);
+  if (quarantined) notes.push(["bad", `Shards with a quarantined replica, which differed from the quorum and is being fetched again: ${quarantined}.`]);
   const failed = withCopy("failed");
-  if (failed) notes.push(["bad", `With a copy that has stopped by itself (its node's log says why): shard ${failed}.`]);
+  if (failed) notes.push(["bad", `Shards with a replica that stopped unexpectedly (see the log of its node): ${failed}.`]);
   for (const node of cluster.members) {
-    if (!node.answers) notes.push(["bad", `Node ${node.name} does not answer at ${node.address}.`]);
+    if (!node.answers) notes.push(["bad", `Node ${node.name} is unreachable at ${node.address}.`]);
     if (node.diskFull) notes.push(["bad", `The disk of node ${node.name} is full: it leads no shards until there is space.`]);
     for (const { setting, node: own, cluster: common } of node.drift) notes.push(["warn", `Drift: node ${node.name} has ${setting} = ${own}; the cluster has ${common}.`]);
   }
   for (const text of cluster.notes) notes.push(["warn", text]);
   const short = shards((shard) => shard.missing > 0);
-  if (short) notes.push(["warn", `With fewer copies than the replication factor asks for: shard ${short}.`]);
+  if (short) notes.push(["warn", `Under-replicated shards: ${short}.`]);
   const behind = cluster.shards.flatMap((shard) => shard.replicas.filter((replica) => replica.state === "catching up").map((replica) => names.get(replica.node)));
   if (behind.length) notes.push(["info", `Catching up: ${[...new Set(behind)].join(", ")}.`]);
   return notes;
@@ -43,7 +43,7 @@ function underWay(moves) {
       : cell("–"),
     cell(move.secondsLeft === null ? "–" : formatDuration(move.secondsLeft * 1000)),
   ]);
-  return el("div", { class: "card moves" }, el("h2", {}, moves.length === 1 ? "1 copy is on its way" : `${moves.length} copies are on their way`), table(["Shard", "From", "To", "Has come", "Time left"], rows));
+  return el("div", { class: "card moves" }, el("h2", {}, moves.length === 1 ? "1 replica is moving" : `${moves.length} replicas are moving`), table(["Shard", "From", "To", "Transferred", "Time left"], rows));
 }
 
 const KINDS = { leader: "lead", follower: "good", learner: "info", "catching up": "warn", failed: "bad", quarantined: "bad", unknown: "" };
@@ -55,10 +55,10 @@ function draw(cluster) {
   const storing = nodes.filter((node) => node.stores !== false);
   const shards = cluster.shards;
   const nodeRows = nodes.map((node) => [
-    code(node.name, node.node === cluster.node ? " (this one)" : ""),
-    cell(node.answers ? pill("good", "answers") : pill("bad", "silent"), node.diskFull ? pill("bad", "disk full") : null),
-    cell(node.metaLeader ? "leads" : node.metaVoter ? "votes" : "follows"),
-    node.stores === false ? cell("stores nothing") : number(node.replicas),
+    code(node.name, node.node === cluster.node ? " (this node)" : ""),
+    cell(node.answers ? pill("good", "up") : pill("bad", "unreachable"), node.diskFull ? pill("bad", "disk full") : null),
+    cell(node.metaLeader ? "leader" : node.metaVoter ? "voter" : "learner"),
+    node.stores === false ? cell("no storage") : number(node.replicas),
     number(node.leads),
     cell(node.zone),
     code(node.address),
@@ -75,12 +75,12 @@ function draw(cluster) {
     ...notes.map(([kind, text]) => el("div", { class: "note " + kind }, text)),
     el("div", { class: "card" },
       el("h2", {}, `Cluster ${cluster.name}: ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}, ${shards.length} shards`, " ", notes.length ? null : pill("good", "healthy")),
-      table(["Node", "State", "Meta group", "#Copies", "#Leads", "Zone", "Peer address"], nodeRows)),
+      table(["Node", "State", "Meta group", "#Replicas", "#Leaders", "Zone", "Peer address"], nodeRows)),
     cluster.moves.length ? underWay(cluster.moves) : null,
-    el("div", { class: "card shards" }, el("h2", {}, "Shards: who has which copy"), table(["Shard", ...storing.map((node) => node.name)], shardRows)),
-    el("div", { class: "card" }, el("h2", {}, `Settings of the cluster, version ${cluster.settingsVersion}`), pairs(cluster.settings)),
+    el("div", { class: "card shards" }, el("h2", {}, "Shard replicas by node"), table(["Shard", ...storing.map((node) => node.name)], shardRows)),
+    el("div", { class: "card" }, el("h2", {}, `Cluster settings, version ${cluster.settingsVersion}`), pairs(cluster.settings)),
     cluster.scrub ? el("p", { class: "hint" }, `Stored data of ${names.get(cluster.node)}: ${cluster.scrub}.`) : null,
-    el("p", { class: "hint" }, `As this node saw it at ${formatTime(Math.floor(Date.now() / 1000) * 1000)} ${zoneName()}. In a shell: `, el("code", {}, "isobar cluster status --watch")),
+    el("p", { class: "hint" }, `As seen by this node at ${formatTime(Math.floor(Date.now() / 1000) * 1000)} ${zoneName()}. In a shell: `, el("code", {}, "isobar cluster status --watch")),
   ].filter(Boolean);
 }
 

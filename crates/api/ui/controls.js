@@ -65,7 +65,7 @@ export function controls(options, change, asBuckets) {
     return length ? { step: length } : undefined;
   }, "a duration such as 15s.", { class: "short", hidden: options.step === null || STEPS.includes(options.step) });
   const option = (value, text, on) => el("option", { value, selected: on }, text);
-  const choice = el("select", { title: "Resolution", "aria-label": "Kind of resolution", onchange() {
+  const choice = el("select", { title: "Resolution", "aria-label": "Resolution type", onchange() {
     step.hidden = choice.value !== "own";
     if (choice.value === "own") step.focus();
     else if (Number(choice.value)) change({ step: Number(choice.value) });

@@ -131,7 +131,7 @@ export function editor(text, { run, range }) {
       if (drop.isOpen()) return drop.close();
       area.focus();
       const earlier = store.get("history", []).map((query) => ({ text: query }));
-      drop.show(earlier.length ? earlier : [{ text: area.value, side: "nothing was run yet" }], ({ text: query }) => {
+      drop.show(earlier.length ? earlier : [{ text: area.value, side: "no queries in the history" }], ({ text: query }) => {
         put(0, area.value.length, query);
         stop();
         run();

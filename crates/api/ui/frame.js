@@ -24,7 +24,7 @@ export function niceStep(span, wanted) {
 export function frame({ label, start, end, zoom, inside }) {
   const [plot, above] = [el("canvas"), el("canvas")];
   const tip = el("div", { class: "tip", hidden: true });
-  const node = el("div", { class: "chart", role: "img", tabindex: 0, "aria-label": `${label}. Arrow keys read it.` }, plot, above, tip);
+  const node = el("div", { class: "chart", role: "img", tabindex: 0, "aria-label": `${label}. Use the arrow keys to read values.` }, plot, above, tip);
   let area = null;
   let pointer = null;
   let drag = null;

@@ -115,7 +115,7 @@ function heatMap({ label, columns, start, end, gap, zoom }) {
         rows.push(el("div", {}, el("b", {}, formatNumber(under.count)), " in ", el("span", { class: "mono" }, under.text)));
       }
       const mean = column.sum / column.count;
-      rows.push(el("div", { class: "soft" }, `${formatNumber(column.count)} in all${Number.isFinite(mean) ? `, mean ${formatNumber(mean)}` : ""}`));
+      rows.push(el("div", { class: "soft" }, `${formatNumber(column.count)} in total${Number.isFinite(mean) ? `, mean ${formatNumber(mean)}` : ""}`));
       return { time: column.time, rows };
     },
   };

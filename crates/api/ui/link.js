@@ -22,7 +22,7 @@ export function fromLink(search) {
   const problems = [];
   for (let at = 0; params.has(`g${at}.expr`); at++) {
     const get = (name) => params.get(`g${at}.${name}`);
-    const wrong = (name, what) => problems.push(`The address says g${at}.${name}=${get(name)}, which is not ${what}; it is left out.`);
+    const wrong = (name, what) => problems.push(`The URL has g${at}.${name}=${get(name)}, which is not ${what}; it is ignored.`);
     const panel = { ...newPanel(), expr: get("expr") };
     if (get("tab") === "0" || get("tab") === "graph") panel.tab = "graph";
     else if (get("tab") && !["1", "table"].includes(get("tab"))) wrong("tab", "a tab of this page");

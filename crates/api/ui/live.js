@@ -39,7 +39,7 @@ export function live(main, every, load, draw) {
       redraw();
       stale.replaceChildren();
     } catch (error) {
-      if (mine === asked) stale.replaceChildren(errorNote(error), last === null ? "" : el("p", { class: "hint" }, "What is below is older."));
+      if (mine === asked) stale.replaceChildren(errorNote(error), last === null ? "" : el("p", { class: "hint" }, "The data below is out of date."));
     }
   };
   const busy = () => document.hidden || held || document.querySelector("dialog[open]") || !window.getSelection().isCollapsed;

@@ -15,7 +15,7 @@ function failed({ target }) {
     return;
   }
   sessionStorage.removeItem(KEY);
-  document.getElementById("main").textContent = "The page could not be loaded whole. Open it again.";
+  document.getElementById("main").textContent = "The page failed to load completely. Reload it.";
 }
 
 // Errors of elements do not bubble.

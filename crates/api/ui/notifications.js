@@ -24,14 +24,14 @@ export async function notificationsPage(main) {
       one.labels ? el("td", { class: "what" }, badges(one.labels)) : code(one.groupKey),
       cell(one.reason),
       cell([[one.firing, "firing"], [one.resolved, "resolved"]].filter(([count]) => count).map(([count, what]) => `${count.toLocaleString()} ${what}`).join(", ")),
-      cell(one.error ? pill("bad", "not told") : pill("good", "told"), one.attempts > 1 ? el("span", { class: "soft" }, ` after ${one.attempts} tries`) : null),
+      cell(one.error ? pill("bad", "failed") : pill("good", "delivered"), one.attempts > 1 ? el("span", { class: "soft" }, ` after ${one.attempts} attempts`) : null),
     ];
     return one.error ? [row, [el("td", { class: "said", colspan: 6 }, note("bad", one.error))]] : [row];
   };
   const load = async () => (await api("notification_log", { limit: MOST, search: search.value, failed: failed.checked || undefined })).data;
   const draw = (entries) => {
-    if (!entries.length) return el("div", { class: "card empty" }, search.value || failed.checked ? "No notification fits." : "Nobody was told of anything yet.");
-    return [el("section", { class: "card stack" }, table(["When", "Who", "Of what", "Why", "Alerts", "Result"], entries.flatMap(rowsOf))),
+    if (!entries.length) return el("div", { class: "card empty" }, search.value || failed.checked ? "No notifications match." : "No notifications have been sent yet.");
+    return [el("section", { class: "card stack" }, table(["Time", "Receiver", "Group", "Reason", "Alerts", "Result"], entries.flatMap(rowsOf))),
       ...(entries.length < MOST ? [] : [note("info", `Only the last ${MOST} are shown: search for the others.`)])];
   };
   function apply() {

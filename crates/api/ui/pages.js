@@ -13,7 +13,7 @@ const AGAIN_MS = 5e3;
 /** What there is most of; `exprOf` gives the expression that tells more of a name. */
 function counts(title, entries, exprOf) {
   const rows = entries.map(({ name, value }) => [code(el("a", { class: "plain", href: pageOf(exprOf(name)) }, name)), number(value.toLocaleString())]);
-  return card(title, rows.length ? table(["Name", "#Count"], rows) : empty("Nothing yet."));
+  return card(title, rows.length ? table(["Name", "#Count"], rows) : empty("No data yet."));
 }
 
 const ofLabel = (name) => `topk(100, count by (${labelName(name)}) ({${labelName(name)}!=""}))`;
@@ -44,7 +44,7 @@ export async function configPage(main) {
     button.textContent = await copy(yaml).then(() => "Copied", (error) => `Not copied: ${error.message}`);
     setTimeout(() => (button.textContent = "Copy"), 2000);
   } }, "Copy");
-  main.replaceChildren(card(["Configuration, as loaded; secrets are left out ", button], el("pre", { class: "text", tabindex: 0 }, yaml)));
+  main.replaceChildren(card(["Loaded configuration; secrets are masked ", button], el("pre", { class: "text", tabindex: 0 }, yaml)));
 }
 
 export async function flagsPage(main) {
@@ -74,14 +74,14 @@ export async function statusPage(main) {
   const draw = ([runtime, build, notActive, active]) => {
     const since = (time) => `${formatTime(Math.floor(Date.parse(time) / 1000) * 1000)} ${zoneName()}, ${roughly(Date.now() - Date.parse(time))} ago`;
     return el("div", { class: "two" },
-      card("Queries under way", active.length ? table(["Query", "#Begun", ""], active.map((one) => queryRow(one, said, page.look))) : empty("None.")),
+      card("Active queries", active.length ? table(["Query", "#Started", ""], active.map((one) => queryRow(one, said, page.look))) : empty("None.")),
       card("Process", pairs({
         started: since(runtime.startTime),
-        configuration: `${runtime.reloadConfigSuccess ? "loaded" : "the last reload failed; in force is that of"} ${since(runtime.lastConfigTime)}`,
+        configuration: `${runtime.reloadConfigSuccess ? "loaded" : "the last reload failed; the active one was loaded"} ${since(runtime.lastConfigTime)}`,
         host: runtime.hostname,
-        folder: runtime.CWD,
+        "working directory": runtime.CWD,
         retention: runtime.storageRetention,
-        "damaged parts": runtime.corruptionCount,
+        corruptions: runtime.corruptionCount,
       })),
       card("Build", pairs({ version: build.isobarVersion, "matches Prometheus": build.version, revision: build.revision, compiler: build.goVersion })),
       card("Not active yet", notActive.length ? list(notActive) : empty("Everything in the configuration is active.")));

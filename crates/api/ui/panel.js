@@ -29,7 +29,7 @@ function graphOf({ result }, exemplars, options, view) {
   }
   if (histograms.length > MAX_HEAT) parts.push(only(MAX_HEAT, histograms.length, "histograms are drawn"));
   if (histograms.length && !/\b(i?rate|i?delta|increase)\s*\(/i.test(options.expr)) {
-    parts.push(el("p", { class: "hint" }, "Counts since each histogram began. What came in lately: ", el("code", {}, "rate(…[5m])")));
+    parts.push(el("p", { class: "hint" }, "Counts are cumulative since each histogram began. For recent observations: ", el("code", {}, "rate(…[5m])")));
   }
   return el("div", {}, parts, heatMaps(histograms.slice(0, MAX_HEAT), view));
 }
@@ -56,8 +56,8 @@ export function panel(options, page) {
     return [end - Math.max(options.range, 36e5), end];
   } });
   const execute = el("button", { class: "main", type: "button", onclick: () => (execute.textContent === CANCEL ? running.abort(CANCEL) : run()) }, "Execute");
-  const history = el("button", { type: "button", title: "Earlier expressions", onclick: () => field.showHistory() }, "History");
-  const format = el("button", { type: "button", title: "Lay out the expression", onclick: () => layOut() }, "Format");
+  const history = el("button", { type: "button", title: "Query history", onclick: () => field.showHistory() }, "History");
+  const format = el("button", { type: "button", title: "Format the expression", onclick: () => layOut() }, "Format");
   const figures = el("span", { class: "figures", role: "status" });
   const tab = (name, text) => el("button", { type: "button", role: "tab", onclick: () => change({ tab: name }), onkeydown(event) {
     if (!["ArrowLeft", "ArrowRight"].includes(event.key)) return;
@@ -71,7 +71,7 @@ export function panel(options, page) {
   const node = el("section", { class: "card panel", "aria-label": "Query" },
     el("div", { class: "query" }, field.node, history, format, execute),
     el("div", { class: "tabs" }, el("span", { role: "tablist" }, tabs.table, tabs.graph), figures,
-      el("button", { type: "button", class: "small", title: "The same query once more, below", onclick: () => page.copy(self, field.text) }, "Duplicate"),
+      el("button", { type: "button", class: "small", title: "Duplicate this query below", onclick: () => page.copy(self, field.text) }, "Duplicate"),
       el("button", { type: "button", class: "small", title: "Remove this query from the page", onclick: () => page.remove(self) }, "Remove")),
     above, output);
 
@@ -162,11 +162,11 @@ export function panel(options, page) {
     page.changed(how === "first");
     if (!query) {
       figures.textContent = "";
-      drawn = () => [el("div", { class: "empty" }, "Write an expression, for example ", el("a", { href: "graph?g0.expr=up", onclick: (event) => {
+      drawn = () => [el("div", { class: "empty" }, "Enter an expression, for example ", el("a", { href: "graph?g0.expr=up", onclick: (event) => {
         event.preventDefault();
         field.text = "up";
         run();
-      } }, "up"), ". Ctrl+Space suggests.")];
+      } }, "up"), ". Ctrl+Space shows suggestions.")];
       return draw();
     }
     const mine = new AbortController();
@@ -193,7 +193,7 @@ export function panel(options, page) {
       // Asked anew: the next answer is drawn.
       if (running !== mine) return;
       figures.textContent = "";
-      drawn = () => [signal.aborted ? note("info", "Cancelled; the server has stopped, too.") : errorNote(error, query)];
+      drawn = () => [signal.aborted ? note("info", "Cancelled, on the server too.") : errorNote(error, query)];
     } finally {
       clearTimeout(slow);
       if (running === mine) rest();

@@ -59,6 +59,6 @@ export async function graphPage(main) {
   await Promise.all([settings, ...panels.map((one) => one.run("first"))]);
   if (Math.abs(clock.ahead) > AWAY_MS) {
     const [much, way] = [formatDuration(Math.abs(clock.ahead)), clock.ahead > 0 ? "behind" : "ahead of"];
-    notes.append(note("warn", `The clock of this browser is ${much} ${way} the server's: "now" is the browser's. Set the end time by hand, or mend the clock.`));
+    notes.append(note("warn", `The clock of this browser is ${much} ${way} the server's: "now" is the browser's. Set the end time manually, or fix the clock.`));
   }
 }

@@ -7,15 +7,15 @@ import { card, cell, code, counted, empty, number, pill, size, table } from "./p
 const AGAIN_MS = 5000;
 
 const away = ({ name, required }) => (required
-  ? note("bad", `Region ${name} is not available: queries that need it fail, unless they say partial_response=true.`)
-  : note("warn", `Region ${name} is not available: answers are without it, and say so.`));
+  ? note("bad", `Region ${name} is not available: queries that need it fail, unless they set partial_response=true.`)
+  : note("warn", `Region ${name} is not available: results omit it and carry a warning.`));
 
 function draw({ regions }) {
-  if (!regions.length) return empty("Queries of this node are about its own cluster. To ask several, list them under isobar.federation in the configuration.");
+  if (!regions.length) return empty("This node queries only its own cluster. To query several regions, list them under isobar.federation in the configuration.");
   const regionRows = regions.map((region) => [
     code(region.name),
-    cell(region.available ? pill("good", "available") : pill("bad", "away")),
-    cell(region.kind, region.copiesOf ? `, copies of ${region.copiesOf}` : ""),
+    cell(region.available ? pill("good", "available") : pill("bad", "unavailable")),
+    cell(region.kind, region.copiesOf ? `, replica of ${region.copiesOf}` : ""),
     cell(region.required ? "yes" : "no"),
     ...[region.requests.toLocaleString(), region.failures.toLocaleString(), size(region.sentBytes), size(region.receivedBytes)].map(number),
     number(region.digestAgeSeconds === null ? "–" : `${Math.round(region.digestAgeSeconds)} s`),
@@ -23,12 +23,12 @@ function draw({ regions }) {
   const endpointRows = regions.flatMap(({ name, endpoints }) => endpoints.map(({ url, seconds, error }) => [
     code(name),
     code(url),
-    error ? cell(pill("bad", "fails"), ` ${error}`) : cell(pill("good", "answers"), ` in ${(seconds * 1000).toFixed(1)} ms`),
+    error ? cell(pill("bad", "failed"), ` ${error}`) : cell(pill("good", "responded"), ` in ${(seconds * 1000).toFixed(1)} ms`),
   ]));
   return [
     ...regions.filter((region) => !region.available).map(away),
-    card(counted(regions.length, "region"), table(["Region", "State", "Kind", "Required", "#Requests", "#Failed", "#Sent", "#Received", "#Age of digest"], regionRows)),
-    card("Endpoints", table(["Region", "URL", "Just now"], endpointRows)),
+    card(counted(regions.length, "region"), table(["Region", "State", "Kind", "Required", "#Requests", "#Failed", "#Sent", "#Received", "#Digest age"], regionRows)),
+    card("Endpoints", table(["Region", "URL", "Probe"], endpointRows)),
     el("p", { class: "hint" }, "In a shell: ", el("code", {}, "isobar federation status")),
   ];
 }

@@ -21,7 +21,7 @@ async function steps({ scrapePool, discoveredLabels }) {
   const lines = [];
   for (const { rule, output, keep } of data.steps) {
     const changed = keep ? changes(before, output) : [];
-    const does = keep ? (changed.length ? badgesOf(changed) : "changes nothing") : pill("warn", "drops it");
+    const does = keep ? (changed.length ? badgesOf(changed) : "no change") : pill("warn", "drops the target");
     lines.push(el("li", {}, el("span", { class: "mono soft" }, ruleText(rule)), el("div", {}, does)));
     if (!keep) break;
     before = output;

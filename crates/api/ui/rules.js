@@ -68,7 +68,7 @@ function rowsOf(rule, values) {
   const row = [
     cell(el("b", { class: "mono" }, rule.name),
       rule.duration ? el("span", { class: "soft" }, ` for ${seconds(rule.duration)}`) : null,
-      rule.keepFiringFor ? el("span", { class: "soft" }, `, fires on for ${seconds(rule.keepFiringFor)}`) : null,
+      rule.keepFiringFor ? el("span", { class: "soft" }, `, keeps firing for ${seconds(rule.keepFiringFor)}`) : null,
       el("div", { class: "mono" }, linkTo(rule.query, inked(rule.query))),
       summary ? el("div", { class: "soft" }, summary) : null,
       Object.keys(rule.labels ?? {}).length ? badges(rule.labels) : null),
@@ -83,8 +83,8 @@ function rowsOf(rule, values) {
 function troubleOf({ interval, evaluationTime, lastEvaluation, rules }) {
   if (!rules.some(({ health }) => health !== "unknown")) return null;
   const late = (Date.now() - Date.parse(lastEvaluation)) / 1000;
-  if (evaluationTime > interval) return `takes ${took(evaluationTime)}, longer than its interval of ${seconds(interval)}: evaluations are left out`;
-  return late > 3 * interval + 10 ? `was evaluated last ${ago(lastEvaluation)}, though it should be every ${seconds(interval)}` : null;
+  if (evaluationTime > interval) return `takes ${took(evaluationTime)}, longer than its interval of ${seconds(interval)}: evaluations are skipped`;
+  return late > 3 * interval + 10 ? `was last evaluated ${ago(lastEvaluation)}, although its interval is ${seconds(interval)}` : null;
 }
 
 export async function rulesPage(main) {
@@ -131,7 +131,7 @@ export async function rulesPage(main) {
       return [card(group.name, el("p", { class: "soft how" }, how), trouble ? note("warn", `This group ${trouble}.`) : null,
         table(["Rule", "State", "#Last value", "#Took"], fitting.flatMap((rule) => rowsOf(rule, values))))];
     });
-    const nothing = rules.length ? (unwell.checked ? "No rule has a problem." : "No rule fits.") : "There are no rules: the configuration has no rule_files.";
+    const nothing = rules.length ? (unwell.checked ? "No rule has a problem." : "No rules match.") : "There are no rules: the configuration has no rule_files.";
     return [
       el("p", {}, `${counted(groups.length, "group")}, ${counted(rules.length, "rule")} `, figures.map(([n, kind, what]) => (n ? [pill(kind, `${n.toLocaleString()} ${what}`), " "] : null))),
       ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),

@@ -23,7 +23,7 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
   const isActive = silence?.status.state === "active";
   const chosen = matchers.map(({ off, ...matcher }) => ({ matcher, on: !off }));
   const said = el("div", { role: "alert" });
-  const chips = el("div", { class: "chips", role: "group", "aria-label": "What is muted" });
+  const chips = el("div", { class: "chips", role: "group", "aria-label": "Matchers" });
   const preview = el("div", { class: "preview", "aria-live": "polite", tabindex: 0 });
   const until = el("span", { class: "soft" });
   const confirm = el("button", { type: "button", class: "main", disabled: true, onclick: () => send() }, "Silence");
@@ -35,12 +35,12 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
     field.value = value;
     return field;
   };
-  const more = input("Another matcher", "", { class: "long mono", placeholder: "name=~\"db.*\"", onchange: () => add() });
+  const more = input("Add a matcher", "", { class: "long mono", placeholder: "name=~\"db.*\"", onchange: () => add() });
   const from = input("From", start === null ? "" : formatTime(start), { class: "long", placeholder: "now", oninput: () => times() });
-  const time = input("Another length", LENGTHS.includes(length) ? "" : formatDuration(length), { class: "short", placeholder: "other", oninput: () => times() });
+  const time = input("Custom duration", LENGTHS.includes(length) ? "" : formatDuration(length), { class: "short", placeholder: "other", oninput: () => times() });
   let preset = length;
   const who = input("Your name", silence?.createdBy ?? store.get("who", ""), { class: "long", autocomplete: "username" });
-  const why = input("Why", comment, { class: "grow" });
+  const why = input("Comment", comment, { class: "grow" });
   const lengths = LENGTHS.map((one) => el("button", { type: "button", onclick() {
     time.value = "";
     preset = one;
@@ -77,7 +77,7 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
   }
 
   function drawChips() {
-    chips.replaceChildren(...chosen.map((one) => el("button", { type: "button", class: "chip mono", "aria-pressed": String(one.on), title: one.on ? "Click: no matter what this label is" : "Click: only with this label", onclick(event) {
+    chips.replaceChildren(...chosen.map((one) => el("button", { type: "button", class: "chip mono", "aria-pressed": String(one.on), title: one.on ? "Click to match any value of this label" : "Click to match only this value", onclick(event) {
       one.on = !one.on;
       event.currentTarget.setAttribute("aria-pressed", String(one.on));
       change(false);
@@ -107,10 +107,10 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
     const own = ({ labels }) => badges(Object.fromEntries(Object.entries(labels).filter(([name]) => !fixed.has(name))));
     const count = alertCount(found.length);
     preview.replaceChildren(
-      el("p", {}, found.length ? el("b", {}, `Mutes ${count} that ${found.length === 1 ? "fires" : "fire"} now:`) : "Nothing that fires now is muted; what comes later and matches is."),
+      el("p", {}, found.length ? el("b", {}, `Mutes ${count} that ${found.length === 1 ? "fires" : "fire"} now:`) : "No firing alert matches; future alerts that match will be muted."),
       ...first.map((alert) => el("div", { class: "muted" }, summaryOf(alert) || alert.labels.alertname, own(alert))),
       found.length > first.length ? el("p", { class: "soft" }, `and ${(found.length - first.length).toLocaleString()} more`) : "");
-    confirm.textContent = silence ? "Change the silence" : found.length ? `Silence ${count}` : "Silence";
+    confirm.textContent = silence ? "Update silence" : found.length ? `Silence ${count}` : "Silence";
     const waits = confirm.disabled;
     confirm.disabled = false;
     if (waits && [document.body, dialog].includes(document.activeElement) && chosen.length) confirm.focus();
@@ -155,11 +155,11 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
   }, onkeydown(event) {
     if (event.key === "Enter" && event.target !== more && event.target.tagName === "INPUT") confirm.click();
   } },
-  el("div", { class: "head" }, el("h2", {}, silence ? "Change a silence" : "Silence"), el("button", { type: "button", class: "plain", "aria-label": "Close", onclick: () => dialog.close() }, "✕")),
+  el("div", { class: "head" }, el("h2", {}, silence ? "Edit silence" : "Silence"), el("button", { type: "button", class: "plain", "aria-label": "Close", onclick: () => dialog.close() }, "✕")),
   chips,
   el("div", { class: "controls" }, el("span", { class: "named" }, "For", el("span", { class: "group" }, lengths, time)), el("span", { class: "named", hidden: isActive }, "from", from), until,
     hours ? el("span", {}, `only ${hoursText(hours)}`) : null),
-  el("div", { class: "controls" }, el("label", {}, "By", who), el("label", { class: "grow" }, "Why", why)),
+  el("div", { class: "controls" }, el("label", {}, "Creator", who), el("label", { class: "grow" }, "Comment", why)),
   preview, said,
   el("div", { class: "actions" }, el("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), confirm));
   document.body.append(dialog);

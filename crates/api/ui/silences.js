@@ -32,7 +32,7 @@ export async function silencesPage(main) {
     try {
       await alertmanager(`silence/${encodeURIComponent(silence.id)}`, { method: "DELETE" });
       const again = el("button", { type: "button", class: "small", onclick: () => open({ ...silence, hours: silence.timeIntervals, silence: null, length: Math.max(6e4, Date.parse(silence.endsAt) - Date.now()) }) }, "Silence again");
-      said.replaceChildren(note("info", `Ended: ${silence.matchers.map(matcherText).join(", ")} `, again));
+      said.replaceChildren(note("info", `Expired: ${silence.matchers.map(matcherText).join(", ")} `, again));
     } catch (error) {
       said.replaceChildren(errorNote(error));
     }
@@ -43,7 +43,7 @@ export async function silencesPage(main) {
   const rowOf = (mutes) => (silence) => {
     const [begins, ends] = [Date.parse(silence.startsAt), Date.parse(silence.endsAt)];
     const state = silence.status.state;
-    const when = silence.timeIntervals && state !== "expired" ? [state === "active" ? "now, and again" : "again and again", `until ${moment(ends)}`]
+    const when = silence.timeIntervals && state !== "expired" ? [state === "active" ? "now, recurring" : "recurring", `until ${moment(ends)}`]
       : state === "active" ? [`${roughly(ends - Date.now())} left`, `until ${moment(ends)}`]
       : state === "pending" ? [`in ${roughly(begins - Date.now())}`, `${moment(begins)} for ${roughly(ends - begins)}`]
         : [`${roughly(Date.now() - ends)} ago`, `for ${roughly(ends - begins)}`];
@@ -54,8 +54,8 @@ export async function silencesPage(main) {
       cell(silence.createdBy),
       state === "active" ? cell(alertCount(mutes.get(silence.id) ?? 0)) : null,
       el("td", { class: "buttons" }, state === "expired"
-        ? button(silence, "Again", () => open({ ...shown, length: lengthOf(silence) }))
-        : [button(silence, "Change", () => open({ ...shown, silence, start: begins, length: state === "active" ? Math.max(6e4, ends - Date.now()) : lengthOf(silence) })), button(silence, "End", () => end(silence))]),
+        ? button(silence, "Recreate", () => open({ ...shown, length: lengthOf(silence) }))
+        : [button(silence, "Edit", () => open({ ...shown, silence, start: begins, length: state === "active" ? Math.max(6e4, ends - Date.now()) : lengthOf(silence) })), button(silence, "Expire", () => end(silence))]),
     ].filter(Boolean);
   };
 
@@ -72,9 +72,9 @@ export async function silencesPage(main) {
       return card(`${title} (${some.length})`, table(heads, shown.map(rowOf(mutes))));
     };
     return [
-      part("Active", "active", (a, b) => Date.parse(a.endsAt) - Date.parse(b.endsAt), ["Time", "What", "By", "Mutes", ""]),
-      part("Later", "pending", (a, b) => Date.parse(a.startsAt) - Date.parse(b.startsAt), ["Time", "What", "By", ""]),
-      part("Over", "expired", (a, b) => Date.parse(b.endsAt) - Date.parse(a.endsAt), ["Time", "What", "By", ""]),
+      part("Active", "active", (a, b) => Date.parse(a.endsAt) - Date.parse(b.endsAt), ["Time", "Matchers", "Creator", "Mutes", ""]),
+      part("Pending", "pending", (a, b) => Date.parse(a.startsAt) - Date.parse(b.startsAt), ["Time", "Matchers", "Creator", ""]),
+      part("Expired", "expired", (a, b) => Date.parse(b.endsAt) - Date.parse(a.endsAt), ["Time", "Matchers", "Creator", ""]),
     ].filter(Boolean);
   };
 
@@ -85,6 +85,6 @@ export async function silencesPage(main) {
   if (!address.has("new")) return;
   history.replaceState(null, "", location.pathname);
   const matchers = parseMatchers(address.get("filter") ?? "");
-  if (matchers === null) said.replaceChildren(note("warn", `The address has matchers that are not understood: ${address.get("filter")}`));
+  if (matchers === null) said.replaceChildren(note("warn", `The URL has invalid matchers: ${address.get("filter")}`));
   open({ matchers: matchers ?? [], comment: address.get("comment") ?? "" });
 }

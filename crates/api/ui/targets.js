@@ -85,9 +85,9 @@ function targetRows(target, shared) {
 
 /** Why a job has no targets, as far as the API tells. */
 function emptyJob(pool, dropped, notActive) {
-  const lines = notActive.filter((line) => line.includes(`job_name=${JSON.stringify(pool)}`)).map((line) => `${line} does nothing in this version.`);
-  if (dropped) lines.push(`Relabelling dropped all ${dropped} that were discovered: see Discovery.`);
-  if (!lines.length) lines.push("Discovery finds none: no static_configs, or files and services that name nothing.");
+  const lines = notActive.filter((line) => line.includes(`job_name=${JSON.stringify(pool)}`)).map((line) => `${line} has no effect in this version.`);
+  if (dropped) lines.push(`Relabeling dropped all ${dropped} discovered targets: see Discovery.`);
+  if (!lines.length) lines.push("No targets discovered: there are no static_configs, or the files and services list no targets.");
   return card(`${pool} (no targets)`, lines.map((line) => note("warn", line)));
 }
 
@@ -138,7 +138,7 @@ export async function targetsPage(main) {
       return [card([name, " ", pill(up === targets.length ? "good" : up ? "warn" : "bad", `${up.toLocaleString()} of ${targets.length.toLocaleString()} up`)],
         table(["Target", "State", ...(shared ? ["Node"] : []), "Labels", "#Last scrape", "#Took", "#Every"], shown.flatMap((target) => targetRows(target, shared))), more)];
     });
-    const nothing = byPool.size ? (unwell ? "No target is unhealthy." : "No target fits.") : "There are no targets: the configuration has no scrape_configs.";
+    const nothing = byPool.size ? (unwell ? "No target is unhealthy." : "No targets match.") : "There are no targets: the configuration has no scrape_configs.";
     return [summaryOf(all, byPool.size), ...warnings.map((text) => note("warn", text)), ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
       ...(room > 0 ? [] : [note("info", "Not all jobs are shown: choose one, or search.")])];
   };
@@ -166,11 +166,11 @@ export async function discoveryPage(main) {
       const kept = targets.filter((target) => target.labels).length;
       const dropped = data.droppedTargetCounts?.[name] ?? targets.length - kept;
       const labels = (those) => el("td", { class: "mono what" }, seriesNodes(those));
-      const rows = shown.map((target) => [labels(target.discoveredLabels), target.labels ? labels(target.labels) : cell(pill("warn", "dropped by relabelling")), el("td", { class: "buttons" }, stepsButton(target))]);
+      const rows = shown.map((target) => [labels(target.discoveredLabels), target.labels ? labels(target.labels) : cell(pill("warn", "dropped by relabeling")), el("td", { class: "buttons" }, stepsButton(target))]);
       return [card(`${name} (${kept.toLocaleString()} kept, ${dropped.toLocaleString()} dropped)`, table(["As discovered", "As scraped", ""], rows), more)];
     });
     const more = room > 0 ? [] : [note("info", "Not all jobs are shown: choose one, or search.")];
-    box.replaceChildren(...(cards.length ? cards : [el("div", { class: "card empty" }, byPool.size ? "No target fits." : "Nothing is discovered.")]), ...more);
+    box.replaceChildren(...(cards.length ? cards : [el("div", { class: "card empty" }, byPool.size ? "No targets match." : "No targets are discovered.")]), ...more);
   };
   const controls = choices(false, draw);
   controls.offer([...byPool.keys()]);

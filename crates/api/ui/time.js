@@ -58,7 +58,7 @@ export function formatTime(ms, inUtc = utc) {
 const momentOf = (parts, inUtc) => (inUtc ? Date.UTC(...parts) : new Date(...parts).getTime());
 
 /** What parseTime understands, for people. */
-export const TIME_FORMS = "2026-11-22 10:11:12, 10:11 (today), 2026-11-22T10:11:12Z, Unix seconds, now-1h, or nothing for now";
+export const TIME_FORMS = "2026-11-22 10:11:12, 10:11 (today), 2026-11-22T10:11:12Z, Unix seconds, now-1h, or empty for now";
 
 /** The moment that a text names, ms: null when it is empty or says now, NaN when it is not a time. */
 export function parseTime(text, inUtc = utc) {

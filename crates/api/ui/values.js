@@ -8,7 +8,7 @@ const MAX_ROWS = 2000;
 const MAX_VALUES = 200;
 
 /** Says that of `all` things only the first `most` are there. */
-export const only = (most, all, what) => note("warn", `Only the first ${most.toLocaleString()} of ${all.toLocaleString()} ${what}. Fewer say more: topk(20, …), sum by (…) (…), or another matcher.`);
+export const only = (most, all, what) => note("warn", `Only the first ${most.toLocaleString()} of ${all.toLocaleString()} ${what}. Narrow the query with topk(20, …), sum by (…) (…), or another matcher.`);
 
 function valueCell(one) {
   if (one.value) return el("td", { class: "num mono" }, one.value[1]);
@@ -41,7 +41,7 @@ export function tableOf({ resultType, result }) {
     body.replaceChildren(...rows.map((one) => el("tr", {}, el("td", { class: "mono" }, seriesNodes(one.metric)), valueCell(one))));
     head.setAttribute("aria-sort", byValue ? "descending" : "none");
   };
-  const sort = el("button", { type: "button", class: "sort", title: "Largest first, or as the server gives them", onclick: () => {
+  const sort = el("button", { type: "button", class: "sort", title: "Sort by largest value, or keep the server's order", onclick: () => {
     store.set("largest", !store.get("largest", false));
     fill();
   } }, "Value");
