@@ -113,7 +113,7 @@ impl Node {
 
     /// Waits until it answers HTTP, ready or not.
     pub fn wait_for_http(&mut self) -> Result<()> {
-        self.wait_for_address("answering HTTP")
+        self.wait_for_address("serving HTTP")
     }
 
     fn wait_for_address(&mut self, text: &str) -> Result<()> {

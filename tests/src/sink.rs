@@ -136,8 +136,9 @@ fn read(line: &str, headers: &BTreeMap<String, String>, body: &[u8]) -> Result<V
             let inner = fields(field.bytes()?)?;
             let of = |number| inner.iter().find(|(found, _)| *found == number).map(|(_, field)| field);
             if number == 1 {
-                let text =
-                    |number| anyhow::Ok(String::from_utf8(of(number).context("a text")?.bytes()?.to_vec())?);
+                let text = |number| {
+                    anyhow::Ok(String::from_utf8(of(number).context("a string")?.bytes()?.to_vec())?)
+                };
                 let (name, value) = (text(1)?, text(2)?);
                 ensure!(
                     name > before && !value.is_empty(),

@@ -75,7 +75,7 @@ fn the_alerting_lease_goes_to_the_node_with_the_file_and_the_difference_is_drift
     }
     let status = command(&nodes[0], &["status"])?;
     ensure!(
-        status.contains(&format!("DRIFT: {name} says external-labels={{replica=\"x\"}}, the cluster {{}}")),
+        status.contains(&format!("DRIFT: {name} has external-labels={{replica=\"x\"}}, the cluster {{}}")),
         "{status}"
     );
     ensure!(!status.contains("rule-files"), "the same file in another directory is drift: {status}");
@@ -102,7 +102,7 @@ fn a_node_with_another_default_tenant_writes_nothing_to_it() -> Result<()> {
     ensure!(send(&mut nodes[2].client(), Version::V1, None, &body)?.status == 503);
     ensure!(nodes[2].get("/api/v1/query?query=up")?.0 == 503);
     ensure!(
-        command(&nodes[2], &["status"])?.contains("DRIFT: c says default-tenant=team-b, the cluster house")
+        command(&nodes[2], &["status"])?.contains("DRIFT: c has default-tenant=team-b, the cluster house")
     );
     nodes[2].eventually(PATIENCE, "a named tenant is served", |node| {
         Ok((send(&mut node.client(), Version::V1, Some("house"), &body)?.status == 204).then_some(()))

@@ -136,7 +136,7 @@ receivers:
         "global: {evaluation_interval: 1s}\nrule_files: [rules.yml]\nisobar: {alertmanager_file: alertmanager.yml}\n",
     )?;
     let mut node = Node::start(&path.join("data"), &[&format!("--config.file={}", file("prometheus.yml"))])?;
-    node.wait_for("a notification was not taken, it is tried again")?;
+    node.wait_for("notification was not taken by the receiver; will retry")?;
     ensure!(mails.lock().is_empty(), "it has no certificate");
     write(&format!(", cert_file: '{}', key_file: '{}'", file("client.pem"), file("client-key.pem")))?;
     node.signal("HUP")?;

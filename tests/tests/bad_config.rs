@@ -32,15 +32,15 @@ fn rows() -> Vec<Row> {
         row("file: a key twice", "global: {}\nglobal: {}\n", "f.yml:2:1: duplicate mapping key"),
         row("file: an unknown key", "nothing: 1\n", "f.yml:1:1: field nothing not found"),
         row("file: a tab", "global:\n\tscrape_interval: 5s\n", "f.yml:2:2: tabs disallowed"),
-        row("file: a value of another kind", "global: 5\n", "f.yml:1:9: global must be a mapping"),
+        row("file: a value of the wrong type", "global: 5\n", "f.yml:1:9: global must be a mapping"),
         row(
-            "file: a duration beyond all time",
+            "file: a duration out of range",
             "global: {scrape_interval: 300000000y}\n",
             "duration out of range",
         ),
         row("file: a negative duration", "global: {scrape_interval: -5s}\n", "not a valid duration"),
         row(
-            "file: an expression of a huge repetition",
+            "file: a regular expression with a huge repetition",
             &job("relabel_configs: [{target_label: a, regex: '(a{1000}){1000}'}]"),
             "invalid repeat count",
         ),
@@ -55,7 +55,7 @@ fn rows() -> Vec<Row> {
         row(
             "file: a number beyond 64 bits",
             &job("sample_limit: 99999999999999999999"),
-            "must be a whole number",
+            "must be a non-negative integer",
         ),
         row(
             "file: two ways to authenticate",
@@ -65,7 +65,7 @@ fn rows() -> Vec<Row> {
         row(
             "file: a password in a target's address",
             &job("static_configs: [{targets: ['u:p@h:1']}]"),
-            "belong into basic_auth",
+            "use basic_auth in the job",
         ),
         Row("file: not UTF-8", b"global: {}\n# M\xfcnchen\n".to_vec(), "line 2 is not UTF-8"),
         Row("file: more than 16 MiB", vec![b'#'; 17 << 20], "more than 16777216"),
@@ -111,29 +111,34 @@ fn a_bad_file_changes_nothing_and_says_where_it_is_wrong() -> Result<()> {
 struct Named(&'static str, &'static str, &'static [u8], &'static str);
 
 const OF_TARGETS: [Named; 9] = [
-    Named("targets: nothing among the groups", "t.json", b"[null]", "nil target group item found"),
+    Named("targets: a null target group", "t.json", b"[null]", "nil target group item found"),
     Named("targets: an unknown key", "t.json", br#"[{"target": ["a:1"]}]"#, "unknown field"),
-    Named(
-        "targets: a list that is cut off",
-        "t.json",
-        br#"[{"targets": ["a:1"]}"#,
-        "EOF while parsing a list",
-    ),
+    Named("targets: a truncated list", "t.json", br#"[{"targets": ["a:1"]}"#, "EOF while parsing a list"),
     Named(
         "targets: not UTF-8",
         "t.yml",
         b"- targets: ['a:1']\n  labels: {city: Z\xfcrich}\n",
         "line 2 is not UTF-8",
     ),
-    Named("targets: UTF-16 without a mark", "t.json", b"[\0]\0", "UTF-16 without a byte-order mark"),
+    Named(
+        "targets: UTF-16 without a byte-order mark",
+        "t.json",
+        b"[\0]\0",
+        "UTF-16 without a byte-order mark",
+    ),
     Named("targets: neither JSON nor YAML", "t.txt", b"a:1", "is not valid for file discovery"),
     Named(
-        "targets: a URL for an address",
+        "targets: a URL instead of an address",
         "t.yml",
         b"- targets: ['http://a/metrics']",
         "not a valid hostname",
     ),
-    Named("targets: a password in an address", "t.yml", b"- targets: ['u:p@a:1']", "belong into basic_auth"),
+    Named(
+        "targets: a password in an address",
+        "t.yml",
+        b"- targets: ['u:p@a:1']",
+        "use basic_auth in the job",
+    ),
     Named(
         "targets: a label without a name",
         "t.yml",
@@ -143,7 +148,12 @@ const OF_TARGETS: [Named; 9] = [
 ];
 
 const OF_THE_WEB: [Named; 6] = [
-    Named("web: a password for a hash", "web.yml", b"basic_auth_users: {a: secret}", "not a bcrypt hash"),
+    Named(
+        "web: a password instead of a hash",
+        "web.yml",
+        b"basic_auth_users: {a: secret}",
+        "not a bcrypt hash",
+    ),
     Named(
         "web: a certificate without a key",
         "web.yml",
@@ -152,7 +162,7 @@ const OF_THE_WEB: [Named; 6] = [
     ),
     Named("web: no certificate", "web.yml", b"tls_server_config: {cert: x, key: y}", "no certificate in PEM"),
     Named(
-        "web: a file that is not there",
+        "web: a missing file",
         "web.yml",
         b"tls_server_config: {cert_file: x, key: y}",
         "failed to read cert_file",
@@ -163,7 +173,7 @@ const OF_THE_WEB: [Named; 6] = [
         b"http_server_config: {headers: {Server: x}}",
         "can not be configured",
     ),
-    Named("web: tenants of nobody", "web.yml", b"isobar: {user_tenants: {a: [b]}}", "has no user"),
+    Named("web: tenants of an unknown user", "web.yml", b"isobar: {user_tenants: {a: [b]}}", "has no user"),
 ];
 
 #[test]

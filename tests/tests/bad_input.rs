@@ -91,9 +91,13 @@ fn promql() -> Vec<Row> {
             "more operators than the limit of 1000",
         ),
         wrong("PromQL: text over 64 KiB", &"a".repeat(70_000), "the limit is 65536"),
-        wrong("PromQL: expression of a huge repetition", "{a=~\"(a{1000}){1000}\"}", "invalid repeat count"),
+        wrong(
+            "PromQL: regular expression with a huge repetition",
+            "{a=~\"(a{1000}){1000}\"}",
+            "invalid repeat count",
+        ),
         Row(
-            "PromQL: expression of 10,000 groups",
+            "PromQL: regular expression with 10,000 groups",
             query(&format!("{{a=~\"{}\"}}", "(a)".repeat(10_000))),
             200,
             "",
@@ -112,13 +116,13 @@ fn promql() -> Vec<Row> {
             200,
             "",
         ),
-        wrong("PromQL: offset beyond all time", "up offset 300000000y", "duration out of range"),
-        wrong("PromQL: @ beyond all time", "up @ 1e300", "timestamp out of bounds"),
+        wrong("PromQL: offset out of range", "up offset 300000000y", "duration out of range"),
+        wrong("PromQL: @ out of range", "up @ 1e300", "timestamp out of bounds"),
         wrong("PromQL: offset by an expression that overflows", "up offset (1e300)", "duration"),
         Row("PromQL: topk of 10^18", query("topk(1e18, up)"), 200, ""),
         Row("PromQL: quantile of NaN", query("quantile(NaN, up)"), 200, ""),
         fails(
-            "PromQL: label_replace with a bad expression",
+            "PromQL: label_replace with a bad regular expression",
             "label_replace(up, \"a\", \"$1\", \"b\", \"(\")",
             "invalid regular expression",
         ),
@@ -226,49 +230,49 @@ fn parameters() -> Vec<Row> {
             400,
             "not valid UTF-8",
         ),
-        Row("HTTP: a form in parts", parts("multipart/form-data; boundary=x", PART), 200, "\"good\""),
+        Row("HTTP: a multipart form", parts("multipart/form-data; boundary=x", PART), 200, "\"good\""),
         Row(
-            "HTTP: a form in parts without the text between them",
+            "HTTP: a multipart form without a boundary",
             parts("multipart/form-data", PART),
             400,
             "no multipart boundary",
         ),
         Row(
-            "HTTP: a form in parts that is cut off",
+            "HTTP: a truncated multipart form",
             parts("multipart/form-data; boundary=x", &PART[..PART.len() - 8]),
             400,
             "error parsing multipart form",
         ),
         Row(
-            "HTTP: a form in parts over 1 MiB",
+            "HTTP: a multipart form over 1 MiB",
             parts("multipart/form-data; boundary=x", &"x".repeat(2 << 20)),
             413,
             "limit of 1048576 bytes",
         ),
         Row(
-            "HTTP: a change that a page of another site asks for",
+            "HTTP: a cross-site request for a change",
             Send::With(
                 "Origin",
                 "http://evil.example".into(),
                 "POST /api/v1/admin/tsdb/delete_series?match[]=good".into(),
             ),
             403,
-            "a page of another site (http://evil.example)",
+            "from another site (http://evil.example)",
         ),
         Row("HTTP: an unknown path", get("/api/v1/nothing"), 404, "404 page not found"),
         Row("HTTP: a path with dots", get("/api/v1/../../etc/passwd"), 404, "404 page not found"),
         Row("HTTP: //evil as path", get("//evil.example/graph"), 404, "404 page not found"),
         Row(
-            "HTTP: an odd method",
+            "HTTP: an unsupported method",
             Send::Method("BREW", "/api/v1/query?query=1".into()),
             405,
-            "this path takes only GET, HEAD, POST",
+            "this path accepts only GET, HEAD, POST",
         ),
         Row(
             "HTTP: deleting by GET",
             get("/api/v1/admin/tsdb/delete_series?match[]=good"),
             405,
-            "this path takes only POST, PUT",
+            "this path accepts only POST, PUT",
         ),
         Row("HTTP: reloading by GET", get("/-/reload"), 405, "Only POST or PUT requests allowed"),
         Row(
@@ -284,7 +288,7 @@ fn parameters() -> Vec<Row> {
             "must contain at least one non-empty matcher",
         ),
         Row("HTTP: tenant ..", tenant(".."), 400, "invalid X-Scope-OrgID"),
-        Row("HTTP: tenant with a slash", tenant("../../anonymous"), 400, "may hold only letters"),
+        Row("HTTP: tenant with a slash", tenant("../../anonymous"), 400, "may contain only letters"),
         Row("HTTP: an empty tenant", tenant(""), 400, "must have 1 to 150 bytes"),
         Row("HTTP: a tenant of 200 bytes", tenant(&"x".repeat(200)), 400, "must have 1 to 150 bytes"),
         Row(
@@ -340,15 +344,10 @@ fn bodies(now: i64) -> Vec<Row> {
         Row("write: invalid UTF-8", one(&[name, (b"a", b"\xff")], &at), 400, "invalid_labels"),
         Row("write: a label value of 1 MiB", one(&[name, (b"a", long.as_bytes())], &at), 400, "label_limit"),
         Row("write: 100,000 labels", one(&many, &at), 400, "label_limit"),
-        Row("write: timestamp at the smallest number", one(&[name], &[(i64::MIN, 1.0)]), 400, "too_old"),
+        Row("write: the minimum timestamp", one(&[name], &[(i64::MIN, 1.0)]), 400, "too_old"),
+        Row("write: the maximum timestamp", one(&[name], &[(i64::MAX, 1.0)]), 400, "too_far_in_future"),
         Row(
-            "write: timestamp at the largest number",
-            one(&[name], &[(i64::MAX, 1.0)]),
-            400,
-            "too_far_in_future",
-        ),
-        Row(
-            "write: another value at a taken time",
+            "write: a different value for an existing timestamp",
             one(&[(b"__name__", b"good")], &[(now, 7.0)]),
             400,
             "duplicate_timestamp",
@@ -384,7 +383,7 @@ fn bodies(now: i64) -> Vec<Row> {
             "over the limit of 100",
         ),
         Row(
-            "read: a bad expression",
+            "read: a bad regular expression",
             Send::Post("/api/v1/read", read_request(0, now, "a", "(", true)),
             400,
             "matcher of label",
@@ -456,7 +455,12 @@ fn second_version(now: i64) -> Vec<Row> {
             "odd number of label references",
         ),
         Row("write 2.0: a unit beyond the symbols", one(&metadata), 400, "metadata reference beyond"),
-        Row("write 2.0: a first symbol", send(&request_v2(&["x"], &with(&[0, 0]))), 400, "first symbol"),
+        Row(
+            "write 2.0: a non-empty first symbol",
+            send(&request_v2(&["x"], &with(&[0, 0]))),
+            400,
+            "first symbol",
+        ),
         Row(
             "write 2.0: a series without samples",
             one(Fields::default().packed(1, [1, 2])),
@@ -484,7 +488,7 @@ fn second_version(now: i64) -> Vec<Row> {
             h.positive_spans = vec![Span { offset: 0, length: 1 }, Span { offset: -1, length: 1 }];
         }),
         odd("write 2.0: a negative count", |h| h.positive_buckets = vec![1.0, -1.0]),
-        odd("write 2.0: a count that is not that of the buckets", |h| h.count = 9.0),
+        odd("write 2.0: a count that differs from the sum of the buckets", |h| h.count = 9.0),
         odd("write 2.0: an unknown schema", |h| h.schema = -10),
         Row(
             "write 2.0: an unknown message",
@@ -545,7 +549,7 @@ fn otlp(now: i64) -> Vec<Row> {
             400,
             "protobuf",
         ),
-        Row("OTLP: JSON cut short", json(br#"{"resourceMetrics":["#.to_vec()), 400, "json"),
+        Row("OTLP: truncated JSON", json(br#"{"resourceMetrics":["#.to_vec()), 400, "json"),
         Row(
             "OTLP: text",
             Send::Body(PATH, vec![("Content-Type", "text/plain")], b"a 1\n".to_vec()),
@@ -566,7 +570,7 @@ fn otlp(now: i64) -> Vec<Row> {
             "OTLP: an attribute in 5,000 lists",
             Send::Body(PATH, vec![("Content-Type", "application/x-protobuf")], deep.0),
             400,
-            "more than 64 times",
+            "more than 64 levels",
         ),
         Row("OTLP: 5,000 attributes", json(many), 413, "limit of 4096"),
         Row(
@@ -582,7 +586,7 @@ fn otlp(now: i64) -> Vec<Row> {
             r#""sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[{AT,"asDouble":1}]}"#,
         ),
         (
-            "OTLP: a temporality that is not known",
+            "OTLP: an unknown temporality",
             r#""sum":{"aggregationTemporality":9,"dataPoints":[{AT,"asDouble":1}]}"#,
         ),
         (
@@ -590,18 +594,18 @@ fn otlp(now: i64) -> Vec<Row> {
             r#""histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"3","sum":1,"explicitBounds":[2,1],"bucketCounts":["1","1","1"]}]}"#,
         ),
         (
-            "OTLP: a bound that is no number",
+            "OTLP: a bound that is not a number",
             r#""histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"2","sum":1,"explicitBounds":["NaN"],"bucketCounts":["1","1"]}]}"#,
         ),
         (
-            "OTLP: counts that do not fit the bounds",
+            "OTLP: counts that do not match the bounds",
             r#""histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"2","sum":1,"explicitBounds":[1,2],"bucketCounts":["2"]}]}"#,
         ),
         (
             "OTLP: an exponential scale of -2^31",
             r#""exponentialHistogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"1","sum":1,"scale":-2147483648,"positive":{"bucketCounts":["1"]}}]}"#,
         ),
-        ("OTLP: a point without a time", r#""gauge":{"dataPoints":[{"asDouble":1}]}"#),
+        ("OTLP: a point without a timestamp", r#""gauge":{"dataPoints":[{"asDouble":1}]}"#),
     ];
     for (name, metric) in refused {
         let body = otlp_json(&metric.replace("AT", &at));

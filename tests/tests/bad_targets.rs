@@ -46,12 +46,9 @@ fn targets() -> Vec<Target> {
     vec![
         Target {
             times: 0,
-            ..text("scrape: a body without end", &b"bad 1\n".repeat(10_000), "body size limit exceeded")
+            ..text("scrape: an endless body", &b"bad 1\n".repeat(10_000), "body size limit exceeded")
         },
-        Target {
-            times: 0,
-            ..text("scrape: a line without end", &[b'a'; 65_536], "body size limit exceeded")
-        },
+        Target { times: 0, ..text("scrape: an endless line", &[b'a'; 65_536], "body size limit exceeded") },
         Target {
             name: "scrape: gzip that becomes 64 MiB",
             head: "content-type: text/plain; version=0.0.4\r\ncontent-encoding: gzip\r\n",
@@ -61,14 +58,14 @@ fn targets() -> Vec<Target> {
         },
         text("scrape: braces without a name", b"bad 1\n{} 1\n", "line 2"),
         text("scrape: a label without a value", b"bad 1\nbad{a} 2\n", "line 2"),
-        text("scrape: a value that is no number", b"bad 1\nbad x\n", "line 2"),
+        text("scrape: a value that is not a number", b"bad 1\nbad x\n", "line 2"),
         text("scrape: text that is not UTF-8", b"bad{a=\"\xff\"} 1\n", "line 1"),
         Target { head: OPEN, ..text("scrape: OpenMetrics without an end", b"bad 1\n", "# EOF") },
         Target {
             head: "content-type: text/html\r\n",
-            ..text("scrape: a page of HTML", b"<html></html>", "unsupported Content-Type")
+            ..text("scrape: an HTML page", b"<html></html>", "unsupported Content-Type")
         },
-        Target { head: PROTOBUF, ..text("scrape: protobuf that is none", &[0xff; 40], "protobuf") },
+        Target { head: PROTOBUF, ..text("scrape: invalid protobuf", &[0xff; 40], "protobuf") },
         Target {
             head: PROTOBUF,
             body: delimited,

@@ -86,7 +86,10 @@ fn a_leader_killed_under_load_loses_and_doubles_nothing() -> Result<()> {
     }
     ensure!(lags.iter().any(|lag| *lag > 0), "what the dead copies lack: {lags:?}");
     let drawn = command(&nodes[1], &["status"])?;
-    ensure!(drawn.contains("NOT HEALTHY") && drawn.contains("1 silent") && drawn.contains(name), "{drawn}");
+    ensure!(
+        drawn.contains("NOT HEALTHY") && drawn.contains("1 unreachable") && drawn.contains(name),
+        "{drawn}"
+    );
     // It comes back at another address and catches up.
     let peer = now["members"]
         .as_array()
@@ -104,7 +107,7 @@ fn a_leader_killed_under_load_loses_and_doubles_nothing() -> Result<()> {
     command(&nodes[0], &["transfer-leader", "1", name])?;
     let refused = command(&nodes[0], &["settings", "shards=9"]);
     ensure!(
-        refused.is_err_and(|e| e.to_string().contains("fixed when the cluster is formed")),
+        refused.is_err_and(|e| e.to_string().contains("fixed when the cluster is bootstrapped")),
         "shards are fixed"
     );
     for writer in &writers {

@@ -36,7 +36,7 @@ fn long_queries_are_held_back_from_when_the_process_gets_a_limit_and_answer_the_
     group.set_cpu(10)?;
     node.eventually(PATIENCE, "queries are held back", |node| Ok((ask(node)? > 0.0).then_some(())))?;
     // The wait above may have read the line already.
-    let text = "long queries keep below the CPU limit";
+    let text = "long queries are throttled to stay below the CPU limit";
     let read = node.log().iter().find(|line| line.contains(text)).cloned();
     let line = read.map_or_else(|| node.wait_for(text), Ok)?;
     ensure!(line.ends_with("cores=0.1"), "{line}");

@@ -189,7 +189,7 @@ fn a_failed_fsync_stops_acknowledgements_for_good() -> Result<()> {
     for _ in 0..3 {
         let reply = writer.send(&address)?;
         assert_eq!(reply.status, 503, "{reply:?}");
-        assert!(reply.body.contains("stopped for good"), "{reply:?}");
+        assert!(reply.body.contains("permanently stopped"), "{reply:?}");
     }
     node.kill()?;
     let node = start(&data)?;

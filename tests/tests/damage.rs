@@ -185,7 +185,7 @@ fn salvage_gives_up_what_is_damaged_and_tells() -> Result<()> {
     assert!(matches!(&before, Outcome::Withheld(text) if text.contains("salvage")), "{before:?}");
     let (code, told) = salvage(&data)?;
     ensure!(code == Some(0), "{told}");
-    assert!(told.contains("shard") && told.contains("given up"), "{told}");
+    assert!(told.contains("shard") && told.contains("discarded"), "{told}");
     assert!(data.join("log/quarantine").read_dir()?.next().is_some(), "the damaged file is kept");
     let node = Node::start(&data, QUIET)?;
     let lost = writer.check(&node).map(|_| String::new()).unwrap_or_else(|error| format!("{error:#}"));
@@ -201,13 +201,13 @@ fn salvage_leaves_what_is_sound_and_makes_no_folder() -> Result<()> {
     let mut writer = Writer::new(1, 30);
     let data = folder_with_data(folder.path(), &mut writer)?;
     let (code, told) = salvage(&data)?;
-    ensure!(code == Some(0) && told == "nothing is damaged\n", "{code:?} {told}");
+    ensure!(code == Some(0) && told == "no corruption found\n", "{code:?} {told}");
     ensure!(!data.join("log/quarantine").try_exists()?);
     ensure!(outcome(&data, &writer)? == Outcome::Whole);
 
     let missing = folder.path().join("missing");
     let (code, told) = salvage(&missing)?;
-    ensure!(code == Some(1) && told.contains("is no data folder of a node"), "{code:?} {told}");
+    ensure!(code == Some(1) && told.contains("is not a data directory"), "{code:?} {told}");
     ensure!(!missing.try_exists()?, "a folder was made");
     let (code, told) = salvage("--help")?;
     ensure!(code == Some(0) && told.starts_with("Usage: isobar tsdb salvage DIR"), "{code:?} {told}");
@@ -263,7 +263,7 @@ fn a_database_that_meets_damage_takes_nothing_more_and_says_so() -> Result<()> {
     node.kill()?;
 
     let (code, told) = salvage(&data)?;
-    ensure!(code == Some(0) && told.contains("given up"), "{told}");
+    ensure!(code == Some(0) && told.contains("discarded"), "{told}");
     let node = Node::start(&data, QUIET)?;
     for round in 1..rounds {
         let count = node.value(&format!("sum(count_over_time(m{round}[1h]))"), Some(now as f64 / 1e3))?;
@@ -290,13 +290,13 @@ fn salvage_skips_what_cannot_be_read_of_the_database() -> Result<()> {
     ensure!(count(&node).is_err(), "the damaged block is needed");
     node.kill()?;
     let (code, told) = salvage(&data)?;
-    ensure!(code == Some(0) && told.contains("cannot be read and is given up: pages"), "{code:?} {told}");
+    ensure!(code == Some(0) && told.contains("unreadable and discarded: pages"), "{code:?} {told}");
     ensure!(told.contains("the old database is kept in"), "{told}");
     let node = Node::start(&data, QUIET)?;
     let left = count(&node)?.unwrap_or_default();
     ensure!(left > 25_000.0 && left < 50_000.0, "{left} of 50,000 samples are left");
     ensure!(salvage(&data)?.0 == Some(1), "the folder is in use");
     ensure!(node.stop()?.0.success());
-    ensure!(salvage(&data)?.1 == "nothing is damaged\n");
+    ensure!(salvage(&data)?.1 == "no corruption found\n");
     Ok(())
 }

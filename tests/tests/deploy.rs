@@ -144,7 +144,7 @@ impl Pods {
         for (path, text) in pod["files"].as_object().context("files")? {
             let file = files.join(path.trim_start_matches('/'));
             std::fs::create_dir_all(file.parent().context("a folder")?)?;
-            std::fs::write(&file, text.as_str().context("a text")?)?;
+            std::fs::write(&file, text.as_str().context("a string")?)?;
             std::fs::set_permissions(&file, PermissionsExt::from_mode(0o440))?;
             chown(&file, Some(0), Some(65532))?;
         }
@@ -316,7 +316,7 @@ fn three_pods_of_the_chart_become_five_and_three_again_and_no_request_fails() ->
     ensure!(reader.reads.len() > 20, "only {} queries were answered", reader.reads.len());
     let refused =
         pods.run_hook(&hooks("3", "2")?["pre-upgrade"]).err().context("two nodes take three copies")?;
-    ensure!(refused.to_string().contains("cannot be emptied"), "{refused}");
+    ensure!(refused.to_string().contains("cannot be drained"), "{refused}");
     for writer in &writers {
         ensure!(writer.acked() > 100, "only {} rounds were sent", writer.acked());
         for node in &nodes {

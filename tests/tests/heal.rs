@@ -119,7 +119,7 @@ fn each_kind_of_damage_of_a_node_heals_without_a_command() -> Result<()> {
         let (mut victim, _) = three::spawn(folder.path(), "b", Some(&join), FLAGS)?;
         if matches!(damage, Damage::Table) {
             // Found by whoever reads it first; then the process starts again, and has another port.
-            victim.wait_for("moved to damaged/")?;
+            victim.wait_for("moved to `damaged/`")?;
         }
         victim.wait_until_ready()?;
         victim.eventually(PATIENCE, "its copies are made anew, and all is whole", |node| {

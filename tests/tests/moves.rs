@@ -80,7 +80,7 @@ fn timed_a_node_is_emptied_under_load_and_taken_out() -> Result<()> {
     let mut writer = Writer::new(1, 60);
     let (told, pause) = under_load(&mut writer, &nodes[0].address, || {
         let planned = command(&nodes[1], &["rebalance", "--dry-run"])?;
-        ensure!(planned.contains("copies would move"), "{planned}");
+        ensure!(planned.contains("replicas would move"), "{planned}");
         command(&nodes[1], &["rebalance"])?;
         let balanced = status(&nodes[1])?;
         ensure!(copies(&balanced, "d").is_some_and(|copies| copies >= 2), "{balanced}");
@@ -89,7 +89,7 @@ fn timed_a_node_is_emptied_under_load_and_taken_out() -> Result<()> {
         command(&nodes[3], &["drain", "b"])
     })?;
     println!("longest pause of writes: {pause:?}");
-    ensure!(told.contains("b has no copies any more"), "{told}");
+    ensure!(told.contains("b has no replicas any more"), "{told}");
     ensure!(pause <= PAUSE, "writes stood still for {pause:?}");
     let refused = command(&nodes[0], &["drain", "c"]).expect_err("three copies need three nodes");
     ensure!(refused.to_string().contains("need 3 nodes, and 2 would be left"), "{refused}");

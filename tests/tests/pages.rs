@@ -140,11 +140,7 @@ fn pages_show_what_they_are_for() -> Result<()> {
         &["Cluster eu: 3 nodes, 8 shards", "healthy", "leader", "follower", "replication-factor"],
     )?;
     shows(node, "targets", &["0 of 3 up", "<b>job</b>", text, "down"])?;
-    shows(
-        node,
-        "service-discovery",
-        &["3 kept, 1 dropped", "dropped by relabelling", "__scrape_interval__"],
-    )?;
+    shows(node, "service-discovery", &["3 kept, 1 dropped", "dropped by relabeling", "__scrape_interval__"])?;
     shows(node, "regions", &["isobar.federation"])?;
     shows(node, "tsdb-status", &["Series by metric", text])?;
     node.client().request("POST", "/api/v1/write", &[("User-Agent", text)], b"not snappy")?;
@@ -160,7 +156,7 @@ fn pages_show_what_they_are_for() -> Result<()> {
         let members = status["members"].as_array().context("members")?;
         Ok(members.iter().any(|member| member["answers"] == false).then_some(()))
     })?;
-    shows(&nodes[0], "cluster", &["Node c does not answer", "silent", "fewer copies"])
+    shows(&nodes[0], "cluster", &["Node c is unreachable", "unreachable", "Under-replicated"])
 }
 
 /// What the field for the expression holds.
@@ -379,7 +375,7 @@ fn draws_histograms(browser: &mut Browser, base: &str) -> Result<()> {
     browser.open(&format!("{base}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"))?;
     browser.until(&format!("{INK} > 0.2 && {INK} < 0.95"))?;
     browser.point(&first("figure .chart"), (0.6, 0.5))?;
-    browser.until("document.querySelector('figure .tip')?.innerText.includes('in all')")?;
+    browser.until("document.querySelector('figure .tip')?.innerText.includes('in total')")?;
     // In a table they are bars, the longest for the fullest bucket.
     browser.click(&named("[role=tab]", "Table"), 0)?;
     browser.until("document.querySelectorAll('.bars i').length === 3")?;
@@ -415,9 +411,9 @@ fn finds_targets(browser: &mut Browser, base: &str) -> Result<()> {
         "broken 0 of 1 up",
         "nothing (no targets)",
         "cloud (no targets)",
-        "rds_sd_configs does nothing",
+        "rds_sd_configs has no effect",
         "picky (no targets)",
-        "Relabelling dropped all 1 that were discovered",
+        "Relabeling dropped all 1 discovered targets",
     ] {
         browser.shows(text)?;
     }
@@ -436,10 +432,10 @@ fn finds_targets(browser: &mut Browser, base: &str) -> Result<()> {
     browser.write("/refused brok")?;
     browser.until("document.querySelectorAll('section.card').length === 1")?;
     browser.open(&format!("{base}/targets?search=nowhere"))?;
-    browser.shows("No target fits.")?;
+    browser.shows("No targets match.")?;
     browser.open(&format!("{base}/service-discovery?pool=picky"))?;
     browser.click(&named("button", "Steps"), 0)?;
-    for text in ["regex: \"gone.*\"", "host=\"gone\"", "drops it"] {
+    for text in ["regex: \"gone.*\"", "host=\"gone\"", "drops the target"] {
         browser.shows(text)?;
     }
     browser.is_content()

@@ -246,11 +246,15 @@ fn cases(now: i64) -> Vec<Case> {
     };
     let mut all = Vec::new();
     for (label, bad, text) in [
-        ("negative offset", with(|h| h.positive_spans[1].offset = -1), "has a span that goes back"),
-        ("too long spans", with(|h| h.positive_spans[0].length = 9), "has spans that do not fit its buckets"),
+        ("negative offset", with(|h| h.positive_spans[1].offset = -1), "has a span with a negative offset"),
+        (
+            "too long spans",
+            with(|h| h.positive_spans[0].length = 9),
+            "has spans that do not match its buckets",
+        ),
         ("2^31 buckets", with(|h| h.positive_spans[1].length = 1 << 31), "has a bucket index out of range"),
         ("schema", with(|h| h.schema = 60), "has an unknown schema"),
-        ("count", with(|h| h.count = 13.0), "counts other than its buckets"),
+        ("count", with(|h| h.count = 13.0), "has a count that differs from the sum of its buckets"),
         (
             "negative bucket",
             with(|h| (h.integer, h.positive_buckets[0]) = (false, -1.0)),
@@ -627,7 +631,8 @@ fn large_requests_the_time_window_rejections_and_the_status_across_nodes() -> Re
 
     // The logs are complete once the processes have ended.
     cluster.kill_together(&[1, 2])?;
-    for (path, words) in [("tsdb", "is missing from these figures"), ("rejections", "node b are missing")] {
+    for (path, words) in [("tsdb", "is missing from these statistics"), ("rejections", "node b are missing")]
+    {
         let (status, text) = cluster.node(0)?.get(&format!("/api/v1/status/{path}"))?;
         ensure!(status == 200 && text.contains(words), "{text}");
     }

@@ -106,12 +106,12 @@ fn a_folder_from_before_is_known_and_loses_nothing() -> Result<()> {
     std::fs::remove_dir_all(&sites[1].data)?;
     std::fs::rename(&backup, &sites[1].data)?;
     let (mut b, mut c) = (sites[1].spawn(&[])?, sites[2].spawn(&[])?);
-    waits_for(&mut b, "is a copy")?;
+    waits_for(&mut b, "was copied")?;
     let (ready, _) = b.get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
     ensure!(!c.runs()? || c.get("/-/ready")?.0 == 503, "one of three serves nothing");
     let mut a = sites[0].spawn(&[])?;
-    b.wait_for("is an older state of this node")?;
+    b.wait_for("is a stale state of this node")?;
     for node in [&mut a, &mut b, &mut c] {
         node.wait_until_ready()?;
     }
@@ -135,14 +135,14 @@ fn a_lost_node_is_replaced_and_never_comes_back() -> Result<()> {
     let mut writer = Writer::new(1, 60);
     send(&mut writer, &nodes[0].address, 5)?;
     let refused = command(&nodes[0], &["replace", "b"]).expect_err("b runs");
-    ensure!(refused.to_string().contains("answers at"), "{refused}");
+    ensure!(refused.to_string().contains("still responds at"), "{refused}");
     nodes.remove(1).kill()?;
     let before = folder.path().join("before");
     std::fs::rename(&sites[1].data, &before)?;
     send(&mut writer, &nodes[0].address, 5)?;
     // With an empty folder it is another node of the same name, until somebody says that the first one is lost.
     let mut b = sites[1].spawn(&[])?;
-    waits_for(&mut b, "there is a node called \"b\"")?;
+    waits_for(&mut b, "a node named \"b\" already exists")?;
     command(&nodes[0], &["replace", "b"])?;
     b.wait_until_ready()?;
     nodes[0].eventually(PATIENCE, "the cluster is whole again", is_whole)?;
@@ -156,7 +156,7 @@ fn a_lost_node_is_replaced_and_never_comes_back() -> Result<()> {
     let found =
         Site { name: "b", data: before, peers: "127.0.0.1:0".to_owned(), join: sites[0].peers.clone() };
     let mut found = found.spawn(&[])?;
-    waits_for(&mut found, "for good")?;
+    waits_for(&mut found, "permanently")?;
     ensure!(found.get("/-/ready")?.0 == 503, "it is not ready");
     found.kill()?;
     nodes.remove(0).kill()?;
@@ -178,7 +178,7 @@ fn a_lost_node_is_replaced_and_never_comes_back() -> Result<()> {
     let (done, told) = recover(&[])?;
     ensure!(!done && told.contains("--accept-data-loss"), "{told}");
     let (done, told) = recover(&["--accept-data-loss"])?;
-    ensure!(done && told.contains("node b is a cluster of its own now") && told.contains("a, c"), "{told}");
+    ensure!(done && told.contains("node b is now a single-node cluster") && told.contains("a, c"), "{told}");
     let mut b = sites[1].spawn(&[])?;
     b.wait_until_ready()?;
     writer.check(&b)?;
@@ -199,13 +199,13 @@ fn a_removed_node_is_shut_out_and_says_so() -> Result<()> {
     send(&mut writer, &d.address, 5)?;
     writer.check(&d)?;
     command(&nodes[0], &["remove", "d"])?;
-    d.wait_for("takes no part in its cluster any more")?;
-    waits_for(&mut d, "for good")?;
+    d.wait_for("no longer participates in its cluster")?;
+    waits_for(&mut d, "permanently")?;
     ensure!(d.get("/-/ready")?.0 == 503, "it is not ready");
     ensure!(d.get("/api/v1/query?query=up")?.0 == 503, "it reads nothing");
     ensure!(writer.send(&d.address).is_err() || writer.unknown() > 0, "it writes nothing");
     let drawn = command(&d, &["status"])?;
-    ensure!(drawn.contains("was removed"), "{drawn}");
+    ensure!(drawn.contains("was permanently removed"), "{drawn}");
     send(&mut writer, &nodes[0].address, 1)?;
     writer.check(&nodes[1])?;
     Ok(())

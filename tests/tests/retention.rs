@@ -79,7 +79,7 @@ fn a_clock_that_is_ahead_for_some_seconds_hides_and_refuses_nothing() -> Result<
     ensure!(count(&node, 20)? == Some(15.0));
     clocks.set(0, "+0")?;
     ensure!(write(&node, 1, &[base + 2])?.status == 204, "refused once it is right");
-    node.wait_for("no deletion waits any more")?;
+    node.wait_for("no deletion is pending any more")?;
     ensure!(count(&node, 20)? == Some(16.0));
     let old = write(&node, 1, &[base - 16 * DAY])?;
     ensure!(old.status == 400 && old.text.contains("older than the retention floor"), "{old:?}");
@@ -109,7 +109,7 @@ fn a_default_changes_nothing_and_a_shorter_retention_waits() -> Result<()> {
     ensure!(node.api("/api/v1/status/runtimeinfo")?["storageRetention"] == "1y", "what waits does not hold");
     ensure!(count(&node, 400)? == Some(30.0));
     command(&node, &["settings", "retention=1y"])?;
-    node.wait_for("no deletion waits any more")?;
+    node.wait_for("no deletion is pending any more")?;
     ensure!(count(&node, 400)? == Some(30.0));
 
     // Meant this time.

@@ -181,7 +181,7 @@ fn timed_three_nodes_share_targets_whatever_happens_to_one() -> Result<()> {
     let sleeper = nodes.remove(1);
     wait_scraped_by(&mut nodes, &stubs, all, frozen)?;
     let (_, text) = nodes[0].get("/api/v1/targets?state=active")?;
-    ensure!(text.contains("node b does not answer"), "who is silent is named: {text}");
+    ensure!(text.contains("node b is unreachable"), "who is silent is named: {text}");
     let woken = clock.now_ms();
     sleeper.signal("CONT")?;
     let pid = sleeper.pid();

@@ -65,7 +65,7 @@ fn passwords_are_asked_for_and_follow_their_file() -> Result<()> {
     ensure!(ask(&node, FIRST)? == 401);
     // A broken file changes nothing.
     std::fs::write(&file, "basic_auth_users: {alice: plain-text-canary}\n")?;
-    node.wait_for("the web configuration was not loaded")?;
+    node.wait_for("failed to reload the web configuration")?;
     ensure!(ask(&node, SECOND)? == 200);
     let check = |file: &Path| Command::new(binary()).args(["check", "web-config"]).arg(file).output();
     let bad = check(&file)?;
@@ -79,7 +79,7 @@ fn passwords_are_asked_for_and_follow_their_file() -> Result<()> {
 
     // An emptied file takes no password away, and all say so.
     std::fs::write(&file, "")?;
-    let refused = "basic_auth_users is gone (it had 1)";
+    let refused = "basic_auth_users is missing (it had 1)";
     node.wait_for(refused)?;
     ensure!(node.get("/api/v1/query?query=1")?.0 == 401);
     let (status, answer) = node.client().request("POST", "/-/reload", &third, &[])?;
@@ -93,7 +93,7 @@ fn passwords_are_asked_for_and_follow_their_file() -> Result<()> {
     ensure!(metrics.contains("\nisobar_web_config_last_reload_successful 0\n"), "{metrics}");
     let (_, log) = node.stop()?;
     let log = log.join("\n");
-    ensure!(log.contains("refused: wrong user or password"), "{log}");
+    ensure!(log.contains("rejected: wrong user or password"), "{log}");
     ensure!(!log.contains("canary") && !log.contains("$2"), "{log}");
     Ok(())
 }
@@ -234,7 +234,7 @@ fn tls_with_certificates_of_clients_and_users_changes_while_it_serves() -> Resul
     write("web.yml", &without)?;
     node.wait_for("client_auth_type is NoClientCert instead of RequireAndVerifyClientCert")?;
     write("web.yml", &users("first"))?;
-    node.wait_for("TLS can be switched on or off only by a restart")?;
+    node.wait_for("enabling or disabling TLS requires a restart")?;
     ensure!(ask(&node, &second, Some(&good), SECOND, path)?.0 == 200);
     ensure!(ask(&node, &second, None, SECOND, path).is_err());
     let (status, log) = node.stop()?;

@@ -114,11 +114,11 @@ impl Courier {
         loop {
             let (verdict, unclear) = match self.memory.right().await {
                 Right::Lost => {
-                    let error = "another node does the alerting".into();
+                    let error = "another node holds the alerting lease".into();
                     return Outcome { abandoned: true, ..failed(attempts, error) };
                 }
                 Right::Unknown if errand.once => {
-                    let error = "no majority of the nodes answers, and it must not be sent twice";
+                    let error = "no quorum is reachable, and the notification must not be sent twice";
                     (Verdict::Again(None, error.into()), false)
                 }
                 Right::Held | Right::Unknown => {
@@ -144,7 +144,7 @@ impl Courier {
                 return Outcome { unclear, ..failed(attempts, error) };
             }
             if attempts == 1 {
-                tracing::warn!(receiver = %errand.receiver, integration = %errand.integration.name, %error, "a notification was not taken, it is tried again");
+                tracing::warn!(receiver = %errand.receiver, integration = %errand.integration.name, %error, "notification was not taken by the receiver; will retry");
             }
             let wait = pause.max(Duration::from_millis(after.unwrap_or(0).max(0).unsigned_abs()));
             if wait >= self.left(errand) {
@@ -225,7 +225,7 @@ impl Courier {
                 Ok(Ok(reply)) => reply,
                 Ok(Err(error)) => return (Verdict::Again(None, error.reason), error.sent),
                 Err(_) => {
-                    let error = format!("no answer within {} s", timeout.as_secs_f64());
+                    let error = format!("no response within {} s", timeout.as_secs_f64());
                     return (Verdict::Again(None, error), true);
                 }
             };

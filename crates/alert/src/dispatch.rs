@@ -172,8 +172,8 @@ impl Shared {
     pub(crate) async fn saved(self: &Arc<Self>) -> Result<(), Failure> {
         match tokio::time::timeout(PATIENCE, self.save()).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(Lost)) => Err(Failure::unavailable("another node does the alerting now", RETRY)),
-            Err(_) => Err(Failure::unavailable("what alerting remembers cannot be written just now", RETRY)),
+            Ok(Err(Lost)) => Err(Failure::unavailable("another node now holds the alerting lease", RETRY)),
+            Err(_) => Err(Failure::unavailable("alerting state cannot be persisted at the moment", RETRY)),
         }
     }
 
@@ -188,7 +188,7 @@ impl Shared {
             self.save().await
         };
         if self.is_here() && !matches!(tokio::time::timeout(FAREWELL, last).await, Ok(Ok(()))) {
-            tracing::warn!("the last changes of alerting were not written");
+            tracing::warn!("failed to persist the last changes of the alerting state");
         }
         self.courier.memory.give_back().await;
     }
@@ -219,7 +219,7 @@ async fn run(shared: Arc<Shared>) {
         };
         shared.with_core(end).await;
         shared.metrics.here.set(0);
-        tracing::info!("another node does the alerting");
+        tracing::info!("another node holds the alerting lease");
     }
 }
 
@@ -229,7 +229,7 @@ impl Core {
         let errors;
         (self.state, errors) = State::remembered(records);
         for error in errors {
-            tracing::error!(%error, "a record of alerting cannot be read; it goes on without it");
+            tracing::error!(%error, "failed to read an alerting state record; skipping it");
         }
         self.state.take_over(&self.loaded.config, now);
     }
@@ -245,7 +245,7 @@ fn begin(shared: &Shared, core: &mut Core, records: Vec<(Vec<u8>, Vec<u8>)>, now
     if shared.of_cluster {
         shared.metrics.here.set(1);
         let (alerts, silences) = (core.state.alerts.len(), core.state.silences.len());
-        tracing::info!(alerts, silences, "this node does the alerting");
+        tracing::info!(alerts, silences, "this node acquired the alerting lease");
     }
 }
 

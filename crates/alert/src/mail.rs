@@ -55,7 +55,7 @@ pub(crate) async fn send(email: &Email, tls: &Http, mail: &Mail, timeout: Durati
             (Verdict::Again(None, said(&chain(&error))), unclear)
         }
         Err(_) => {
-            (Verdict::Again(None, said(&format!("no answer within {} s", timeout.as_secs_f64()))), true)
+            (Verdict::Again(None, said(&format!("no response within {} s", timeout.as_secs_f64()))), true)
         }
     }
 }
@@ -110,8 +110,8 @@ async fn log_in(email: &Email, server: &mut AsyncSmtpConnection, hello: &ClientI
                 let Some(secret) = secret(&email.secret, "secret")? else { continue };
                 let challenge = server.command("AUTH CRAM-MD5\r\n").await?;
                 let challenge = BASE64.decode(challenge.first_word().unwrap_or_default());
-                let challenge = challenge
-                    .map_err(|_| Fault::Setting("CRAM-MD5: the server's challenge is garbled".into()))?;
+                let challenge =
+                    challenge.map_err(|_| Fault::Setting("CRAM-MD5: malformed server challenge".into()))?;
                 let answer = format!("{user} {}", hmac_md5(secret.as_bytes(), &challenge));
                 server.command(format!("{}\r\n", BASE64.encode(answer))).await?;
             }
@@ -119,7 +119,7 @@ async fn log_in(email: &Email, server: &mut AsyncSmtpConnection, hello: &ClientI
                 let Some(password) = secret(&email.password, "password")? else { continue };
                 let here = ["localhost", "127.0.0.1", "::1"].contains(&email.smarthost.0.as_str());
                 if !server.is_encrypted() && !here {
-                    return Err(Fault::Setting("PLAIN: the password would travel unencrypted".into()));
+                    return Err(Fault::Setting("PLAIN: the password would be sent unencrypted".into()));
                 }
                 let answer = BASE64.encode(format!("{}\0{user}\0{password}", email.identity));
                 server.command(format!("AUTH PLAIN {answer}\r\n")).await?;
@@ -135,7 +135,9 @@ async fn log_in(email: &Email, server: &mut AsyncSmtpConnection, hello: &ClientI
         }
         return Ok(());
     }
-    Err(Fault::Setting(format!("there is no password or secret for what the server offers: {ways}")))
+    Err(Fault::Setting(format!(
+        "no password or secret is configured for the mechanisms that the server offers: {ways}"
+    )))
 }
 
 /// TLS by the keys of `tls_config`.
@@ -166,7 +168,7 @@ fn parameters(host: &str, tls: &Http) -> Result<TlsParameters, String> {
     };
     if let (Some(certificate), Some(key)) = (pem("cert")?, pem("key")?) {
         // The library takes the key as PEM, but the certificate as what is in it.
-        let certificate = der(&certificate).ok_or("tls_config: cert: there is no certificate in it")?;
+        let certificate = der(&certificate).ok_or("tls_config: cert: no certificate found")?;
         let identity = Identity::from_pem(&certificate, &key)
             .map_err(|error| format!("tls_config: certificate: {}", chain(&error)))?;
         builder = builder.identify_with(identity);

@@ -109,8 +109,9 @@ impl Alerting {
     ) -> Result<T, Failure> {
         let changed =
             self.shared.with_core(|shared, core, now| shared.is_here().then(|| change(shared, core, now)));
-        let changed =
-            changed.await.ok_or_else(|| Failure::unavailable("this node does not do the alerting", RETRY))?;
+        let changed = changed
+            .await
+            .ok_or_else(|| Failure::unavailable("this node does not hold the alerting lease", RETRY))?;
         self.shared.changed.notify_one();
         self.shared.saved().await?;
         Ok(changed)
@@ -262,15 +263,20 @@ fn take_in(shared: &Shared, Core { state, loaded }: &mut Core, alerts: Vec<Alert
         }
     }
     let overflow = state.take(&loaded.config, good, now);
-    metrics.dropped.add(DropReason::TableFull, &overflow.left_out, "the table of alerts is full");
-    metrics.dropped.add(DropReason::Evicted, &overflow.evicted, "resolved alerts give way in the full table");
+    metrics.dropped.add(DropReason::TableFull, &overflow.left_out, "the alert table is full");
+    metrics.dropped.add(
+        DropReason::Evicted,
+        &overflow.evicted,
+        "the alert table is full; evicting resolved alerts",
+    );
     Taken { invalid, left_out: overflow.left_out.len() }
 }
 
 /// A random UUID (version 4).
 fn fresh_id() -> Result<String, String> {
     let mut bytes = [0u8; 16];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "the system gives no random numbers".to_owned())?;
+    aws_lc_rs::rand::fill(&mut bytes)
+        .map_err(|_| "failed to get random numbers from the system".to_owned())?;
     bytes[6] = bytes[6] & 0x0f | 0x40;
     bytes[8] = bytes[8] & 0x3f | 0x80;
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

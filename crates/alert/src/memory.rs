@@ -158,7 +158,7 @@ impl Unsaved {
                 Err(Unwritten::Lost) => return Err(Lost),
                 Err(Unwritten::Failed(error)) => {
                     if !complained {
-                        tracing::warn!(%error, "what alerting remembers cannot be written; it is tried again");
+                        tracing::warn!(%error, "failed to persist alerting state; will retry");
                         complained = true;
                     }
                     tokio::time::sleep(PAUSE).await;

@@ -105,12 +105,12 @@ impl Metrics {
         );
         registry.register(
             "isobar_alerting_here",
-            "1 on the node that does the alerting of the cluster",
+            "1 on the node that holds the cluster's alerting lease",
             metrics.here.clone(),
         );
         registry.register(
             "isobar_alerting_stand_ins",
-            "Notifications that reached another receiver instead of one that did not answer",
+            "Notifications delivered to a fallback receiver because the original receiver failed",
             metrics.stand_ins.clone(),
         );
         metrics

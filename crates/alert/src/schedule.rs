@@ -26,7 +26,7 @@ impl Schedule {
         let node = golang::yaml::parse(text).map_err(|error| error.to_string())?;
         let Kind::List(items) = &node.kind else { return Err("the time intervals must be a list".into()) };
         if items.is_empty() {
-            return Err("without a time interval it would never mute".into());
+            return Err("at least one time interval is required".into());
         }
         let reader = Reader::default();
         let read = |item| Interval::read(reader.fields(item, "timeinterval.TimeInterval"));
@@ -77,7 +77,7 @@ mod tests {
         assert!(!at("2026-12-19T03:30:00Z") && !at("2026-12-21T01:30:00Z"));
         assert_eq!(Schedule::parse(schedule.json()).unwrap(), schedule);
         for (text, expected) in [
-            ("[]", "without a time interval it would never mute"),
+            ("[]", "at least one time interval is required"),
             ("{}", "the time intervals must be a list"),
             ("[{weekdays: [noday]}]", "1:14: noday is not a valid weekday"),
             (

@@ -51,7 +51,10 @@ pub(crate) async fn tell(
     };
     let outcome = match integration {
         _ if once && !written => Outcome {
-            error: Some("it cannot be written down that it is sent, and it must not be sent twice".into()),
+            error: Some(
+                "failed to persist the notification intent, and the notification must not be sent twice"
+                    .into(),
+            ),
             ..Outcome::default()
         },
         Some(integration) => {
@@ -59,7 +62,7 @@ pub(crate) async fn tell(
                 Errand { notification, receiver: name, integration, texts: &loaded.texts, until, once, over };
             deliver(shared, &errand).await
         }
-        None => Outcome { error: Some("the receiver is gone".into()), ..Outcome::default() },
+        None => Outcome { error: Some("the receiver no longer exists".into()), ..Outcome::default() },
     };
     if outcome.abandoned {
         // Whoever does the alerting next finds that it may have been sent.
@@ -162,12 +165,14 @@ async fn note(
     }
     let (integration, group, alerts) = (&key.integration, &key.group, notification.alerts.len());
     match &outcome.error {
-        None => tracing::debug!(%receiver, %integration, %group, alerts, attempts = outcome.attempts, "told"),
+        None => {
+            tracing::debug!(%receiver, %integration, %group, alerts, attempts = outcome.attempts, "notification delivered")
+        }
         Some(error) if outcome.accepted => {
             tracing::warn!(%receiver, %integration, %group, alerts, %error, "a notification was accepted but not confirmed; it is not sent again");
         }
         Some(error) => {
-            tracing::error!(%receiver, %integration, %group, alerts, %error, "a notification was not delivered");
+            tracing::error!(%receiver, %integration, %group, alerts, %error, "failed to deliver a notification");
         }
     }
     let resolved = notification.alerts.iter().filter(|alert| alert.is_resolved(notification.now)).count();

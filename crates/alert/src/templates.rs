@@ -226,7 +226,7 @@ impl Functions for Tools<'_> {
             "list" => Value::any_list(arguments.to_vec()),
             "append" => {
                 let Some((Value::List(list), more)) = arguments.split_first() else {
-                    return Err("append needs a list".into());
+                    return Err("append requires a list".into());
                 };
                 Value::any_list(list.items.iter().chain(more).cloned().collect())
             }

@@ -30,11 +30,11 @@ const PROFILES: [&str; 7] = ["allocs", "block", "goroutine", "heap", "mutex", "p
 /// An index of profiles, and profiles without samples whose comment says so: `promtool debug all` collects them with all
 /// else. Any other path, such as that of Go's traces, answers 501.
 pub(crate) async fn profiles(request: Request) -> Response {
-    const COMMENT: &str = "Isobar takes no profiles yet: there are no samples in this one.";
+    const COMMENT: &str = "Isobar does not collect profiles yet: this profile has no samples.";
     let path = request.uri().path();
     let name = path.strip_prefix("/debug/pprof").map(|name| name.trim_start_matches('/'));
     match name {
-        Some("") => "Profiles are not there yet.\n".into_response(),
+        Some("") => "Profiling is not implemented yet.\n".into_response(),
         Some(name) if PROFILES.contains(&name) => {
             // pprof's `Profile`: a table of two strings, the first empty, and a comment that is the second.
             let mut profile = vec![6 << 3 | 2, 0, 6 << 3 | 2, COMMENT.len() as u8];

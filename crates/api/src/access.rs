@@ -75,7 +75,7 @@ impl Journal {
     /// A user, or who says to be one, was refused.
     pub(crate) fn refused(&self, user: &str, client: &str, method: &Method, path: &str, why: &str) {
         if let Some(left_out) = self.refusals.take() {
-            tracing::warn!(user = %cut(user, 100), client, %method, path = %cut(path, SHOWN), left_out, "refused: {why}");
+            tracing::warn!(user = %cut(user, 100), client, %method, path = %cut(path, SHOWN), left_out, "request rejected: {why}");
         }
     }
 }
@@ -124,7 +124,7 @@ impl Caller {
             (None, [only]) => Ok(only.clone()),
             (None, own) if own.contains(default) => Ok(default.clone()),
             (None, _) => Err(ApiError::bad_data(format!(
-                "user {:?} has several tenants: name one of {} by the header X-Scope-OrgID",
+                "user {:?} has several tenants: select one of {} with the X-Scope-OrgID header",
                 self.name,
                 list()
             ))),
@@ -162,7 +162,7 @@ pub(crate) fn foreign_page(headers: &HeaderMap, authority: Option<&str>, state: 
     match origin {
         Some(origin) if allowed(origin) => None,
         Some(origin) => Some(cut(origin, 200)),
-        None => Some("that does not give its name".into()),
+        None => Some("origin not disclosed".into()),
     }
 }
 
@@ -176,10 +176,11 @@ pub(crate) async fn check(reach: Reach, mut request: Request, next: Next) -> Res
     };
     if reach == Reach::Node && caller.tenants.is_some() {
         let told = format!(
-            "user {:?} is tied to tenants (isobar.user_tenants of the web configuration), and this is about the whole node",
+            "user {:?} is restricted to tenants (isobar.user_tenants of the web configuration), and this endpoint covers the \
+             whole node",
             caller.name
         );
-        return refuse("a user who is tied to tenants asked for the whole node", told);
+        return refuse("a tenant-restricted user requested a node-wide endpoint", told);
     }
     if reach == Reach::Node {
         request.extensions_mut().insert(NodeWide);
@@ -189,9 +190,9 @@ pub(crate) async fn check(reach: Reach, mut request: Request, next: Next) -> Res
     }
     if let Some(page) = &caller.foreign {
         let told = format!(
-            "refused: a page of another site ({page}) had your browser ask for a change; --web.cors.origin says which may"
+            "rejected a cross-site request for a change from another site ({page}); --web.cors.origin sets the allowed origins"
         );
-        return refuse("a page of another site had a browser ask for a change", told);
+        return refuse("cross-site request for a change", told);
     }
     if reach == Reach::Stores {
         return next.run(request).await;
@@ -204,7 +205,7 @@ pub(crate) async fn check(reach: Reach, mut request: Request, next: Next) -> Res
     {
         let (user, client, status) = (&caller.name, &caller.client, response.status().as_u16());
         let parameters = asked.0.lock().clone();
-        tracing::info!(%user, %client, %method, %path, %parameters, status, left_out, "change asked for");
+        tracing::info!(%user, %client, %method, %path, %parameters, status, left_out, "change requested");
     }
     response
 }

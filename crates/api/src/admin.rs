@@ -68,7 +68,7 @@ pub(crate) async fn snapshot(State(state): Shared, params: Params) -> Result<Res
         return Err(ApiError::parameter("skip_head", why));
     }
     let name = state.storage.snapshot().await?;
-    tracing::info!(%name, "snapshot made");
+    tracing::info!(%name, "snapshot created");
     Ok(success(|out| {
         out.push_str(r#"{"name":"#);
         push_string(out, &name);

@@ -63,21 +63,14 @@ pub(crate) fn paths(table: Table) -> Table {
         let path = |path: &str| format!("{prefix}/api/v2/{path}");
         table
             .about(Reach::Changes)
-            .add(
-                &path("status"),
-                GET,
-                &[],
-                Media::Json,
-                "The alertmanager configuration in force",
-                get(status),
-            )
+            .add(&path("status"), GET, &[], Media::Json, "The active Alertmanager configuration", get(status))
             .add(&path("receivers"), GET, RECEIVERS, Media::Json, "Receivers", get(receivers))
             .add(
                 &path("silences"),
                 READ,
                 SILENCES,
                 Media::Json,
-                "Silences; POST makes or changes one",
+                "Silences; POST creates or updates one",
                 at_holder(READS, get(silences::list).post(silences::set)),
             )
             .add_with(
@@ -86,7 +79,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 &["GET", "DELETE"],
                 ID,
                 Media::Json,
-                "A silence; DELETE ends it",
+                "A silence; DELETE expires it",
                 at_holder(
                     MethodFilter::GET.or(MethodFilter::DELETE),
                     get(silences::show).delete(silences::expire),
@@ -106,7 +99,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 READ,
                 FILTER,
                 Media::Json,
-                "Alerts that fire; POST takes alerts, of Prometheus too",
+                "Firing alerts; POST accepts alerts, including those of Prometheus",
                 at_holder(READS, get(alerts).post(posted::take)),
             )
     })
@@ -186,7 +179,7 @@ fn changed<'s>(state: &'s ApiState, request: &http::request::Parts) -> Result<&'
     let owned = !state.settings.tenancy || tenant == state.settings.default_tenant;
     match state.rules.as_ref().filter(|_| owned) {
         Some(Rules { alerting, .. }) => Ok(alerting),
-        None => Err(ApiError::not_implemented(&format!("alerting of tenant {tenant}")).into()),
+        None => Err(ApiError::not_implemented(&format!("alerting for tenant {tenant}")).into()),
     }
 }
 
@@ -432,7 +425,7 @@ fn moment_of(text: Option<&str>, what: &str) -> Result<i64, Refused> {
         .or_else(|| time::parse_rfc3339(&format!("{}Z", text.replacen(' ', "T", 1))));
     let Some(ms) = found else {
         let shown = shortened(text);
-        let why = format!("parsing time {shown:?}: it is not in the form of RFC 3339");
+        let why = format!("parsing time {shown:?}: not in RFC 3339 format");
         return Err(Refused::Schema(400, format!("parsing {what} body from \"\" failed, because {why}")));
     };
     Ok(if ms == ZERO_TIME { 0 } else { ms })

@@ -20,7 +20,7 @@ pub(crate) struct Computed;
 pub(crate) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let failed = |_| ApiError::new(ErrorKind::Internal, "encoding the answer ended in a defect of ours");
+    let failed = |_| ApiError::new(ErrorKind::Internal, "internal error while encoding the response");
     query::spawn(work).await.map_err(failed)
 }
 

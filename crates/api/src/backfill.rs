@@ -48,7 +48,7 @@ pub(crate) async fn backfill(State(state): Shared, params: Params) -> Result<Res
         text => parse_duration_ns(text).map_err(|why| ApiError::parameter("interval", why))? / 1_000_000,
     };
     if interval <= 0 {
-        return Err(ApiError::parameter("interval", "it must be positive"));
+        return Err(ApiError::parameter("interval", "must be positive"));
     }
     let options = &state.frontend.config().parser;
     let file = ruler::parse(params.get("rules"), false, options)
@@ -91,7 +91,7 @@ async fn record(
     let frontend = state.own.for_rules(std::sync::Arc::clone(&state.federation));
     let found = frontend.range(&rule.expr, first, end, group.interval, &Options::of(tenant.clone())).await?;
     let Value::Matrix(matrix) = found.value else {
-        return Err(ApiError::bad_data(format!("rule {:?} gives no series", rule.name)));
+        return Err(ApiError::bad_data(format!("rule {:?} produces no series", rule.name)));
     };
     let new = || WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
     let mut batch = new();

@@ -153,7 +153,7 @@ pub(crate) async fn settings(State(state): Shared, params: Params) -> Result<Res
     expect_admin(state.settings.admin)?;
     let changes: Vec<(String, String)> = params.pairs().to_vec();
     if changes.is_empty() {
-        return Err(Failure::invalid("no setting is given: cluster/settings?KEY=VALUE").into());
+        return Err(Failure::invalid("no setting provided: cluster/settings?KEY=VALUE").into());
     }
     state.cluster.change_settings(changes).await?;
     Ok(success(|out| out.push_str("{}")))
@@ -161,7 +161,7 @@ pub(crate) async fn settings(State(state): Shared, params: Params) -> Result<Res
 
 fn shard_of(params: &Params) -> Result<ShardId, Failure> {
     let shard = params.get("shard");
-    let bad = |_| Failure::invalid(format!("parameter shard: {shard:?} is not the number of a shard"));
+    let bad = |_| Failure::invalid(format!("parameter shard: {shard:?} is not a shard number"));
     shard.parse().map(ShardId).map_err(bad)
 }
 

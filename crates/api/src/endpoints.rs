@@ -188,7 +188,7 @@ fn allow(methods: &[&str]) -> String {
 
 /// 405, with the methods that there are.
 fn wrong_method(allowed: &str) -> Response {
-    let error = ApiError::new(ErrorKind::WrongMethod, format!("this path takes only {allowed}"));
+    let error = ApiError::new(ErrorKind::WrongMethod, format!("this path accepts only {allowed}"));
     let mut response = error.into_response();
     if let Ok(value) = HeaderValue::from_str(allowed) {
         response.headers_mut().insert(header::ALLOW, value);
@@ -200,7 +200,8 @@ fn wrong_method(allowed: &str) -> Response {
 pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
     let quoted = |text: &str| serde_json::Value::from(text).to_string();
     let mut out = format!(
-        "openapi: 3.1.0\ninfo:\n  title: Isobar\n  version: {}\n  description: The HTTP API of Prometheus, and what Isobar has beside it.\npaths:\n",
+        "openapi: 3.1.0\ninfo:\n  title: Isobar\n  version: {}\n  description: The Prometheus HTTP API and Isobar's extensions \
+         to it.\npaths:\n",
         quoted(version)
     );
     for endpoint in endpoints {
@@ -232,7 +233,7 @@ pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
             out.push_str(&format!(
                 "      responses:\n        \"{}\":\n          description: \"{}\"\n",
                 endpoint.code,
-                if endpoint.code == 501 { "Not there yet" } else { "OK" }
+                if endpoint.code == 501 { "Not implemented yet" } else { "OK" }
             ));
             if let Some(media) = endpoint.media.as_str().filter(|_| endpoint.code == 200) {
                 out.push_str(&format!("          content:\n            {media}: {{}}\n"));
@@ -245,7 +246,7 @@ pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
 
 /// The paths as the table of `docs/api.md`.
 pub fn markdown(endpoints: &[Endpoint]) -> String {
-    let mut out = String::from("| path | methods | parameters | what it answers |\n|---|---|---|---|\n");
+    let mut out = String::from("| path | methods | parameters | description |\n|---|---|---|---|\n");
     for endpoint in endpoints {
         let parameters: Vec<String> = endpoint
             .parameters

@@ -134,7 +134,7 @@ impl ApiError {
     }
 
     pub(crate) fn not_implemented(what: &str) -> Self {
-        Self::new(ErrorKind::NotImplemented, format!("{what} is not there yet"))
+        Self::new(ErrorKind::NotImplemented, format!("{what} is not implemented yet"))
     }
 
     pub(crate) fn status(&self) -> StatusCode {

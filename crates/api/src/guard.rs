@@ -31,7 +31,8 @@ impl Guard {
             let users: Vec<&String> = web.tenants.keys().collect();
             tracing::warn!(
                 ?users,
-                "users of the web configuration are tied to tenants, and tenancy is off: they may ask for nothing (--tenancy.enabled)"
+                "users of the web configuration are restricted to tenants, but tenancy is disabled: all their requests are \
+                 rejected (--tenancy.enabled)"
             );
         }
     }

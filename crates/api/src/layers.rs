@@ -27,8 +27,8 @@ pub(crate) async fn observe(State(state): State<Arc<ApiState>>, request: Request
         Ok(response) => response,
         Err(_) => {
             state.metrics.panics.inc();
-            tracing::error!(%handler, "request ended in a panic");
-            ApiError::new(ErrorKind::Internal, "unexpected error: the request ended in a defect of ours")
+            tracing::error!(%handler, "panic in a request handler");
+            ApiError::new(ErrorKind::Internal, "unexpected error: internal error while handling the request")
                 .into_response()
         }
     };

@@ -145,7 +145,7 @@ pub async fn serve(
     shutdown.cancel();
     tasks.close();
     if tokio::time::timeout(limits.drain, tasks.wait()).await.is_err() {
-        tracing::warn!(connections = tasks.len(), "requests were cut off at shutdown");
+        tracing::warn!(connections = tasks.len(), "in-flight requests were aborted at shutdown");
     }
     result.map(|_| ())
 }
@@ -170,7 +170,7 @@ async fn accept_loop(shared: Arc<Shared>, listener: TcpListener) -> io::Result<(
             Err(error) if is_of_connection(&error) => {}
             Err(error) => {
                 // Out of file descriptors, most likely: closing connections heals it.
-                tracing::warn!(%error, "cannot accept connections just now");
+                tracing::warn!(%error, "failed to accept a connection");
                 shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason: "accept" }).inc();
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -208,7 +208,7 @@ async fn connection(shared: Arc<Shared>, stream: TcpStream, client: SocketAddr, 
     shared.metrics.connections.inc();
     let _open = Open(&shared.metrics);
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "cannot switch off delays of a connection");
+        tracing::debug!(%error, "failed to set TCP_NODELAY on a connection");
     }
     let open = Arc::new(shared.open.open());
     let reason = tokio::select! {

@@ -77,23 +77,23 @@ impl ApiMetrics {
         );
         registry.register(
             "prometheus_http_request_duration_seconds",
-            "Time until the head of the answer, by handler",
+            "Time until the response headers are sent, by handler",
             metrics.duration.clone(),
         );
         registry.register(
             "isobar_http_panics",
-            "Requests that ended in a defect of ours",
+            "Requests that failed with an internal error",
             metrics.panics.clone(),
         );
         registry.register("isobar_http_connections", "Open HTTP connections", metrics.connections.clone());
         registry.register(
             "isobar_http_connections_refused",
-            "HTTP connections that this side closed",
+            "HTTP connections closed by the server",
             metrics.connections_refused.clone(),
         );
         registry.register(
             "isobar_web_config_last_reload_successful",
-            "Whether what the web configuration file says is in force",
+            "Whether the current web configuration file is applied",
             metrics.web_config.clone(),
         );
         registry.register(
@@ -103,12 +103,12 @@ impl ApiMetrics {
         );
         registry.register(
             "isobar_remote_write_rejected_samples",
-            "Samples of remote write that were not stored, by reason",
+            "Remote write samples that were not stored, by reason",
             metrics.write_rejected.clone(),
         );
         registry.register(
             "isobar_remote_write_failures",
-            "Requests of remote write that were refused as a whole",
+            "Remote write requests that were rejected entirely",
             metrics.write_failures.clone(),
         );
         // They start at 0, so that `increase` sees the first rejection.
@@ -152,7 +152,7 @@ impl OtlpMetrics {
         );
         registry.register(
             "isobar_otlp_failures",
-            "Requests that the OTLP receiver refused as a whole",
+            "OTLP requests that were rejected entirely",
             metrics.failures.clone(),
         );
         metrics

@@ -135,7 +135,7 @@ impl Work {
         let body = match self.packed {
             true => match gzip::decompress(&self.body, self.most) {
                 Err(DecodeError::TooLarge { .. }) if self.most < limits.max_bytes => {
-                    return Err(ApiError::bad_data("gzip: the body holds more than its trailer says"));
+                    return Err(ApiError::bad_data("gzip: the body is larger than its trailer declares"));
                 }
                 Err(DecodeError::TooLarge { .. }) => return Err(ApiError::write_too_large(limits)),
                 other => other.map_err(refused)?.into(),

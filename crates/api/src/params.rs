@@ -83,7 +83,7 @@ impl Params {
     pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             "" => Ok(false),
-            text => go_bool(text).ok_or_else(|| ApiError::parameter(name, "it is neither true nor false")),
+            text => go_bool(text).ok_or_else(|| ApiError::parameter(name, "must be true or false")),
         }
     }
 

@@ -307,7 +307,7 @@ pub(crate) async fn cancel_query(
     params: Params,
 ) -> Result<Response, ApiError> {
     let shown: String = id.chars().take(32).collect();
-    let missing = || ApiError::new(ErrorKind::NotFound, format!("there is no query {shown:?} under way"));
+    let missing = || ApiError::new(ErrorKind::NotFound, format!("no active query with ID {shown:?}"));
     let id: u64 = id.parse().map_err(|_| missing())?;
     let tenant = params.tenant();
     let owned = |q: &query::ActiveQuery| q.id == id && (!state.settings.tenancy || q.tenant == tenant);

@@ -155,7 +155,7 @@ async fn samples(
         snappy::compress(&remote_read::response(&results))
     })
     .await?
-    .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the answer is too large: {error}")))?;
+    .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the response is too large: {error}")))?;
     let headers =
         [(header::CONTENT_TYPE, remote_read::SAMPLES_CONTENT_TYPE), (header::CONTENT_ENCODING, "snappy")];
     Ok((headers, packed).into_response())

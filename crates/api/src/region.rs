@@ -30,14 +30,14 @@ pub(crate) fn for_frontend<'s>(
     if params.flag("nested")? {
         let regions = state.federation.regions();
         if regions.is_empty() {
-            return refused("this node is asked as a federation, and has no regions".into());
+            return refused("this node was queried as a federation, but has no regions".into());
         }
         // So no question goes round in a circle; and only the frontend that has the whole query can merge copies.
         if let Some(Region { name, .. }) =
             regions.iter().find(|region| region.is_federation || region.has_copies)
         {
             return refused(format!(
-                "a federation inside another can hold neither copies nor federations, as {name} is"
+                "a nested federation cannot contain replica regions or other federations, such as {name}"
             ));
         }
         return Ok(Some(&state.frontend));

@@ -224,7 +224,7 @@ impl Sender<'_> {
         };
         let Cause { tenant, address: sender, user, user_agent, protocol, .. } = &cause;
         let what = match (is_final, samples) {
-            (false, _) => "a write request failed; the sender is asked to retry",
+            (false, _) => "a write request failed; the sender should retry",
             (true, 0) => "rejected a write request",
             (true, _) => "rejected samples of a write request",
         };

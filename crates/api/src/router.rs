@@ -223,20 +223,13 @@ fn gated() -> Table {
 fn queries(table: Table) -> Table {
     table
         .about(Reach::Answers)
-        .add(
-            "/api/v1/query",
-            READ,
-            INSTANT,
-            Media::Json,
-            "The value of an expression at one time",
-            both(query::query),
-        )
+        .add("/api/v1/query", READ, INSTANT, Media::Json, "Evaluates an instant query", both(query::query))
         .add(
             "/api/v1/query_range",
             READ,
             RANGE,
             Media::Json,
-            "The values of an expression over a range of time",
+            "Evaluates a range query",
             both(query::query_range),
         )
         .add(
@@ -252,7 +245,7 @@ fn queries(table: Table) -> Table {
             READ,
             RANGE,
             Media::Json,
-            "How a range query would run",
+            "The execution plan of a range query",
             both(explain::query_explain),
         )
         .add(
@@ -260,7 +253,7 @@ fn queries(table: Table) -> Table {
             READ,
             NONE,
             Media::Bytes,
-            "What a frontend over several regions asks this one",
+            "Internal endpoint that a multi-region frontend queries",
             post(region::region).get(region::probe),
         )
         .add(
@@ -302,7 +295,7 @@ fn queries(table: Table) -> Table {
             READ,
             SEARCH,
             Media::Lines,
-            "Metric names that fit a search",
+            "Metric names that match a search",
             both(search::metric_names),
         )
         .add(
@@ -310,7 +303,7 @@ fn queries(table: Table) -> Table {
             READ,
             SEARCH,
             Media::Lines,
-            "Label names that fit a search",
+            "Label names that match a search",
             both(search::label_names),
         )
         .add(
@@ -318,7 +311,7 @@ fn queries(table: Table) -> Table {
             READ,
             SEARCH_VALUES,
             Media::Lines,
-            "Values of a label that fit a search",
+            "Values of a label that match a search",
             both(search::label_values),
         )
         .add(
@@ -326,7 +319,7 @@ fn queries(table: Table) -> Table {
             READ,
             NONE,
             Media::Json,
-            "Mimir's cardinality of label names: empty so far",
+            "Mimir's label name cardinality: always empty",
             both(absent::cardinality_names),
         )
         .add(
@@ -334,7 +327,7 @@ fn queries(table: Table) -> Table {
             READ,
             NONE,
             Media::Json,
-            "Mimir's cardinality of label values: empty so far",
+            "Mimir's label value cardinality: always empty",
             both(absent::cardinality_values),
         )
         .add(
@@ -350,7 +343,7 @@ fn queries(table: Table) -> Table {
             GET,
             SELECT,
             Media::Text,
-            "The newest samples of series, for a federating Prometheus",
+            "The latest samples of series, for a federating Prometheus",
             get(federate::federate),
         )
 }
@@ -365,7 +358,7 @@ fn writes(table: Table) -> Table {
             POST,
             NONE,
             Media::Nothing,
-            "Remote write, by Mimir's path",
+            "Remote write, at Mimir's path",
             post(write::write),
         )
         .add_with(
@@ -374,7 +367,7 @@ fn writes(table: Table) -> Table {
             POST,
             NONE,
             Media::Nothing,
-            "Remote write, by Thanos's path",
+            "Remote write, at Thanos's path",
             post(write::write),
         )
         .add(
@@ -382,7 +375,7 @@ fn writes(table: Table) -> Table {
             POST,
             NONE,
             Media::Protobuf,
-            "Metrics of OpenTelemetry",
+            "OTLP metrics receiver",
             post(otlp::metrics),
         )
         .add(
@@ -390,7 +383,7 @@ fn writes(table: Table) -> Table {
             POST,
             NONE,
             Media::Protobuf,
-            "Metrics of OpenTelemetry, by Mimir's path",
+            "OTLP metrics receiver, at Mimir's path",
             post(otlp::metrics),
         )
 }
@@ -404,7 +397,7 @@ fn states(table: Table) -> Table {
             GET,
             TARGETS_METADATA,
             Media::Json,
-            "Metadata of families by target",
+            "Metric metadata by target",
             get(targets::target_metadata),
         )
         .add(
@@ -412,7 +405,7 @@ fn states(table: Table) -> Table {
             GET,
             RELABEL,
             Media::Json,
-            "What each relabelling rule of a pool makes of labels",
+            "The labels after each relabeling rule of a scrape pool",
             get(targets::relabel_steps),
         )
         .add(
@@ -431,15 +424,29 @@ fn states(table: Table) -> Table {
             "The configuration of a scrape pool",
             get(targets::scrape_pool_config),
         )
-        .add("/api/v1/features", GET, NONE, Media::Json, "What this server can do", get(features::features))
-        .add("/api/v1/openapi.yaml", GET, NONE, Media::Yaml, "This table as OpenAPI", get(openapi_yaml))
+        .add(
+            "/api/v1/features",
+            GET,
+            NONE,
+            Media::Json,
+            "Features that this server supports",
+            get(features::features),
+        )
+        .add(
+            "/api/v1/openapi.yaml",
+            GET,
+            NONE,
+            Media::Yaml,
+            "This table as an OpenAPI document",
+            get(openapi_yaml),
+        )
         .about(Reach::Node)
         .add(
             "/api/v1/status/config",
             GET,
             NONE,
             Media::Json,
-            "The configuration in force, secrets masked",
+            "The active configuration, with secrets masked",
             get(status::config),
         )
         .about(Reach::Changes)
@@ -448,7 +455,7 @@ fn states(table: Table) -> Table {
             GET,
             NONE,
             Media::Json,
-            "How the process does",
+            "Runtime information",
             get(status::runtime_info),
         )
         .add("/api/v1/status/buildinfo", GET, NONE, Media::Json, "Versions", get(status::build_info))
@@ -458,7 +465,7 @@ fn states(table: Table) -> Table {
             GET,
             NONE,
             Media::Json,
-            "The regions, each of whose endpoints is tried",
+            "Region status; probes every endpoint",
             get(region::status),
         )
         .add("/api/v1/status/flags", GET, NONE, Media::Json, "Flags with their values", get(status::flags))
@@ -467,7 +474,7 @@ fn states(table: Table) -> Table {
             GET,
             NONE,
             Media::Json,
-            "What the configuration asks for and this version does not do",
+            "Configured settings that have no effect in this version",
             get(status::not_active),
         )
         .about(Reach::Changes)
@@ -492,7 +499,7 @@ fn states(table: Table) -> Table {
             GET,
             NONE,
             Media::Json,
-            "Blocks: there are none here",
+            "TSDB blocks: always empty",
             get(absent::blocks),
         )
         .add(
@@ -500,7 +507,7 @@ fn states(table: Table) -> Table {
             GET,
             NONE,
             Media::Json,
-            "Own metrics as JSON: empty so far, see /metrics",
+            "The node's own metrics as JSON: always empty, see /metrics",
             get(absent::empty_list),
         )
         .add(
@@ -508,7 +515,7 @@ fn states(table: Table) -> Table {
             GET,
             NONE,
             Media::Json,
-            "Queries under way",
+            "Active queries",
             get(query::active_queries),
         )
         .add_with(
@@ -532,20 +539,13 @@ fn rules_and_alerts(table: Table) -> Table {
             "Rules with their health and their alerts",
             get(region::lists::rules),
         )
-        .add(
-            "/api/v1/alerts",
-            GET,
-            OWN,
-            Media::Json,
-            "Alerts that are pending or fire",
-            get(region::lists::alerts),
-        )
+        .add("/api/v1/alerts", GET, OWN, Media::Json, "Pending and firing alerts", get(region::lists::alerts))
         .add(
             "/api/v1/rules_backfill",
             POST,
             BACKFILL,
             Media::Json,
-            "Records what recording rules would have recorded between two times",
+            "Backfills recording rules over a time range",
             post(backfill::backfill),
         )
         .add(
@@ -553,7 +553,7 @@ fn rules_and_alerts(table: Table) -> Table {
             GET,
             NONE,
             Media::Json,
-            "Alertmanagers outside that this node sends alerts to",
+            "External Alertmanagers that this node sends alerts to",
             get(rules::alertmanagers),
         );
     alertmanager::paths(rule_files::paths(table))
@@ -565,7 +565,7 @@ fn alerting_rows(table: Table) -> Table {
         GET,
         JOURNAL,
         Media::Json,
-        "Who was told of which alerts, latest first",
+        "The notification log, latest first",
         at_holder(MethodFilter::GET, get(rules::notification_log)),
     )
 }
@@ -594,7 +594,7 @@ fn admins(table: Table) -> Table {
             CHANGE,
             NONE,
             Media::Nothing,
-            "Frees the space of deleted samples on this node at once (--web.enable-admin-api)",
+            "Immediately frees the disk space of deleted samples on this node (--web.enable-admin-api)",
             change(admin::clean_tombstones),
         )
         .add(
@@ -602,7 +602,8 @@ fn admins(table: Table) -> Table {
             CHANGE,
             SNAPSHOT,
             Media::Json,
-            "A copy of all data of the cluster that starts as a node of its own, below snapshots/ of this node's data folder (--web.enable-admin-api)",
+            "Creates a snapshot of the whole cluster, which can start as a single node, under snapshots/ in this node's data \
+             directory (--web.enable-admin-api)",
             change(admin::snapshot),
         )
 }
@@ -624,7 +625,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             SETTINGS,
             Media::Json,
-            "Changes settings that must agree, each a parameter by its name (--web.enable-admin-api)",
+            "Changes cluster-wide settings, one parameter per setting (--web.enable-admin-api)",
             post(cluster::settings),
         )
         .add(
@@ -632,7 +633,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             TRANSFER,
             Media::Json,
-            "Gives the leadership of a shard to a node (--web.enable-admin-api)",
+            "Transfers the leadership of a shard to a node (--web.enable-admin-api)",
             post(cluster::transfer_leader),
         )
         .add(
@@ -640,7 +641,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             MOVE,
             Media::Json,
-            "Has the copy of a shard move from one node to another (--web.enable-admin-api)",
+            "Moves a shard replica from one node to another (--web.enable-admin-api)",
             post(cluster::move_copy),
         )
         .add(
@@ -648,7 +649,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             DRAIN,
             Media::Json,
-            "Has all copies of a node move to others, and gives it no more (--web.enable-admin-api)",
+            "Moves all replicas off a node and assigns it no new ones (--web.enable-admin-api)",
             post(cluster::drain),
         )
         .add(
@@ -656,7 +657,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             NODE,
             Media::Json,
-            "Gives a drained node copies again (--web.enable-admin-api)",
+            "Allows replicas on a drained node again (--web.enable-admin-api)",
             post(cluster::undrain),
         )
         .add(
@@ -664,7 +665,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             REBALANCE,
             Media::Json,
-            "Has copies move now so that load is even, or says which would (--web.enable-admin-api)",
+            "Rebalances replicas now, or lists the planned moves (--web.enable-admin-api)",
             post(cluster::rebalance),
         )
         .add(
@@ -672,7 +673,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             NODE,
             Media::Json,
-            "Takes a node out of the cluster (--web.enable-admin-api)",
+            "Removes a node from the cluster (--web.enable-admin-api)",
             post(cluster::remove),
         )
         .add(
@@ -680,7 +681,7 @@ fn cluster_paths(table: Table) -> Table {
             POST,
             NODE,
             Media::Json,
-            "Lets a node that starts empty under that name take the place of a lost one (--web.enable-admin-api)",
+            "Allows an empty node with the same name to replace a lost node (--web.enable-admin-api)",
             post(cluster::replace),
         )
 }
@@ -694,7 +695,7 @@ fn always() -> Table {
             GET,
             NONE,
             Media::Json,
-            "How far the replay of the log is",
+            "WAL replay progress",
             get(status::wal_replay),
         )
         .add(
@@ -702,7 +703,7 @@ fn always() -> Table {
             GET,
             NONE,
             Media::Json,
-            "What is to be shown at the top of pages",
+            "Notifications shown at the top of the web UI",
             get(notifications::list),
         )
         .add(
@@ -710,18 +711,18 @@ fn always() -> Table {
             GET,
             NONE,
             Media::Events,
-            "Notifications as they come",
+            "Live stream of web UI notifications",
             get(notifications::live),
         )
-        .add("/-/healthy", GET, NONE, Media::Text, "Whether the process lives", get(operate::healthy))
-        .add("/-/ready", GET, NONE, Media::Text, "Whether the node serves", get(operate::ready))
+        .add("/-/healthy", GET, NONE, Media::Text, "Health check", get(operate::healthy))
+        .add("/-/ready", GET, NONE, Media::Text, "Readiness check", get(operate::ready))
         .about(Reach::Node)
         .add(
             "/-/reload",
             CHANGE,
             NONE,
             Media::Nothing,
-            "Loads the configuration again (--web.enable-lifecycle)",
+            "Reloads the configuration (--web.enable-lifecycle)",
             change(operate::reload).get(operate::only_post),
         )
         .add(
@@ -729,24 +730,31 @@ fn always() -> Table {
             CHANGE,
             NONE,
             Media::Text,
-            "Ends the process in order (--web.enable-lifecycle)",
+            "Shuts the node down gracefully (--web.enable-lifecycle)",
             change(operate::quit).get(operate::only_post),
         )
-        .add("/metrics", GET, NONE, Media::Text, "Own metrics", get(operate::metrics))
+        .add("/metrics", GET, NONE, Media::Text, "The node's own metrics", get(operate::metrics))
         .about(Reach::Answers)
-        .add("/version", GET, NONE, Media::Json, "Versions, without an envelope", get(operate::version))
+        .add(
+            "/version",
+            GET,
+            NONE,
+            Media::Json,
+            "Version information, without the response envelope",
+            get(operate::version),
+        )
         .about(Reach::Node)
         .add(
             "/debug/{*path}",
             GET,
             PROFILE,
             Media::Protobuf,
-            "Profiles: none are taken yet, those of pprof are empty",
+            "Profiles: not collected yet, pprof profiles are empty",
             get(absent::profiles),
         )
         .about(Reach::Answers)
-        .add("/", GET, NONE, Media::Page, "Redirects to the page", get(ui::home))
-        .add("/query", GET, NONE, Media::Page, "Redirects to the page", get(ui::home));
+        .add("/", GET, NONE, Media::Page, "Redirects to the web UI", get(ui::home))
+        .add("/query", GET, NONE, Media::Page, "Redirects to the web UI", get(ui::home));
     ui::PAGES
         .iter()
         .fold(table, |table, (path, what)| table.add(path, GET, NONE, Media::Page, what, get(ui::page)))

@@ -29,7 +29,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 GET,
                 &[],
                 Media::Yaml,
-                "Rule groups stored over HTTP, by namespace, as in Mimir",
+                "Rule groups stored through the API, by namespace, as in Mimir",
                 get(all),
             )
             .add(
@@ -45,7 +45,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 &["GET", "DELETE"],
                 GROUP,
                 Media::Yaml,
-                "A rule group that was stored over HTTP; DELETE removes it",
+                "A rule group stored through the API; DELETE removes it",
                 get(one).delete(remove_group),
             )
     })
@@ -71,7 +71,7 @@ fn check(what: &str, name: &str) -> Result<(), ApiError> {
         return Err(ApiError::bad_data(format!("invalid {what}: path traversal not allowed")));
     }
     if name.len() > MAX_NAME {
-        return Err(ApiError::bad_data(format!("invalid {what}: it has more than {MAX_NAME} bytes")));
+        return Err(ApiError::bad_data(format!("invalid {what}: longer than {MAX_NAME} bytes")));
     }
     Ok(())
 }
@@ -81,7 +81,8 @@ fn asked<'s>(
     state: &'s ApiState,
     request: &http::request::Parts,
 ) -> Result<(&'s dyn RuleStore, TenantId), ApiError> {
-    let rules = state.rules.as_ref().ok_or_else(|| ApiError::not_implemented("rules on this node"))?;
+    let rules =
+        state.rules.as_ref().ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
     Ok((&*rules.store, tenant(request, state)?))
 }
 

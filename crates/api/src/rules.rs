@@ -274,7 +274,7 @@ pub(crate) async fn notification_log(State(state): Shared, params: Params) -> Re
     let limit = params.limit("limit")?;
     let failed = match params.get("failed") {
         "" => false,
-        text => go_bool(text).ok_or_else(|| ApiError::parameter("failed", "it must be true or false"))?,
+        text => go_bool(text).ok_or_else(|| ApiError::parameter("failed", "must be true or false"))?,
     };
     let search = params.get("search").to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();

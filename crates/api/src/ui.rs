@@ -19,20 +19,20 @@ const IMAGE: &str = "image/svg+xml";
 
 /// The pages: path, and what it is. `app.js` has the same paths, with what draws them.
 pub(crate) const PAGES: [(&str, &str); 14] = [
-    ("/graph", "The page that runs queries"),
-    ("/cluster", "The page of nodes, shards and copies"),
-    ("/regions", "The page of regions"),
-    ("/alerts", "The page of alerts"),
-    ("/silences", "The page of silences"),
-    ("/notifications", "The page of who was told of alerts"),
-    ("/rules", "The page of rules"),
-    ("/targets", "The page of targets"),
-    ("/service-discovery", "The page of targets before relabelling"),
-    ("/tsdb-status", "The page of what the storage holds"),
-    ("/rejections", "The page of rejected writes"),
-    ("/config", "The page of the configuration"),
-    ("/flags", "The page of flags"),
-    ("/status", "The page of the process"),
+    ("/graph", "Web UI: queries"),
+    ("/cluster", "Web UI: nodes, shards and replicas"),
+    ("/regions", "Web UI: regions"),
+    ("/alerts", "Web UI: alerts"),
+    ("/silences", "Web UI: silences"),
+    ("/notifications", "Web UI: notification log"),
+    ("/rules", "Web UI: rules"),
+    ("/targets", "Web UI: targets"),
+    ("/service-discovery", "Web UI: service discovery"),
+    ("/tsdb-status", "Web UI: TSDB status"),
+    ("/rejections", "Web UI: rejected writes"),
+    ("/config", "Web UI: configuration"),
+    ("/flags", "Web UI: flags"),
+    ("/status", "Web UI: runtime information"),
 ];
 
 /// A script of the document: path, media type, text.

@@ -74,7 +74,7 @@ pub fn check_header(name: &str, value: &str) -> Result<(), String> {
     }
     HeaderValue::from_str(value)
         .map(|_| ())
-        .map_err(|_| format!("the value of {name} is not a header's text"))
+        .map_err(|_| format!("the value of {name} is not a valid header value"))
 }
 
 /// The web configuration in force.
@@ -118,7 +118,9 @@ impl Web {
             .iter()
             .find(|(user, own)| own.is_empty() || !settings.users.contains_key(*user))
         {
-            return Err(format!("user {user:?} has tenants, but no password or an empty list of them"));
+            return Err(format!(
+                "user {user:?} is listed with tenants, but has no password or an empty tenant list"
+            ));
         }
         let tenants = settings.user_tenants.iter().map(|(user, own)| (user.clone(), own.as_slice().into()));
         let tenants = tenants.collect();

@@ -31,7 +31,7 @@ impl Roots {
             return Err("no certificate in PEM".into());
         }
         if let Some(at) = all.iter().position(|der| Parsed::new(der).is_none()) {
-            return Err(format!("certificate {} of {} cannot be read", at + 1, all.len()));
+            return Err(format!("failed to parse certificate {} of {}", at + 1, all.len()));
         }
         let mut known = RootCertStore::empty();
         known.add_parsable_certificates(all.iter().cloned());

@@ -26,9 +26,9 @@ pub fn own_certificate(
         .map_err(|error| format!("key: {error} (RSA keys need 2048 to 8192 bits)"))?;
     let fits = Parsed::new(&chain[0])
         .map(|leaf| key.public_key().is_none_or(|public| public.as_ref() == leaf.key_info()))
-        .ok_or("cert: the first certificate cannot be read")?;
+        .ok_or("cert: failed to parse the first certificate")?;
     if !fits {
-        return Err("certificate and key do not go together".into());
+        return Err("certificate and key do not match".into());
     }
     Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))
 }

@@ -201,7 +201,7 @@ fn clients_as_gos_server_takes_them() {
     let stolen = Pair { key: own("x", false).key, ..signs_itself };
     assert_eq!(
         own_certificate(&stolen.cert, &stolen.key, &provider()).unwrap_err(),
-        "certificate and key do not go together"
+        "certificate and key do not match"
     );
     assert_eq!(client_shows(&own("anybody", true), &any_client(true, &provider())), Ok(()));
 }
@@ -246,7 +246,7 @@ fn servers_as_gos_client_takes_them() {
         (&signs_itself, "b.example", &signs_itself.cert, "certificate is valid for a.example, not b.example"),
         (&wild, "b.c.example", &wild.cert, "certificate is valid for *.example, not b.c.example"),
         (&signs_itself, "a.example", &ca.1, "signed by unknown authority"),
-        (&old, "old", &ca.1, "certificate has no alternative names"),
+        (&old, "old", &ca.1, "certificate has no subject alternative names"),
     ] {
         let refused = server_shows(shown, name, roots).unwrap_err();
         assert!(refused.contains(words), "{words}: {refused}");

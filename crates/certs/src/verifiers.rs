@@ -217,7 +217,7 @@ fn check_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
     }
     Err(if names.is_empty() {
         format!(
-            "certificate has no alternative names (a common name alone does not count), and {wanted} was asked for"
+            "certificate has no subject alternative names (the common name is ignored), expected {wanted}"
         )
     } else {
         format!("certificate is valid for {}, not {wanted}", names.join(", "))

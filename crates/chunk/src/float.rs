@@ -218,7 +218,7 @@ fn read_exceptions(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exceptio
     let mut exceptions = Vec::with_capacity(runs);
     let mut end = 0usize;
     for _ in 0..runs {
-        let at = end + reader.varlen(count - end, "place of an exception")?;
+        let at = end + reader.varlen(count - end, "exception position")?;
         let head = reader.u8()?;
         let mut len = usize::from(head >> 4) + 1;
         if len == 16 {

@@ -41,16 +41,16 @@ pub const MAX_ROWS: usize = 1 << 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
     /// The bytes end before the column does.
-    #[error("column is cut short at byte {0}")]
+    #[error("column is truncated at byte {0}")]
     Truncated(usize),
     /// The bytes do not end where the column does.
-    #[error("column has {0} bytes too many")]
+    #[error("column has {0} trailing bytes")]
     Trailing(usize),
     /// The first byte names a coding that this version does not know.
-    #[error("unknown column coding {0}")]
+    #[error("unknown column encoding {0}")]
     UnknownTag(u8),
     /// A field holds what no encoder writes.
-    #[error("column holds an impossible {0}")]
+    #[error("column has an invalid {0}")]
     Invalid(&'static str),
     /// More rows than [`MAX_ROWS`].
     #[error("column of {0} rows is larger than the limit of {MAX_ROWS}")]

@@ -38,7 +38,7 @@ struct AlertCommand {
 /// Flags of all subcommands.
 #[derive(Args, Debug)]
 struct Common {
-    /// Isobar or an Alertmanager.
+    /// URL of an Isobar node or an Alertmanager.
     #[arg(
         long = "server",
         visible_alias = "alertmanager.url",
@@ -47,10 +47,10 @@ struct Common {
         global = true
     )]
     url: String,
-    /// What is printed.
+    /// Output format.
     #[arg(short = 'o', long, value_enum, default_value_t = Output::Simple, global = true)]
     output: Output,
-    /// Layout of times, as Go writes them.
+    /// Time format, as a Go layout.
     #[arg(
         long = "date.format",
         value_name = "LAYOUT",
@@ -58,10 +58,10 @@ struct Common {
         global = true
     )]
     date_format: String,
-    /// How long the server may take.
+    /// Timeout for requests to the server.
     #[arg(long, default_value = "30s", global = true)]
     timeout: String,
-    /// File with TLS, credentials and headers for the server, in the form of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
     #[arg(long = "http.config.file", value_name = "FILE", global = true)]
     http_config: Option<PathBuf>,
 }
@@ -75,7 +75,7 @@ enum Output {
 
 #[derive(Subcommand, Debug)]
 enum What {
-    /// Show alerts: active ones, unless flags say which.
+    /// Show alerts; only active ones unless flags select others.
     Query {
         /// Show inhibited alerts.
         #[arg(short, long)]
@@ -86,57 +86,57 @@ enum What {
         /// Show active alerts.
         #[arg(short, long)]
         active: bool,
-        /// Show alerts of receivers that match this expression.
+        /// Show alerts whose receiver matches this regular expression.
         #[arg(short, long, default_value = "")]
         receiver: String,
-        /// Matchers such as severity=critical; the first may be the name of an alert.
+        /// Matchers such as severity=critical; the first may be an alert name.
         matchers: Vec<String>,
     },
     /// Send an alert.
     Add {
-        /// A link to where it comes from.
+        /// URL of the alert's source.
         #[arg(long, default_value = "")]
         generator_url: String,
-        /// Since when it fires (RFC 3339).
+        /// Start time of the alert (RFC 3339).
         #[arg(long)]
         start: Option<String>,
-        /// When it ends (RFC 3339).
+        /// End time of the alert (RFC 3339).
         #[arg(long)]
         end: Option<String>,
         /// An annotation, as name=value; may be repeated.
         #[arg(long)]
         annotation: Vec<String>,
-        /// Labels as name=value; the first may be the name of the alert.
+        /// Labels as name=value; the first may be the alert name.
         #[arg(required = true)]
         labels: Vec<String>,
     },
     /// Show and change silences.
     #[command(subcommand)]
     Silence(silences::Silences),
-    /// Show the configuration in force, and its routes.
+    /// Show the active configuration and its routes.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Show routes and test them: short for `config routes`.
+    /// Show and test routes: short for `config routes`.
     #[command(alias = "route")]
     Routes(routes::Routes),
-    /// Check alertmanager files with their templates.
+    /// Check Alertmanager configuration files and their templates.
     CheckConfig {
-        /// The files.
+        /// The files to check.
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
-    /// Try templates.
+    /// Render templates.
     #[command(subcommand)]
     Template(template::Templates),
-    /// Show who was told of which alerts, latest first.
+    /// Show the notification log, latest first.
     Log {
-        /// Show only what was not delivered.
+        /// Show only failed notifications.
         #[arg(long)]
         failed: bool,
-        /// Most lines.
+        /// Maximum number of entries.
         #[arg(long, default_value_t = 100)]
         limit: usize,
-        /// Words that must all stand in a line: receivers, groups, reasons, errors.
+        /// Words that an entry must all contain: receivers, groups, reasons, errors.
         words: Vec<String>,
     },
 }
@@ -145,7 +145,7 @@ enum What {
 enum ConfigCommand {
     /// Show the configuration.
     Show,
-    /// Show routes and test them.
+    /// Show and test routes.
     Routes(routes::Routes),
 }
 
@@ -249,7 +249,7 @@ fn moment(text: Option<&str>) -> Result<String, String> {
     let Some(text) = text else { return Ok("0001-01-01T00:00:00.000Z".into()) };
     parse_rfc3339(text)
         .map(model::time::format_rfc3339)
-        .ok_or_else(|| format!("cannot parse {text:?} as a time of RFC 3339"))
+        .ok_or_else(|| format!("cannot parse {text:?} as an RFC 3339 time"))
 }
 
 /// A time of an answer, ms.

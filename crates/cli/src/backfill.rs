@@ -21,7 +21,7 @@ const MARGIN: i64 = 3 * 3_600_000;
 #[derive(Parser, Debug)]
 #[command(
     name = "isobar backfill rules",
-    about = "Record what recording rules would have recorded in the past",
+    about = "Backfill recording rules over a past time range",
     disable_version_flag = true
 )]
 struct Backfill {
@@ -36,16 +36,16 @@ struct Backfill {
     /// Header to send, name=value; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// File with TLS, credentials and headers for the server, in the form of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Start (RFC 3339 or unix seconds).
     #[arg(long, value_parser = moment)]
     start: i64,
-    /// End (RFC 3339 or unix seconds); 3 hours ago when absent.
+    /// End (RFC 3339 or unix seconds); defaults to 3 hours ago.
     #[arg(long, value_parser = moment)]
     end: Option<i64>,
-    /// How often groups are evaluated that do not say it.
+    /// Evaluation interval of groups that do not set one.
     #[arg(long = "eval-interval", value_name = "DURATION", default_value = "60s", value_parser = interval)]
     interval: i64,
     /// The rule files.
@@ -61,7 +61,7 @@ fn moment(text: &str) -> Result<i64, String> {
 
 fn interval(text: &str) -> Result<i64, String> {
     let ms = time::parse_duration(text).map_err(|error| error.to_string())?;
-    if ms > 0 { Ok(ms) } else { Err("it must be positive".to_owned()) }
+    if ms > 0 { Ok(ms) } else { Err("must be positive".to_owned()) }
 }
 
 /// Runs the command with the arguments after it.
@@ -140,7 +140,7 @@ async fn ask(
     let form = pairs.map(|(name, value)| format!("{name}={}", escape(value))).join("&");
     let (status, body) = server.send(&Method::POST, &format!("{base}/api/v1/rules_backfill"), &form).await?;
     let answer: Value = serde_json::from_slice(&body)
-        .map_err(|_| format!("the server answered {status}: {}", String::from_utf8_lossy(&body).trim()))?;
+        .map_err(|_| format!("the server returned {status}: {}", String::from_utf8_lossy(&body).trim()))?;
     if answer["status"] != "success" {
         return Err(answer["error"].as_str().unwrap_or("the server failed").to_owned());
     }

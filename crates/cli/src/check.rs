@@ -11,9 +11,9 @@ use config::{Loaded, features};
 use promql::ParseOptions;
 
 const USAGE: &str = "\
-isobar check config [--syntax-only] FILE...   check configuration files and the files that they name
+isobar check config [--syntax-only] FILE...   check configuration files and the files they refer to
 isobar check rules [FILE...]                  check rule files
-isobar check web-config FILE...               check web configuration files, certificates and keys among them
+isobar check web-config FILE...               check web configuration files, including certificates and keys
 ";
 
 /// The exit code for lint findings where they are fatal.
@@ -22,26 +22,26 @@ const LINT: u8 = 3;
 #[derive(Parser, Debug)]
 #[command(
     name = "isobar check config",
-    about = "Check configuration files and the files that they name",
+    about = "Check configuration files and the files they refer to",
     disable_version_flag = true
 )]
 struct Options {
     /// The configuration files.
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// Look at no file but these.
+    /// Check only the syntax, ignoring referenced files.
     #[arg(long)]
     syntax_only: bool,
-    /// Check them for an agent.
+    /// Check the configuration for agent mode.
     #[arg(long)]
     agent: bool,
-    /// What to look for in rule files beyond mistakes: all, duplicate-rules, none; separated by commas.
+    /// Lint checks to apply to rule files: all, duplicate-rules, none; separated by commas.
     #[arg(long, default_value = "duplicate-rules", value_delimiter = ',')]
     lint: Vec<String>,
-    /// Exit with 3 when the lint finds something.
+    /// Exit with status 3 on lint errors.
     #[arg(long)]
     lint_fatal: bool,
-    /// Pass over fields of rule files that are not known.
+    /// Ignore unknown fields in rule files.
     #[arg(long)]
     ignore_unknown_fields: bool,
     /// Feature names as for the server.
@@ -71,7 +71,7 @@ pub fn run(args: Vec<String>) -> ExitCode {
             return ExitCode::SUCCESS;
         }
         _ => {
-            eprint!("isobar: there is no such check\n\n{USAGE}");
+            eprint!("isobar: unknown check\n\n{USAGE}");
             return ExitCode::from(2);
         }
     }
@@ -275,7 +275,7 @@ mod tests {
         for (receivers, words) in [
             ("[{name: c}]", "undefined receiver \"a\""),
             ("[{name: a, webhook_configs: [{url: 'http://x', http_config: {nope: 1}}]}]", "webhook[0]: "),
-            ("[{name: a}]", "there is no receiver \"b\""),
+            ("[{name: a}]", "undefined receiver \"b\""),
         ] {
             let text = format!("route: {{receiver: a}}\nreceivers: {receivers}\ntracing: {{}}\n");
             std::fs::write(dir.path().join("am.yml"), text).unwrap();

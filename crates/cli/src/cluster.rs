@@ -25,7 +25,7 @@ use crate::query::{Server, escape};
 const WATCH: Duration = Duration::from_secs(1);
 
 #[derive(Parser, Debug)]
-#[command(name = "isobar cluster", about = "See and change a cluster", disable_version_flag = true)]
+#[command(name = "isobar cluster", about = "Inspect and manage a cluster", disable_version_flag = true)]
 struct ClusterCommand {
     #[command(subcommand)]
     what: What,
@@ -50,82 +50,82 @@ enum What {
     Status {
         #[command(flatten)]
         at: At,
-        /// Draw again every second.
+        /// Refresh every second.
         #[arg(long)]
         watch: bool,
-        /// The API's answer.
+        /// Print the API response as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Show what is scraped, by which node and why, and how it goes.
+    /// Show scrape targets with their health, their node and the reason for the assignment.
     Targets {
         #[command(flatten)]
         at: At,
-        /// Only those whose last scrape failed, lost samples, or has not been yet.
+        /// Show only targets whose last scrape failed or lost samples, or that have not been scraped yet.
         #[arg(long)]
         unhealthy: bool,
-        /// Only those of a job.
+        /// Show only the targets of this job.
         #[arg(long, value_name = "NAME", default_value = "")]
         job: String,
-        /// The API's answer.
+        /// Print the API response as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Show the settings that must agree, or change some: KEY=VALUE.
+    /// Show the cluster-wide settings, or change them with KEY=VALUE.
     Settings {
         #[command(flatten)]
         at: At,
-        /// What to change.
+        /// Settings to change, as KEY=VALUE.
         #[arg(value_name = "KEY=VALUE", value_parser = assignment)]
         changes: Vec<(String, String)>,
     },
-    /// Hand the leadership of a shard to a node.
+    /// Transfer the leadership of a shard to a node.
     TransferLeader {
         #[command(flatten)]
         at: At,
-        /// Number of the shard.
+        /// Shard number.
         shard: u32,
-        /// Name or id of the node.
+        /// Name or ID of the node.
         node: String,
     },
-    /// Move the copy of a shard from one node to another, and wait for it.
+    /// Move a shard replica from one node to another, and wait until it has moved.
     Move {
         #[command(flatten)]
         at: At,
-        /// Number of the shard.
+        /// Shard number.
         shard: u32,
-        /// Name or id of the node that has it.
+        /// Name or ID of the source node.
         from: String,
-        /// Name or id of the node that gets it.
+        /// Name or ID of the destination node.
         to: String,
     },
-    /// Move all copies of a node to others, and wait for that and for its remote write queue. It gets no more until it is taken back (undrain). Can be interrupted
-    /// and repeated.
+    /// Move all replicas off a node, and wait for the moves and for its remote write queue. The node gets no new replicas until
+    /// it is undrained. Can be interrupted and repeated.
     Drain {
         #[command(flatten)]
         at: At,
-        /// Name or id of the node.
+        /// Name or ID of the node.
         node: String,
-        /// The copies of a shard may be in fewer zones afterwards.
+        /// Allow the replicas of a shard to span fewer zones afterwards.
         #[arg(long)]
         fewer_zones: bool,
     },
-    /// Give a drained node copies again.
+    /// Allow replicas on a drained node again.
     Undrain {
         #[command(flatten)]
         at: At,
-        /// Name or id of the node.
+        /// Name or ID of the node.
         node: String,
     },
-    /// Move copies now so that load is even, which the cluster does by itself a minute after it has changed.
+    /// Rebalance replicas now; the cluster does so automatically a minute after it changes.
     Rebalance {
         #[command(flatten)]
         at: At,
-        /// Only say what would move.
+        /// Only print the planned moves.
         #[arg(long)]
         dry_run: bool,
     },
-    /// For so long (2h), or until `off`, copies neither move by themselves nor are those of silent nodes made anew.
+    /// Pause automatic rebalancing and repair for a duration (2h), or resume them with `off`.
     Maintenance {
         #[command(flatten)]
         at: At,
@@ -133,27 +133,27 @@ enum What {
         #[arg(value_name = "DURATION", value_parser = maintenance)]
         duration: i64,
     },
-    /// Let a node that starts with an empty data folder under this name take the place of the one that is lost.
+    /// Allow a node that starts with this name and an empty data directory to replace the lost node.
     Replace {
         #[command(flatten)]
         at: At,
-        /// Name or id of the node.
+        /// Name or ID of the node.
         node: String,
     },
-    /// Make a stopped node a cluster of its own, when the others are lost for good. What only they had is missing then.
+    /// Turn a stopped node into a single-node cluster when the other nodes are permanently lost. Data that only they had is lost.
     Recover {
-        /// Data folder of the node.
+        /// Data directory of the node.
         #[arg(long = "storage.tsdb.path", value_name = "DIR", default_value = "data/")]
         data_dir: PathBuf,
-        /// Needed: the other nodes can never come back with what they have.
+        /// Required: confirms that the other nodes can never rejoin with their data.
         #[arg(long)]
         accept_data_loss: bool,
     },
-    /// Remove a node without copies (drain) for good: it can never come back under its id.
+    /// Permanently remove a drained node; it can never rejoin with the same ID.
     Remove {
         #[command(flatten)]
         at: At,
-        /// Name or id of the node.
+        /// Name or ID of the node.
         node: String,
     },
 }
@@ -234,13 +234,13 @@ async fn carry_out(what: &What) -> Result<String, String> {
         What::TransferLeader { at, shard, node } => {
             let form = format!("shard={shard}&node={}", escape(node));
             call(at, &Method::POST, "cluster/transfer_leader", &form).await?;
-            Ok(format!("shard {shard} is led by another node now\n"))
+            Ok(format!("transferred the leadership of shard {shard}\n"))
         }
         What::Move { at, shard, from, to } => moves::move_copy(at, *shard, from, to).await,
         What::Drain { at, node, fewer_zones } => moves::drain(at, node, *fewer_zones).await,
         What::Undrain { at, node } => {
             call(at, &Method::POST, "cluster/undrain", &format!("node={}", escape(node))).await?;
-            Ok(format!("{node} gets copies again\n"))
+            Ok(format!("{node} accepts replicas again\n"))
         }
         What::Rebalance { at, dry_run } => moves::rebalance(at, *dry_run).await,
         What::Maintenance { at, duration } => {
@@ -251,14 +251,14 @@ async fn carry_out(what: &What) -> Result<String, String> {
             call(at, &Method::POST, "cluster/settings", &format!("maintenance-until={}", escape(&until)))
                 .await?;
             Ok(match duration {
-                0 => "copies move by themselves again\n".to_owned(),
-                _ => format!("until {until} copies move only when you say so\n"),
+                0 => "automatic rebalancing and repair are resumed\n".to_owned(),
+                _ => format!("automatic rebalancing and repair are paused until {until}\n"),
             })
         }
         What::Replace { at, node } => {
             call(at, &Method::POST, "cluster/replace", &format!("node={}", escape(node))).await?;
             Ok(format!(
-                "{node} counts as lost: a node that joins with an empty data folder and --node.name={node} takes its place\n"
+                "{node} is considered lost: a node that joins with an empty data directory and --node.name={node} replaces it\n"
             ))
         }
         What::Recover { data_dir, accept_data_loss } => recover(data_dir, *accept_data_loss).await,
@@ -270,8 +270,9 @@ async fn recover(data_dir: &Path, accepted: bool) -> Result<String, String> {
     let dir = data_dir.display();
     if !accepted {
         return Err(format!(
-            "this makes the node on {dir} a cluster of its own: what only other nodes have is lost, and they can never come back \
-             with it. Nothing was done. If they are lost for good, say it again with --accept-data-loss"
+            "this turns the node on {dir} into a single-node cluster: data that only other nodes have is lost, and they can \
+             never rejoin with it. Nothing was changed. If they are permanently lost, repeat the command with \
+             --accept-data-loss"
         ));
     }
     crate::logging::init("warn", "logfmt");

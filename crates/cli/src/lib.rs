@@ -34,11 +34,11 @@ isobar [serve] [flags]             run a node (isobar serve --help lists the fla
 isobar query instant SERVER EXPR   evaluate an expression (also: range, series, labels)
 isobar alert query                 show alerts (also: silence, routes, add, log, check-config; amtool's arguments)
 isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, remove)
-isobar federation status           show the regions that a node asks, and whether they answer
+isobar federation status           show the regions that a node queries, and their availability
 isobar check config FILE...        check configuration files (also: web-config, rules)
 isobar test rules FILE...          run unit tests of rules
-isobar backfill rules FILE...      record what rules would have recorded in the past
-isobar tsdb salvage DIR            move damaged records of a stopped node aside, so that it starts
+isobar backfill rules FILE...      backfill recording rules over a past time range
+isobar tsdb salvage DIR            quarantine corrupt records of a stopped node, so that it starts
 isobar version                     print the version
 ";
 
@@ -97,7 +97,7 @@ pub fn run(args: &[String], node: Serve) -> ExitCode {
         "serve" => serve(rest(2), node),
         flag if flag.starts_with('-') => serve(rest(1), node),
         other => {
-            eprint!("isobar: there is no command {other:?}\n\n{USAGE}");
+            eprint!("isobar: unknown command {other:?}\n\n{USAGE}");
             ExitCode::from(2)
         }
     }

@@ -26,7 +26,7 @@ pub(crate) fn init(level: &str, format: &str) {
         base.with(tracing_subscriber::fmt::layer().event_format(Logfmt).with_writer(writer)).try_init()
     };
     if let Err(error) = installed {
-        tracing::debug!(%error, "a log writer was installed before");
+        tracing::debug!(%error, "a log writer is already installed");
     }
 }
 

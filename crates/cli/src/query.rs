@@ -35,7 +35,7 @@ struct QueryCommand {
     /// Output format of the query.
     #[arg(short = 'o', long, value_enum, default_value_t = Format::Promql, global = true)]
     format: Format,
-    /// File with TLS, credentials and headers for the server, in the form of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
     #[arg(long = "http.config.file", value_name = "FILE", global = true)]
     http_config: Option<PathBuf>,
     /// URL of the server, in place of the SERVER argument.
@@ -72,13 +72,13 @@ enum What {
         /// PromQL expression.
         #[arg(allow_hyphen_values = true)]
         expr: String,
-        /// Start (RFC 3339 or unix seconds); 5 minutes before the end when absent.
+        /// Start (RFC 3339 or unix seconds); defaults to 5 minutes before the end.
         #[arg(long, allow_hyphen_values = true)]
         start: Option<String>,
-        /// End (RFC 3339 or unix seconds); now when absent.
+        /// End (RFC 3339 or unix seconds); defaults to now.
         #[arg(long, allow_hyphen_values = true)]
         end: Option<String>,
-        /// Step, for example 15s; about 250 points when absent.
+        /// Step, for example 15s; defaults to about 250 points.
         #[arg(long)]
         step: Option<String>,
     },
@@ -113,7 +113,7 @@ pub(crate) struct Server {
     pub(crate) http_config: Option<PathBuf>,
     /// URL of the server, for example http://localhost:9090.
     pub(crate) server: String,
-    /// Further header to send, as name=value; may be repeated.
+    /// Extra header to send, as name=value; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     pub(crate) headers: Vec<String>,
 }

@@ -23,15 +23,15 @@ const MAX_MEMORY: u64 = 1 << 30;
 #[derive(Parser, Debug)]
 #[command(name = "isobar check rules", about = "Check rule files", disable_version_flag = true)]
 struct Check {
-    /// The rule files; standard input without any.
+    /// The rule files; defaults to standard input.
     files: Vec<String>,
-    /// What to look for beyond mistakes: all, duplicate-rules, none; separated by commas.
+    /// Lint checks to apply: all, duplicate-rules, none; separated by commas.
     #[arg(long, default_value = "duplicate-rules", value_delimiter = ',')]
     lint: Vec<String>,
-    /// Exit with 3 when the lint finds something.
+    /// Exit with status 3 on lint errors.
     #[arg(long)]
     lint_fatal: bool,
-    /// Pass over fields that are not known.
+    /// Ignore unknown fields.
     #[arg(long)]
     ignore_unknown_fields: bool,
     /// Feature names as for the server.
@@ -42,22 +42,22 @@ struct Check {
 #[derive(Parser, Debug)]
 #[command(name = "isobar test rules", about = "Run unit tests of rules", disable_version_flag = true)]
 struct Test {
-    /// The files with tests.
+    /// The unit test files.
     #[arg(required = true)]
     files: Vec<PathBuf>,
     /// Run only test groups whose names match this regular expression; may be repeated.
     #[arg(long)]
     run: Vec<String>,
-    /// Show alerts that are not as expected with the differences in colours.
+    /// Print a colored diff between expected and actual alerts.
     #[arg(long)]
     diff: bool,
-    /// Tell on standard error what is being tested, and show all series at its end.
+    /// Log test progress to standard error, and dump all series at the end of each test.
     #[arg(long)]
     debug: bool,
-    /// Also write what came of the tests to this file, as JUnit does.
+    /// Also write the test results to this file as JUnit XML.
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
-    /// Pass over fields of rule files that are not known.
+    /// Ignore unknown fields in rule files.
     #[arg(long)]
     ignore_unknown_fields: bool,
     /// Feature names as for the server.

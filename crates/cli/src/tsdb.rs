@@ -9,8 +9,8 @@ use replication::{Replication, ReplicationConfig};
 const USAGE: &str = "\
 Usage: isobar tsdb salvage DIR
 
-Makes the data folder DIR of a stopped node usable again after damage: reads everything in it, moves what is damaged
-aside, and lists what was given up. Changes nothing where nothing is damaged.
+Makes the data directory DIR of a stopped node usable again after corruption: reads all data, quarantines corrupt
+records, and lists the discarded data. Changes nothing if there is no corruption.
 ";
 
 /// Runs `isobar tsdb` with the arguments after it.
@@ -28,20 +28,20 @@ pub fn run(args: &[String]) -> ExitCode {
     let dir = match words[..] {
         ["salvage", dir] if dir.starts_with('-') => return wrong(&format!("tsdb salvage has no flag {dir}")),
         ["salvage", dir] => dir,
-        ["salvage"] => return wrong("tsdb salvage needs the folder"),
-        ["salvage", ..] => return wrong("tsdb salvage takes one folder"),
-        [] => return wrong("tsdb needs a command"),
-        [command, ..] => return wrong(&format!("there is no command tsdb {command}")),
+        ["salvage"] => return wrong("tsdb salvage requires the data directory"),
+        ["salvage", ..] => return wrong("tsdb salvage takes one directory"),
+        [] => return wrong("tsdb requires a command"),
+        [command, ..] => return wrong(&format!("unknown command tsdb {command}")),
     };
     if !Path::new(dir).join("NODE").is_file() {
-        eprintln!("isobar: {dir} is no data folder of a node: it has no file NODE (see --storage.tsdb.path)");
+        eprintln!("isobar: {dir} is not a data directory: it has no NODE file (see --storage.tsdb.path)");
         return ExitCode::FAILURE;
     }
     crate::logging::init("warn", "logfmt");
     let config = ReplicationConfig { data_dir: dir.into(), ..ReplicationConfig::default() };
     match Replication::salvage(&config) {
         Ok(lines) if lines.is_empty() => {
-            println!("nothing is damaged");
+            println!("no corruption found");
             ExitCode::SUCCESS
         }
         Ok(lines) => {

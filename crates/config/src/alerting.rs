@@ -16,7 +16,7 @@ pub(crate) fn alerting(block: &mut Section<'_>) -> Extras {
         for name in fallback.keys(|name| name != "after") {
             let others = fallback.texts(name);
             if others.is_empty() {
-                fallback.problem(name, format!("{name:?} names no receiver that is told instead"));
+                fallback.problem(name, format!("{name:?} lists no fallback receiver"));
             }
             extras.fallback.insert(name.to_owned(), others);
         }

@@ -80,7 +80,7 @@ pub(crate) fn storage(top: &mut Section<'_>) -> Storage {
         // As upstream has it, less than 0 means 0, and so does a section without the key.
         let max = exemplars.raw("max_exemplars").filter(|text| !text.is_empty());
         let max = max.map_or(Ok(0), |text| text.parse::<i64>()).unwrap_or_else(|_| {
-            exemplars.problem("max_exemplars", "storage.exemplars.max_exemplars must be a whole number");
+            exemplars.problem("max_exemplars", "storage.exemplars.max_exemplars must be an integer");
             0
         });
         found.max_exemplars = usize::try_from(max).unwrap_or(0);

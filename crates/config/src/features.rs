@@ -62,10 +62,10 @@ pub fn enable(names: &[String]) -> (Enabled, Vec<String>) {
                 warnings.push("feature auto-reload-config is now a flag: --config.auto-reload".into());
             }
             known if ALWAYS_ON.contains(&known) => {
-                warnings.push(format!("feature {known} is always on: its name switches nothing"));
+                warnings.push(format!("feature {known} is always enabled: the name has no effect"));
             }
             known if ACCEPTED.contains(&known) => {
-                warnings.push(format!("feature {known} switches nothing here"));
+                warnings.push(format!("feature {known} has no effect"));
             }
             unknown => warnings.push(format!("unknown option for --enable-feature: {unknown}")),
         }
@@ -91,8 +91,8 @@ mod tests {
         assert_eq!(
             warnings,
             [
-                "feature promql-duration-expr is always on: its name switches nothing",
-                "feature exemplar-storage switches nothing here",
+                "feature promql-duration-expr is always enabled: the name has no effect",
+                "feature exemplar-storage has no effect",
                 "unknown option for --enable-feature: no-such-thing",
             ]
         );

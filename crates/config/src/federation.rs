@@ -26,7 +26,7 @@ pub(crate) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
         region.not_active("policy");
         let name = region.text("name").unwrap_or_default();
         if name.is_empty() {
-            region.problem("name", "a region needs a name");
+            region.problem("name", "a region requires a name");
         } else if all.iter().any(|other| other.name == name) {
             region.problem("name", format!("found multiple regions with the name {name:?}"));
         }
@@ -35,14 +35,14 @@ pub(crate) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
         let endpoints = region.raw_texts("endpoints");
         region.put("endpoints", Out::texts(endpoints.iter().map(|url| redact_url(url))));
         if endpoints.is_empty() {
-            region.problem("endpoints", "a region needs endpoints");
+            region.problem("endpoints", "a region requires endpoints");
         }
         for endpoint in &endpoints {
             if !["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme)) {
                 let shown = redact_url(endpoint);
                 region.problem(
                     "endpoints",
-                    format!("{shown:?} is no URL: it begins with neither http:// nor https://"),
+                    format!("{shown:?} is not a valid URL: it must begin with http:// or https://"),
                 );
             }
         }
@@ -57,7 +57,10 @@ pub(crate) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
             region.problem("hedge_after", "hedge_after must be longer than 0s");
         }
         if !digest_max_age.is_zero() && (!kind.is_isobar() || digest_max_age < Duration::from_secs(1)) {
-            region.problem("digest_max_age", "digest_max_age is for regions of Isobar, and at least 1s");
+            region.problem(
+                "digest_max_age",
+                "digest_max_age applies only to Isobar regions and must be at least 1s",
+            );
         }
         let label = original(&mut region, kind, &all).unwrap_or_else(|| name.clone());
         let label = (kind != StoreKind::Federation && !region_label.is_empty()).then_some(label);

@@ -22,144 +22,144 @@ mod upstream;
 #[derive(Parser, Debug, Clone)]
 #[command(name = "isobar serve", disable_version_flag = true, about = "Run a node")]
 pub struct ServeFlags {
-    /// Configuration file in Prometheus's format. Without it, and with no prometheus.yml in the folder, a built-in
+    /// Configuration file in Prometheus's format. Without it, and with no prometheus.yml in the working directory, a built-in
     /// configuration scrapes this node itself.
     #[arg(long = "config.file", value_name = "FILE")]
     pub config_file: Option<PathBuf>,
-    /// Load the configuration again when its file, a rule file or a file of further jobs changes.
+    /// Reload the configuration when its file, a rule file or a scrape configuration file changes.
     #[arg(long = "config.auto-reload")]
     pub auto_reload: bool,
-    /// How often changes are looked for.
+    /// Interval between checks for configuration changes.
     #[arg(long = "config.auto-reload-interval", value_name = "DURATION", default_value = "30s", value_parser = duration)]
     pub auto_reload_interval: Millis,
-    /// Folder of the data; created when missing.
+    /// Data directory; created if missing.
     #[arg(long = "storage.tsdb.path", value_name = "DIR", default_value = "data/")]
     pub data_dir: PathBuf,
-    /// How long samples are kept, for example 30d; 0 = for ever. Not given, it changes nothing; a new cluster keeps 15d,
-    /// or what --storage.tsdb.retention.size allows.
+    /// How long to retain samples, for example 30d; 0 = forever. If omitted, the cluster's setting is unchanged; a new cluster
+    /// retains 15d, or as much as --storage.tsdb.retention.size allows.
     #[arg(long = "storage.tsdb.retention.time", value_name = "DURATION", value_parser = duration)]
     pub retention: Option<Millis>,
-    /// Most bytes that a node keeps, for example 512GB: whole oldest days go first. 0 = no limit.
+    /// Maximum number of bytes that a node retains, for example 512GB; the oldest whole days are deleted first. 0 = no limit.
     #[arg(long = "storage.tsdb.retention.size", value_name = "SIZE", value_parser = byte_size)]
     pub retention_size: Option<Bytes>,
-    /// Send samples on and store none: everything goes to the receivers of remote_write.
+    /// Run in agent mode: store no samples and forward all of them to the remote_write endpoints.
     #[arg(long = "agent")]
     pub agent: bool,
-    /// Folder of an agent, with what waits for receivers of remote_write; created when missing. A node that stores samples keeps
-    /// that in its data folder.
+    /// Directory for an agent's remote write queue; created if missing. A node that stores samples keeps the queue in its data
+    /// directory.
     #[arg(long = "storage.agent.path", value_name = "DIR", default_value = "data-agent/")]
     pub agent_dir: PathBuf,
-    /// How long samples wait for receivers of remote_write that do not take them, with or without --agent.
+    /// Maximum time that unsent samples stay in the remote write queue, with or without --agent.
     #[arg(long = "storage.agent.retention.max-time", value_name = "DURATION", default_value = "4h", value_parser = duration)]
     pub queue_age: Millis,
-    /// How many bytes of samples wait at most; the oldest go first.
+    /// Maximum size of the remote write queue; the oldest samples are dropped first.
     #[arg(long = "storage.agent.retention.size", value_name = "SIZE", default_value = "8GiB", value_parser = byte_size)]
     pub queue_size: Bytes,
-    /// Free space below which writes are refused until there is more: bytes with a unit, for example 5GiB. 0 means
-    /// the smaller of 5 % and 5 GiB.
+    /// Reject writes while free disk space is below this size, for example 5GiB. 0 means the smaller of 5 % and 5 GiB.
     #[arg(long = "storage.min-free", value_name = "SIZE", default_value = "0", value_parser = byte_size)]
     pub min_free: Bytes,
-    /// How often everything that is stored is read to find damage, and compared with the copies on other nodes; 0 = never.
+    /// Interval at which all stored data is checked for corruption and compared with the replicas on other nodes; 0 = never.
     #[arg(long = "storage.scrub-interval", value_name = "DURATION", default_value = "7d", value_parser = duration)]
     pub scrub_interval: Millis,
     /// Address to listen on for HTTP; may be repeated.
     #[arg(long = "web.listen-address", value_name = "ADDR", default_value = "0.0.0.0:9090", value_parser = listen_address)]
     pub listen: Vec<SocketAddr>,
-    /// URL under which the node is reached from outside.
+    /// URL under which the node is externally reachable.
     #[arg(long = "web.external-url", value_name = "URL", default_value = "")]
     pub external_url: String,
-    /// Prefix of all paths; default is the path of --web.external-url.
+    /// Prefix of all HTTP paths; defaults to the path of --web.external-url.
     #[arg(long = "web.route-prefix", value_name = "PATH")]
     pub route_prefix: Option<String>,
-    /// File with TLS, users and headers of the HTTP interface, in exporter-toolkit's format.
+    /// Web configuration file (TLS, users, headers), in exporter-toolkit's format.
     #[arg(long = "web.config.file", value_name = "FILE")]
     pub web_config: Option<PathBuf>,
-    /// Allow POST /-/reload and /-/quit.
+    /// Enable POST /-/reload and /-/quit.
     #[arg(long = "web.enable-lifecycle")]
     pub enable_lifecycle: bool,
-    /// Allow the admin API.
+    /// Enable the admin API.
     #[arg(long = "web.enable-admin-api")]
     pub enable_admin_api: bool,
     /// Origins allowed by CORS, a fully anchored regular expression; empty = none.
     #[arg(long = "web.cors.origin", value_name = "REGEX", default_value = "")]
     pub cors_origin: String,
-    /// Most HTTP connections at a time; for one more, the one without a request for longest is closed.
+    /// Maximum number of simultaneous HTTP connections; at the limit, the longest-idle connection is closed.
     #[arg(long = "web.max-connections", value_name = "N", default_value_t = 512)]
     pub max_connections: usize,
-    /// Longest time to read a request's head, and to wait for the next request of an idle connection.
+    /// Timeout for reading request headers, and for closing idle connections.
     #[arg(long = "web.read-timeout", value_name = "DURATION", default_value = "5m", value_parser = duration)]
     pub read_timeout: Millis,
-    /// Largest request of remote write or OTLP, compressed or not.
+    /// Maximum size of a remote write or OTLP request, compressed or uncompressed.
     #[arg(long = "web.max-write-request-size", value_name = "SIZE", default_value = "32MiB", value_parser = request_size)]
     pub max_write_size: Bytes,
-    /// Feature names as upstream's, separated by commas; may be repeated.
+    /// Comma-separated feature names, as in Prometheus; may be repeated.
     #[arg(long = "enable-feature", value_name = "NAMES", value_delimiter = ',')]
     pub features: Vec<String>,
-    /// Longest time of a query.
+    /// Maximum time that a query may take.
     #[arg(long = "query.timeout", value_name = "DURATION", default_value = "2m", value_parser = duration)]
     pub query_timeout: Millis,
     /// How far back an instant selector looks for a sample.
     #[arg(long = "query.lookback-delta", value_name = "DURATION", default_value = "5m", value_parser = duration)]
     pub lookback: Millis,
-    /// Most queries evaluated at a time; more wait.
+    /// Maximum number of queries executed concurrently; further queries wait.
     #[arg(long = "query.max-concurrency", value_name = "N", default_value_t = 20)]
     pub query_concurrency: usize,
-    /// Most memory that one query may use.
+    /// Maximum memory that one query may use.
     #[arg(long = "query.max-memory", value_name = "SIZE", default_value = "1GiB", value_parser = byte_size)]
     pub query_memory: Bytes,
-    /// Longest text of a query or selector.
+    /// Maximum length of a query or selector.
     #[arg(long = "query.max-length", value_name = "SIZE", default_value = "64KiB", value_parser = byte_size)]
     pub query_length: Bytes,
-    /// How deep a query may nest; a thread's stack holds no more than the default.
+    /// Maximum nesting depth of a query; the thread stack supports no more than the default.
     #[arg(long = "query.max-depth", value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u16).range(1..=200))]
     pub query_depth: u16,
-    /// How many operators a query may have; a thread's stack holds no more than the default.
+    /// Maximum number of operators in a query; the thread stack supports no more than the default.
     #[arg(long = "query.max-operators", value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub query_operators: u16,
-    /// Most samples of a remote read that is answered with samples; 0 = no limit.
+    /// Maximum number of samples in a non-streamed remote read response; 0 = no limit.
     #[arg(long = "storage.remote.read-sample-limit", value_name = "N", default_value_t = 50_000_000)]
     pub read_samples: u64,
-    /// Most remote reads at a time; more wait. 0 = no limit.
+    /// Maximum number of concurrent remote reads; further reads wait. 0 = no limit.
     #[arg(long = "storage.remote.read-concurrent-limit", value_name = "N", default_value_t = 10)]
     pub read_concurrency: usize,
-    /// Bytes that a frame of a streamed remote read aims at.
+    /// Target size of a frame in a streamed remote read response, in bytes.
     #[arg(long = "storage.remote.read-max-bytes-in-frame", value_name = "BYTES", default_value_t = 1 << 20)]
     pub read_frame_bytes: usize,
-    /// Longest time that the node may have been down for an alert to go on where it stood.
+    /// Maximum outage after which the `for` state of an alert is still restored.
     #[arg(long = "rules.alert.for-outage-tolerance", value_name = "DURATION", default_value = "1h", value_parser = duration)]
     pub rules_outage_tolerance: Millis,
-    /// Shortest `for` of an alert that goes on after a restart.
+    /// Minimum duration between an alert and its restored `for` state after a restart.
     #[arg(long = "rules.alert.for-grace-period", value_name = "DURATION", default_value = "10m", value_parser = duration)]
     pub rules_grace_period: Millis,
-    /// Shortest time before an alert is sent again.
+    /// Minimum time to wait before resending an alert.
     #[arg(long = "rules.alert.resend-delay", value_name = "DURATION", default_value = "1m", value_parser = duration)]
     pub rules_resend_delay: Millis,
-    /// Most rules that do not depend on each other evaluated at a time.
+    /// Maximum number of independent rules evaluated concurrently.
     #[arg(long = "rules.max-concurrent-evals", value_name = "N", default_value_t = 4, value_parser = at_least_one)]
     pub rules_concurrency: usize,
-    /// Alerts that wait for each alertmanager of the configuration; more push the oldest out.
+    /// Capacity of the alert queue for each configured Alertmanager; when it is full, the oldest alerts are dropped.
     #[arg(long = "alertmanager.notification-queue-capacity", value_name = "N", default_value_t = 10_000, value_parser = at_least_one)]
     pub alert_queue: usize,
-    /// Most alerts in a request to an alertmanager.
+    /// Maximum number of alerts per request to an Alertmanager.
     #[arg(long = "alertmanager.notification-batch-size", value_name = "N", default_value_t = 256, value_parser = at_least_one)]
     pub alert_batch: usize,
-    /// What this node does for its cluster: `all`, or a list of `store`, `scrape`, `rule` and `alert`; `query` is what every node
-    /// does. Without `store` it keeps no data, may come and go, and needs --cluster.join. `scrape` alone and without that is --agent.
+    /// Roles of this node: `all`, or a list of `store`, `scrape`, `rule` and `alert`; every node has `query`. Without `store` the
+    /// node keeps no data, may join and leave freely, and requires --cluster.join. `scrape` alone without --cluster.join is the
+    /// same as --agent.
     #[arg(long = "role", value_name = "ROLES", default_value = "all")]
     pub role: String,
-    /// Who the node is among others.
+    /// Node identity and cluster membership.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// The region that this cluster is: a frontend that lists it under another name is refused.
+    /// Region name of this cluster; requests from a frontend that lists it under another name are rejected.
     #[arg(long, value_name = "NAME")]
     pub region: Option<String>,
-    /// Take the tenant from the header X-Scope-OrgID.
+    /// Enable multi-tenancy: read the tenant from the X-Scope-OrgID header.
     #[arg(long = "tenancy.enabled")]
     pub tenancy: bool,
-    /// debug, info, warn or error.
+    /// Log level: debug, info, warn or error.
     #[arg(long = "log.level", value_name = "LEVEL", default_value = "info", value_parser = ["debug", "info", "warn", "error"])]
     pub log_level: String,
-    /// logfmt or json.
+    /// Log format: logfmt or json.
     #[arg(long = "log.format", value_name = "FORMAT", default_value = "logfmt", value_parser = ["logfmt", "json"])]
     pub log_format: String,
     /// The flag values that the configuration file had at startup, whether or not the command line overrides them.
@@ -219,7 +219,7 @@ fn listen_address(text: &str) -> Result<SocketAddr, String> {
     if !matches!(port, Some(Ok(_))) {
         return Err(format!("{text:?} is not an address of the form HOST:PORT"));
     }
-    let mut found = place.to_socket_addrs().map_err(|error| format!("looking up {text:?}: {error}"))?;
+    let mut found = place.to_socket_addrs().map_err(|error| format!("resolving {text:?}: {error}"))?;
     found.next().ok_or_else(|| format!("{text:?} has no address"))
 }
 

@@ -51,7 +51,8 @@ fn auth(section: &mut Section<'_>) -> Auth {
         && given.len() > 1
     {
         let (configured, all) = (given.join(" and "), WAYS.join(", "));
-        section.problem(last, format!("{configured} are configured together: at most one of {all} may be"));
+        section
+            .problem(last, format!("{configured} are configured together: at most one of {all} is allowed"));
         for key in WAYS {
             section.get(key);
         }
@@ -328,7 +329,7 @@ fn at_most_one(section: &Section<'_>, keys: &[&str]) {
 fn no_references(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
         if section.raw(key).is_some_and(|name| !name.is_empty()) {
-            section.problem(key, format!("{key}: there is no secret manager to refer to"));
+            section.problem(key, format!("{key}: secret managers are not supported"));
         }
     }
 }

@@ -75,10 +75,10 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     tenancy(&mut block, &mut found);
     block.sections("retention", "empty or null section in retention", |mut item| {
         if item.text("match").is_none() {
-            item.problem("match", "a retention rule needs a match");
+            item.problem("match", "a retention rule requires a match");
         }
         if item.duration_or("time", 0) == 0 {
-            item.problem("time", "a retention rule needs a time");
+            item.problem("time", "a retention rule requires a time");
         }
         item.finish()
     });

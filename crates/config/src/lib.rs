@@ -143,7 +143,7 @@ impl Loaded {
         let (problems, ..) = reader.finish();
         wrong.extend(problems.into_iter().map(|problem| problem.message));
         let twice = texts.keys().filter(|name| self.job_yaml.contains_key(*name));
-        wrong.extend(twice.map(|name| format!("there is another job called {name:?}")));
+        wrong.extend(twice.map(|name| format!("another job is already named {name:?}")));
         if !wrong.is_empty() {
             return Err(wrong.join("; "));
         }

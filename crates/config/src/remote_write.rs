@@ -144,7 +144,7 @@ fn metadata(item: &mut Section<'_>, settings: &mut Settings) {
 fn signer(item: &mut Section<'_>, mut http: HttpConfig) -> (Option<http_client::Sigv4>, HttpConfig, bool) {
     let given: Vec<&str> = SIGNED.into_iter().filter(|key| item.has(key)).collect();
     let refuse = |item: &Section<'_>, key: &str, why: &str| {
-        let message = format!("{}: {why}; nothing is sent to this receiver", item.path_of(key));
+        let message = format!("{}: {why}; nothing is sent to this endpoint", item.path_of(key));
         item.reader.unsupported(item.place(key), &message);
         item.not_active(key);
     };

@@ -261,7 +261,7 @@ fn external_labels(
         let (value, unset) = expand(&value, env);
         for variable in unset {
             let message = format!(
-                "external label {name:?}: the environment variable {variable:?} is not set; it stands for nothing"
+                "external label {name:?}: the environment variable {variable:?} is not set; it expands to an empty string"
             );
             given.reader.warning(given.place(name), &message);
         }

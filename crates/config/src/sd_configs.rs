@@ -117,7 +117,7 @@ fn unsupported(section: &mut Section<'_>) {
         let key = format!("{kind}_sd_configs");
         if section.has(&key) {
             section.not_active(&key);
-            let message = format!("{} is not supported: it finds no targets", section.path_of(&key));
+            let message = format!("{} is not supported: it discovers no targets", section.path_of(&key));
             section.reader.unsupported(section.place(&key), &message);
         }
         section.opaque(&key);
@@ -212,7 +212,7 @@ fn filters(item: &mut Section<'_>) -> Vec<Filter> {
 fn port(item: &mut Section<'_>, default: u16) -> u16 {
     let port = item.number_or("port", default.into());
     u16::try_from(port).unwrap_or_else(|_| {
-        item.problem("port", format!("{port} is no port"));
+        item.problem("port", format!("{port} is not a valid port"));
         default
     })
 }

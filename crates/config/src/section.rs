@@ -247,7 +247,7 @@ impl<'a> Section<'a> {
     pub(crate) fn raw(&mut self, key: &str) -> Option<String> {
         let Some(node) = self.given(key)? else { return Some(String::new()) };
         if node.text().is_none() {
-            self.reader.problem(node, format!("{} must be a text", self.path_of(key)));
+            self.reader.problem(node, format!("{} must be a string", self.path_of(key)));
         }
         node.text().map(str::to_owned)
     }
@@ -351,7 +351,7 @@ impl<'a> Section<'a> {
             _ => None,
         };
         if value.is_none() {
-            self.reader.problem(node, format!("{} must be a whole number, 0 or more", self.path_of(key)));
+            self.reader.problem(node, format!("{} must be a non-negative integer", self.path_of(key)));
         }
         value
     }
@@ -433,7 +433,7 @@ impl<'a> Section<'a> {
         for item in self.items(key) {
             match item.text() {
                 Some(text) => texts.push(text.to_owned()),
-                None => self.reader.problem(item, format!("{} must be a list of texts", self.path_of(key))),
+                None => self.reader.problem(item, format!("{} must be a list of strings", self.path_of(key))),
             }
         }
         texts

@@ -190,7 +190,7 @@ fn mistakes_have_places() {
     );
     check_problem(
         "scrape_configs:\n- job_name: a\n  sample_limit: -1\n",
-        "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a whole number, 0 or more",
+        "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a non-negative integer",
     );
     check_problem(
         "scrape_configs:\n- job_name: a\n  body_size_limit: 10Q\n",
@@ -213,7 +213,7 @@ fn mistakes_have_places() {
 #[test]
 fn authentication_is_one_of() {
     let with = |keys: &str| format!("scrape_configs:\n- job_name: a\n  {keys}\n");
-    let ways = "at most one of basic_auth, authorization, oauth2, bearer_token, bearer_token_file may be";
+    let ways = "at most one of basic_auth, authorization, oauth2, bearer_token, bearer_token_file is allowed";
     for (keys, want) in [
         (
             "bearer_token: x\n  bearer_token_file: y",
@@ -322,7 +322,7 @@ fn numbers_and_texts_are_those_of_gos_yaml() {
         let text = format!("scrape_configs:\n- job_name: a\n  sample_limit: {written}\n");
         check_problem(
             &text,
-            "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a whole number, 0 or more",
+            "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a non-negative integer",
         );
     }
     for written in ["1.10", "010", "1_000", "12e4567", ".inf", "yes", "2020-01-01", "1:30"] {
@@ -353,7 +353,8 @@ fn variables_that_are_not_set_are_told() {
     assert_eq!(
         loaded.warnings,
         [
-            "p.yml: line 4: external label \"host\": the environment variable \"HOSTNAME\" is not set; it stands for nothing"
+            "p.yml: line 4: external label \"host\": the environment variable \"HOSTNAME\" is not set; it expands to an empty \
+             string"
         ]
     );
 }
@@ -364,7 +365,10 @@ fn passwords_in_addresses_are_refused_and_not_shown() {
         format!("scrape_configs:\n- job_name: a\n{more}  static_configs: [{{targets: ['u:geheim@h:1']}}]\n")
     };
     let error = load(&with("")).unwrap_err().to_string();
-    assert!(error.contains("\"xxxxx@h:1\" has a user or password") && !error.contains("geheim"), "{error}");
+    assert!(
+        error.contains("\"xxxxx@h:1\" contains a user or password") && !error.contains("geheim"),
+        "{error}"
+    );
     let probed = with("  relabel_configs: [{target_label: __address__, replacement: 'prober:1'}]\n");
     let yaml = good(&probed.replace("u:geheim@h:1", "https://u:geheim@h/")).to_yaml().to_owned();
     assert!(yaml.contains("https://u:xxxxx@h/") && !yaml.contains("geheim"), "{yaml}");
@@ -671,7 +675,7 @@ fn who_is_told_instead_and_who_may_be_told_twice() {
     assert_eq!(extras.no_duplicate.into_iter().collect::<Vec<_>>(), ["hook"]);
     check_problem(
         "isobar: {alerting: {fallback: {pager: []}}}",
-        "1:39: \"pager\" names no receiver that is told instead",
+        "1:39: \"pager\" lists no fallback receiver",
     );
 }
 

@@ -27,12 +27,12 @@ pub async fn reload_on_change<F: Future<Output = Result<(), String>>>(
             Ok(now) => now,
             Err(error) => {
                 let file = path.display();
-                tracing::error!(%file, %error, "cannot look for changes of the configuration; the one before stays in force");
+                tracing::error!(%file, %error, "failed to check the configuration for changes; keeping the previous one");
                 continue;
             }
         };
         if known != Some(now) {
-            tracing::info!(file = %path.display(), "the configuration changed and is loaded again");
+            tracing::info!(file = %path.display(), "the configuration changed; reloading");
             // Success and failure are told where the loading is.
             let _ = reload().await;
         }

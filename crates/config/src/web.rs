@@ -60,7 +60,8 @@ fn web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings, Confi
         let interval = limit.raw_duration("interval").unwrap_or(0);
         let burst = limit.raw_number("burst").unwrap_or(0);
         if interval > 0 && burst == 0 {
-            limit.problem("burst", "rate_limit: a burst of at least 1 is needed, or no request would pass");
+            limit
+                .problem("burst", "rate_limit: burst must be at least 1, or every request would be rejected");
         }
         if interval > 0 {
             settings.rate_limit = Some((Duration::from_millis(interval.unsigned_abs()), burst));
@@ -129,7 +130,7 @@ fn pem(section: &mut Section<'_>, key: &str, file_key: &str, what: &'static str)
     let file = section.file(file_key, what);
     match (inline, file) {
         (Some(_), Some(_)) => {
-            section.problem(file_key, format!("at most one of {key} and {file_key} may be there"));
+            section.problem(file_key, format!("at most one of {key} and {file_key} may be configured"));
             String::new()
         }
         (Some(text), None) => text,
@@ -249,7 +250,7 @@ mod tests {
             ("tls_server_config: {cipher_suites: [RC4]}", "unknown cipher: RC4"),
             ("basic_auth_users: {bob: hunter2}", "user \"bob\": not a bcrypt hash"),
             ("http_server_config: {headers: {Server: x}}", "HTTP header \"Server\" can not be configured"),
-            ("rate_limit: {interval: 1s}", "a burst of at least 1"),
+            ("rate_limit: {interval: 1s}", "burst must be at least 1"),
             ("basic_auth: {}", "field basic_auth not found"),
             (
                 "isobar: {user_tenants: {bob: [a]}}",

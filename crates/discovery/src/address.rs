@@ -24,7 +24,7 @@ pub fn check_address(address: &str) -> Result<(), String> {
     }
     if address.contains('@') {
         return Err(format!(
-            "the address {shown:?} has a user or password, which everybody would see; they belong into basic_auth of the job"
+            "the address {shown:?} contains a user or password, which would be exposed; use basic_auth in the job instead"
         ));
     }
     Ok(())

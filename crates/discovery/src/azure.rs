@@ -179,7 +179,7 @@ impl Azure {
             Credentials { cloud, tenant_id, client_id, client_secret, method: *method, environment };
         let answer = http_client::auth::azure::token(&credentials, api).await?;
         if answer["access_token"].as_str().is_none_or(str::is_empty) {
-            return Err(ApiError::other("the token server gave no token"));
+            return Err(ApiError::other("the token server returned no token"));
         }
         // Some servers write it as a text.
         let lifetime = text(&answer["expires_in"]).parse::<u64>().unwrap_or(0).saturating_sub(300);

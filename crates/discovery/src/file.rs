@@ -65,7 +65,7 @@ impl FileSource {
                 Ok(found) => paths.extend(found),
                 Err(error) => {
                     self.errors.inc();
-                    tracing::warn!(%pattern, %error, "cannot list files of targets");
+                    tracing::warn!(%pattern, %error, "failed to list target files");
                     return false;
                 }
             }
@@ -87,7 +87,7 @@ impl FileSource {
                 }
                 Err(error) => {
                     self.errors.inc();
-                    tracing::error!(path = %path.display(), %error, "cannot read file of targets");
+                    tracing::error!(path = %path.display(), %error, "failed to read a target file");
                     let kept = known.map(|(_, groups)| groups.clone()).unwrap_or_default();
                     self.files.insert(path, (stamp, kept));
                 }

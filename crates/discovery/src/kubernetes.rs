@@ -183,7 +183,7 @@ impl KubernetesSource {
             let of_now = Arc::clone(&caches);
             let made = tokio::task::spawn_blocking(move || of_now.targets()).await;
             let Ok(groups) = made else {
-                tracing::error!("targets of Kubernetes could not be made");
+                tracing::error!("failed to build Kubernetes targets");
                 return;
             };
             let rest = (begin.elapsed() * REST).clamp(SETTLE.0, SETTLE.1);
@@ -213,7 +213,7 @@ impl KubernetesSource {
                 Err(error) => error,
             };
             metrics.kubernetes_failures.inc();
-            tracing::error!(%error, "cannot find the API server of Kubernetes");
+            tracing::error!(%error, "failed to find the Kubernetes API server");
             tokio::time::sleep(RETRY).await;
         }
     }

@@ -210,7 +210,7 @@ impl RefreshedSource {
         self.context.metrics.refresh_failures.get_or_create(&MechanismLabel { mechanism }).inc();
         let error = http_client::Redactor::new(self.config.kind.servers(), &self.config.http)
             .redact(&error.to_string());
-        tracing::error!(%mechanism, %error, "unable to refresh target groups; those known stay");
+        tracing::error!(%mechanism, %error, "unable to refresh target groups; keeping the known targets");
     }
 }
 

@@ -170,7 +170,7 @@ impl Annotations {
             let text = from.text()?;
             let mut place = || {
                 let at = from.varint()?;
-                u32::try_from(at).map_err(|_| from.damaged("an annotation's place beyond 32 bits"))
+                u32::try_from(at).map_err(|_| from.damaged("annotation position exceeds 32 bits"))
             };
             let span = (place()?, place()?);
             let detail = match from.u8()? {

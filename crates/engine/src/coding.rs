@@ -14,7 +14,7 @@ use crate::column::{ABSENT, is_absent};
 
 /// Bytes that are no fragment or partial.
 pub(crate) fn damaged(what: &str, at: usize) -> Failure {
-    Failure::new(Code::Invalid, format!("query bytes are damaged at offset {at}: {what}"))
+    Failure::new(Code::Invalid, format!("encoded query is corrupt at offset {at}: {what}"))
 }
 
 /// Writes bytes.
@@ -169,11 +169,11 @@ impl<'b> Reader<'b> {
 
     /// Fails when bytes are left.
     pub(crate) fn end(&self) -> Result<(), Failure> {
-        if self.left() == 0 { Ok(()) } else { Err(self.damaged("bytes follow the end")) }
+        if self.left() == 0 { Ok(()) } else { Err(self.damaged("trailing bytes")) }
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, Failure> {
-        let byte = *self.all.get(self.at).ok_or_else(|| self.damaged("cut short"))?;
+        let byte = *self.all.get(self.at).ok_or_else(|| self.damaged("truncated"))?;
         self.at += 1;
         Ok(byte)
     }
@@ -196,7 +196,7 @@ impl<'b> Reader<'b> {
     pub(crate) fn varint(&mut self) -> Result<u64, Failure> {
         let (value, len) = varint::read(&self.all[self.at..]).map_err(|error| {
             self.damaged(match error {
-                VarintError::Cut => "cut short",
+                VarintError::Cut => "truncated",
                 VarintError::Long => "an integer of more than 64 bits",
             })
         })?;
@@ -216,7 +216,7 @@ impl<'b> Reader<'b> {
     }
 
     fn take(&mut self, len: usize) -> Result<&'b [u8], Failure> {
-        let bytes = self.all[self.at..].get(..len).ok_or_else(|| self.damaged("cut short"))?;
+        let bytes = self.all[self.at..].get(..len).ok_or_else(|| self.damaged("truncated"))?;
         self.at += len;
         Ok(bytes)
     }
@@ -245,7 +245,7 @@ impl<'b> Reader<'b> {
         let head = previous
             .as_bytes()
             .get(..shared)
-            .ok_or_else(|| self.damaged("labels share more than there is"))?;
+            .ok_or_else(|| self.damaged("shared label prefix is too long"))?;
         let rest = self.blob()?;
         let bytes = [head, rest].concat();
         Labels::from_canonical(&bytes).map_err(|e| self.damaged(&e.to_string()))
@@ -259,7 +259,7 @@ impl<'b> Reader<'b> {
             let head = self.varint()?;
             let len = usize::try_from(head >> 2).unwrap_or(usize::MAX);
             if len == 0 || len > count - values.len() {
-                return Err(self.damaged("a run of floats with an impossible length"));
+                return Err(self.damaged("a run of floats with an invalid length"));
             }
             match head & 3 {
                 0 => values.resize(values.len() + len, ABSENT),

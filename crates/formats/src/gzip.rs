@@ -13,7 +13,7 @@ const PIECE: usize = 64 << 10;
 /// there are more than `limit` (0 = none), and at once when the trailer says so; never holds more than `limit` and one
 /// piece of 64 KiB.
 pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
-    let no_memory = |_| DecodeError::Gzip("no memory for the body".into());
+    let no_memory = |_| DecodeError::Gzip("out of memory for the body".into());
     let declared = declared_length(body).map_or(0, |length| length as usize);
     crate::check_limit("decompressed body in bytes", declared, limit)?;
     let mut decoder = MultiGzDecoder::new(body);

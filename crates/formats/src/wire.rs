@@ -93,13 +93,13 @@ impl<'a> Wire<'a> {
                 return Ok(value);
             }
         }
-        Err(self.error(if bytes.len() < 10 { "value cut short" } else { "varint of more than 10 bytes" }))
+        Err(self.error(if bytes.len() < 10 { "truncated value" } else { "varint of more than 10 bytes" }))
     }
 
     #[inline]
     pub(crate) fn fixed64(&mut self) -> Result<u64, DecodeError> {
         let bytes = self.buf[..self.end].get(self.at..self.at + 8).and_then(|b| <[u8; 8]>::try_from(b).ok());
-        let bytes = bytes.ok_or_else(|| self.error("value cut short"))?;
+        let bytes = bytes.ok_or_else(|| self.error("truncated value"))?;
         self.at += 8;
         Ok(u64::from_le_bytes(bytes))
     }
@@ -148,7 +148,7 @@ impl<'a> Wire<'a> {
             }
             Kind::Fixed32 => {
                 if self.end - self.at < 4 {
-                    return Err(self.error("value cut short"));
+                    return Err(self.error("truncated value"));
                 }
                 self.at += 4;
             }
@@ -215,7 +215,7 @@ impl<'a> Wire<'a> {
             Kind::Bytes => {
                 let range = self.bytes()?;
                 if range.len() % 8 != 0 {
-                    return Err(self.error("packed doubles cut short"));
+                    return Err(self.error("truncated packed doubles"));
                 }
                 check_limit(what, out.len() + range.len() / 8, limit)?;
                 let values = self.buf[range].chunks_exact(8);
@@ -348,7 +348,7 @@ mod tests {
         check(&[0x0b], "unknown wire type in message at offset 1");
         check(&[0x02, 0], "field number 0 in message at offset 1");
         check(&[0xff; 11], "varint of more than 10 bytes in message at offset 0");
-        check(&[0x09, 1], "value cut short in message at offset 1");
-        check(&[0x0d, 1], "value cut short in message at offset 1");
+        check(&[0x09, 1], "truncated value in message at offset 1");
+        check(&[0x0d, 1], "truncated value in message at offset 1");
     }
 }

@@ -169,7 +169,11 @@ impl Time {
     /// `text` read by a layout, in UTC unless it says otherwise (`time.ParseInLocation`).
     pub fn parse(layout: &str, text: &str) -> Result<Self, String> {
         Parser::default().run(layout, text).ok_or_else(|| {
-            format!("parsing time {} as {}: it does not fit", crate::quote(text), crate::quote(layout))
+            format!(
+                "parsing time {} as {}: the value does not match the layout",
+                crate::quote(text),
+                crate::quote(layout)
+            )
         })
     }
 }

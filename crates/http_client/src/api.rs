@@ -216,7 +216,7 @@ impl Api {
         let failed = |reason: String| ApiError::Failed { url: url.redacted(), reason };
         let (head, mut incoming) = response.into_parts();
         let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
-        let too_large = || failed(format!("the answer is larger than {limit} bytes"));
+        let too_large = || failed(format!("the response is larger than {limit} bytes"));
         let whole = async {
             let mut body = Vec::new();
             while let Some(frame) = incoming.frame().await {
@@ -243,7 +243,7 @@ impl Api {
     }
 
     fn late(&self, url: &Url) -> ApiError {
-        ApiError::Failed { url: url.redacted(), reason: format!("no answer within {:?}", self.timeout) }
+        ApiError::Failed { url: url.redacted(), reason: format!("no response within {:?}", self.timeout) }
     }
 }
 
@@ -251,7 +251,7 @@ impl Api {
 pub fn parse<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body).map_err(|error| {
         let url = crate::redact::redact_urls(url).into_owned();
-        ApiError::Failed { url, reason: format!("unexpected answer: {error}") }
+        ApiError::Failed { url, reason: format!("unexpected response: {error}") }
     })
 }
 
@@ -335,8 +335,8 @@ mod tests {
         };
         let long = Duration::from_secs(60);
         assert!(error("/endless", long).await.contains("larger than"));
-        assert!(error("/stuck", Duration::from_millis(50)).await.contains("no answer within 50ms"));
-        assert!(error("/html", long).await.contains("unexpected answer: expected value"));
+        assert!(error("/stuck", Duration::from_millis(50)).await.contains("no response within 50ms"));
+        assert!(error("/html", long).await.contains("unexpected response: expected value"));
     }
 
     #[test]

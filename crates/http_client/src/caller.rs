@@ -122,7 +122,7 @@ impl Caller {
             {
                 connected.poison();
             }
-            error(&url, format!("no answer within {timeout:?}"))
+            error(&url, format!("no response within {timeout:?}"))
         };
         let deadline = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
         let ask = Ask { method, url: &url, headers: &headers, body, connection: Some(&carrier) };

@@ -252,7 +252,7 @@ async fn tunnel(
         // Byte by byte: what follows the head belongs to the tunnel.
         answer.push(io.read_u8().await?);
         if answer.len() > MAX_CONNECT_ANSWER {
-            return Err("the proxy's answer to CONNECT is too long".into());
+            return Err("the proxy's response to CONNECT is too long".into());
         }
     }
     let head = String::from_utf8_lossy(&answer);
@@ -260,7 +260,8 @@ async fn tunnel(
     match status.split(' ').nth(1) {
         Some(code) if code.starts_with('2') => Ok(()),
         _ => {
-            Err(format!("proxy refused to connect: {}", status.chars().take(200).collect::<String>()).into())
+            Err(format!("proxy rejected the connection: {}", status.chars().take(200).collect::<String>())
+                .into())
         }
     }
 }

@@ -22,8 +22,10 @@ pub(crate) async fn connect(
     match (chosen, user) {
         ([VERSION, 0], _) => {}
         ([VERSION, 2], Some(user)) => log_in(io, user).await?,
-        ([VERSION, _], _) => return Err("the SOCKS proxy wants another way to log in".into()),
-        _ => return Err("the proxy does not speak SOCKS 5".into()),
+        ([VERSION, _], _) => {
+            return Err("the SOCKS proxy requires an unsupported authentication method".into());
+        }
+        _ => return Err("the proxy does not support SOCKS 5".into()),
     }
     let host = url.host();
     let mut request = vec![VERSION, 1, 0];
@@ -65,7 +67,7 @@ async fn log_in(io: &mut (impl AsyncRead + AsyncWrite + Unpin), user: &str) -> R
     io.write_all(&request).await?;
     let mut answer = [0; 2];
     io.read_exact(&mut answer).await?;
-    if answer[1] == 0 { Ok(()) } else { Err("the SOCKS proxy refuses the user or the password".into()) }
+    if answer[1] == 0 { Ok(()) } else { Err("the SOCKS proxy rejected the user or the password".into()) }
 }
 
 fn push_text(request: &mut Vec<u8>, text: &str) -> Result<(), BoxError> {

@@ -140,9 +140,7 @@ fn versions(config: &TlsConfig) -> Result<Vec<&'static SupportedProtocolVersion>
     let allowed: Vec<_> =
         spoken.into_iter().filter(|(v, _)| (min..=max).contains(v)).map(|(_, v)| v).collect();
     if allowed.is_empty() {
-        return Err(ClientError::Tls(
-            "no TLS version of 1.2 and 1.3 lies between min_version and max_version".into(),
-        ));
+        return Err(ClientError::Tls("min_version and max_version allow neither TLS 1.2 nor 1.3".into()));
     }
     Ok(allowed)
 }

@@ -130,8 +130,8 @@ fn reason(error: &legacy::Error) -> String {
         Some(rustls::Error::AlertReceived(
             AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
         )) => {
-            "the server may want a client certificate, or offer only cipher suites that are not supported: TLS 1.2 is spoken \
-             with ECDHE and AES-GCM or ChaCha20-Poly1305, not with CBC or RSA key exchange"
+            "the server may require a client certificate, or offer only cipher suites that are not supported: TLS 1.2 is \
+             supported with ECDHE and AES-GCM or ChaCha20-Poly1305, not with CBC or RSA key exchange"
         }
         Some(
             rustls::Error::AlertReceived(AlertDescription::ProtocolVersion)
@@ -139,7 +139,7 @@ fn reason(error: &legacy::Error) -> String {
                 PeerIncompatible::ServerDoesNotSupportTls12Or13
                 | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
             ),
-        ) => "TLS 1.2 and 1.3 are spoken, within min_version and max_version of tls_config",
+        ) => "TLS 1.2 and 1.3 are supported, within min_version and max_version of tls_config",
         _ => return text,
     };
     format!("{text} ({hint})")

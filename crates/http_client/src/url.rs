@@ -103,7 +103,7 @@ impl Url {
             let folder = &path[..path.rfind('/').map_or(0, |at| at + 1)];
             format!("{}{folder}{location}", &base[..root_end])
         };
-        Self::parse(&text).map_err(|reason| format!("redirect refused: {reason}"))
+        Self::parse(&text).map_err(|reason| format!("redirect rejected: {reason}"))
     }
 
     /// Whether credentials meant for `origin` may be sent here: the same host or one below it, and not from TLS to

@@ -98,10 +98,10 @@ pub(crate) fn problem(histogram: &Histogram) -> Option<&'static str> {
         let in_buckets = sum + histogram.zero_count;
         if histogram.sum.is_nan() {
             if in_buckets > histogram.count {
-                return Some("counts less than its buckets");
+                return Some("has a count below the sum of its buckets");
             }
         } else if in_buckets != histogram.count {
-            return Some("counts other than its buckets");
+            return Some("has a count that differs from the sum of its buckets");
         }
     }
     None
@@ -114,10 +114,10 @@ fn custom_problem(histogram: &Histogram) -> Option<&'static str> {
         return Some("has custom boundaries that do not ascend");
     }
     if !histogram.negative_spans.is_empty() || !histogram.negative_buckets.is_empty() {
-        return Some("has negative buckets beside custom boundaries");
+        return Some("has both negative buckets and custom boundaries");
     }
     if histogram.zero_count != 0.0 || histogram.zero_threshold != 0.0 {
-        return Some("has a zero bucket beside custom boundaries");
+        return Some("has both a zero bucket and custom boundaries");
     }
     let reach: i64 =
         histogram.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length)).sum();
@@ -125,14 +125,14 @@ fn custom_problem(histogram: &Histogram) -> Option<&'static str> {
         return Some("has more buckets than custom boundaries");
     }
     if histogram.positive_spans.first().is_some_and(|span| span.offset < 0) {
-        return Some("has a span that goes back");
+        return Some("has a span with a negative offset");
     }
     None
 }
 
 fn span_problem(spans: &[Span], n_buckets: usize) -> Option<&'static str> {
     if spans.iter().skip(1).any(|span| span.offset < 0) {
-        return Some("has a span that goes back");
+        return Some("has a span with a negative offset");
     }
     let mut index = 0i64;
     let mut length = 0u64;
@@ -144,7 +144,7 @@ fn span_problem(spans: &[Span], n_buckets: usize) -> Option<&'static str> {
         }
     }
     if length != n_buckets as u64 {
-        return Some("has spans that do not fit its buckets");
+        return Some("has spans that do not match its buckets");
     }
     None
 }
@@ -191,14 +191,14 @@ mod tests {
         check(base(), |h| h.schema = 9, "fine");
         check(base(), |h| h.schema = 53, "has an unknown schema");
         check(base(), |h| h.schema = -5, "has an unknown schema");
-        check(base(), |h| h.count = 8.0, "counts other than its buckets");
+        check(base(), |h| h.count = 8.0, "has a count that differs from the sum of its buckets");
         check(base(), |h| (h.count, h.sum) = (8.0, f64::NAN), "fine");
-        check(base(), |h| (h.count, h.sum) = (6.0, f64::NAN), "counts less than its buckets");
+        check(base(), |h| (h.count, h.sum) = (6.0, f64::NAN), "has a count below the sum of its buckets");
         check(base(), |h| (h.count, h.integer) = (8.5, false), "fine");
         check(base(), |h| h.positive_buckets[0] = -1.0, "has a bucket with a negative count");
-        check(base(), |h| h.positive_spans[1].offset = -1, "has a span that goes back");
+        check(base(), |h| h.positive_spans[1].offset = -1, "has a span with a negative offset");
         check(base(), |h| h.positive_spans[1].length = 1 << 31, "has a bucket index out of range");
-        check(base(), |h| h.negative_spans[0].length = 2, "has spans that do not fit its buckets");
+        check(base(), |h| h.negative_spans[0].length = 2, "has spans that do not match its buckets");
         check(base(), |h| h.zero_count = -1.0, "has a negative count");
         check(base(), |h| h.zero_threshold = f64::NAN, "has a negative zero threshold");
         check(
@@ -250,8 +250,12 @@ mod tests {
             |h| h.custom_values = Some([f64::INFINITY].into()),
             "has custom boundaries that do not ascend",
         );
-        check(custom(), |h| h.zero_count = 1.0, "has a zero bucket beside custom boundaries");
-        check(custom(), |h| h.negative_buckets = vec![1.0], "has negative buckets beside custom boundaries");
-        check(custom(), |h| h.positive_spans[0].offset = -1, "has a span that goes back");
+        check(custom(), |h| h.zero_count = 1.0, "has both a zero bucket and custom boundaries");
+        check(
+            custom(),
+            |h| h.negative_buckets = vec![1.0],
+            "has both negative buckets and custom boundaries",
+        );
+        check(custom(), |h| h.positive_spans[0].offset = -1, "has a span with a negative offset");
     }
 }

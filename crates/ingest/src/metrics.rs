@@ -96,10 +96,10 @@ impl Metrics {
         registry.register("isobar_ingest_cache_entries", "Entries of the router's cache", entries.clone());
         registry.register(
             "isobar_ingest_cache_evictions",
-            "Entries of the router's cache that made room for others",
+            "Entries evicted from the router's cache",
             evictions.clone(),
         );
-        registry.register("isobar_ingest_retries", "Parts of writes sent again", retries.clone());
+        registry.register("isobar_ingest_retries", "Write parts that were retried", retries.clone());
         let kind = |kind| samples.get_or_create(&KindLabels { kind }).clone();
         let write = |result| writes.get_or_create(&ResultLabels { result }).clone();
         let lookup = |result| lookups.get_or_create(&ResultLabels { result }).clone();

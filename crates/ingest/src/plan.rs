@@ -130,9 +130,8 @@ impl Ingest {
 pub(crate) fn labels_again(batch: &WriteBatch, rules: &Rules, index: u32) -> Result<Labels, Failure> {
     let series = batch.series.get(index as usize);
     let bytes = series.map(|series| batch.label_bytes(series)).unwrap_or_default();
-    validate::labels(&bytes, batch.decode_labels, &rules.limits, &mut LabelsBuilder::new()).map_err(
-        |rejection| Failure::internal(format!("a series of the cache is not valid: {}", rejection.text)),
-    )
+    validate::labels(&bytes, batch.decode_labels, &rules.limits, &mut LabelsBuilder::new())
+        .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
 }
 
 /// A series with its samples, to be routed.

@@ -62,18 +62,18 @@ impl Outcome {
                     )
                 }
                 RejectReason::TooFarAhead => {
-                    format!("is too far ahead of now, the newest accepted is {}", part.batch.max_timestamp)
+                    format!("is too far in the future, the newest accepted is {}", part.batch.max_timestamp)
                 }
                 RejectReason::DuplicateTimestamp => {
-                    "has another value than the one stored at that time".into()
+                    "has a different value than the one stored at that time".into()
                 }
                 RejectReason::OutOfOrder => {
                     "is out of order, and outside storage.tsdb.out_of_order_time_window".into()
                 }
-                RejectReason::SeriesLimit => "is of a series over the limit of series".into(),
+                RejectReason::SeriesLimit => "belongs to a series over the series limit".into(),
                 RejectReason::Fenced => "comes from a scraper that no longer owns its target".into(),
                 RejectReason::OutOfOrderExemplar => "is older than the newest one of the series".into(),
-                RejectReason::ExemplarWithoutSeries => "has no sample or histogram beside it".into(),
+                RejectReason::ExemplarWithoutSeries => "has no accompanying sample or histogram".into(),
                 other => format!("was rejected: {}", other.as_str()),
             };
             let what = match reason {

@@ -80,7 +80,7 @@ impl Ingest {
         let mut committed = Vec::new();
         let mut pause = FIRST_PAUSE;
         let mut held = None;
-        let mut last = "it has not answered".to_owned();
+        let mut last = "it has not responded".to_owned();
         while let Some(part) = work.pop() {
             let answer = timeout_at(deadline, self.writer.write(part.shard, Arc::clone(&part.batch))).await;
             let late = |_| out_of_patience(part.shard, patience(batch, rules), &last);
@@ -120,12 +120,13 @@ impl Ingest {
                         work.extend(self.replan(batch, rules, &part)?);
                         continue;
                     }
-                    let reason = format!("its shard map is of epoch {epoch}, ours of {}", part.batch.epoch);
+                    let reason =
+                        format!("its shard map has epoch {epoch}, this node's has {}", part.batch.epoch);
                     (reason, Cause::WrongOwner)
                 }
                 // The writer has looked for the leader and not found it: an election is under way.
                 Err(ShardWriteError::NotLeader { .. }) => {
-                    ("its leader is not known just now".to_owned(), Cause::Unavailable)
+                    ("its leader is currently unknown".to_owned(), Cause::Unavailable)
                 }
                 Err(ShardWriteError::Failed(failure)) => {
                     // What is wrong with samples is in a report. This is between nodes, and must not make the sender drop them.
@@ -149,7 +150,7 @@ impl Ingest {
                 if held.is_none() {
                     return Err(Failure::unavailable(
                         format!(
-                            "shard {}: {wait_for}; what waits to be tried again takes all of the {} bytes there are for it",
+                            "shard {}: {wait_for}; the retry buffer of {} bytes is full",
                             part.shard, rules.limits.retry_bytes
                         ),
                         RETRY_AFTER,
@@ -205,9 +206,7 @@ fn patience(batch: &WriteBatch, rules: &Rules) -> Duration {
 fn out_of_patience(shard: ShardId, patience: Duration, reason: &str) -> Failure {
     let patience = patience.as_secs_f64();
     Failure::unavailable(
-        format!(
-            "shard {shard} has not committed within {patience} s, the longest that this write waits: {reason}"
-        ),
+        format!("shard {shard} has not committed within the write timeout of {patience} s: {reason}"),
         RETRY_AFTER,
     )
 }
@@ -227,7 +226,7 @@ fn with_labels(batch: &WriteBatch, rules: &Rules, part: Part) -> Result<Part, Fa
         });
     }
     if !changed {
-        let message = format!("shard {} does not know refs that it was not given", part.shard);
+        let message = format!("shard {} reported unknown refs that were not in the request", part.shard);
         return Err(Failure::internal(message));
     }
     let batch = ShardBatch { series, incarnation: 0, known_check: 0, ..ShardBatch::clone(old) };

@@ -331,10 +331,7 @@ async fn patience_ends() {
     world.fail(3, std::iter::repeat_n(Fault::Failed(again), 1_000));
     let start = tokio::time::Instant::now();
     let failure = world.write(targets_batch(40, NOW)).await.unwrap_err();
-    assert_eq!(
-        failure.message,
-        "shard 3 has not committed within 2 s, the longest that this write waits: no leader"
-    );
+    assert_eq!(failure.message, "shard 3 has not committed within the write timeout of 2 s: no leader");
     assert_eq!((failure.code, failure.retry_after), (Code::Unavailable, Some(Duration::from_secs(1))));
     assert!(start.elapsed() <= limits.patience);
 
@@ -343,7 +340,7 @@ async fn patience_ends() {
     let failure = world.write(targets_batch(40, NOW)).await.unwrap_err();
     assert_eq!(
         failure.message,
-        "shard 1 has not committed within 2 s, the longest that this write waits: it has not answered"
+        "shard 1 has not committed within the write timeout of 2 s: it has not responded"
     );
 
     // What it said before it fell silent is told.
@@ -351,7 +348,7 @@ async fn patience_ends() {
     let again = Failure::unavailable("its node refuses connections", Duration::from_millis(500));
     world.fail(1, [Fault::Failed(again), Fault::Hang]);
     let failure = world.write(targets_batch(40, NOW)).await.unwrap_err();
-    assert!(failure.message.ends_with("waits: its node refuses connections"), "{failure}");
+    assert!(failure.message.ends_with(" s: its node refuses connections"), "{failure}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -374,10 +371,7 @@ async fn retries_have_bounded_memory() {
     let world = World::new(limits);
     world.fail(3, [Fault::StoredButFailed]);
     let failure = world.write(targets_batch(40, NOW)).await.unwrap_err();
-    assert_eq!(
-        failure.message,
-        "shard 3: lost its leader; what waits to be tried again takes all of the 100 bytes there are for it"
-    );
+    assert_eq!(failure.message, "shard 3: lost its leader; the retry buffer of 100 bytes is full");
     assert_eq!(world.ingest.retries.held(), 0);
 }
 
@@ -440,7 +434,7 @@ async fn a_map_that_comes_late_is_waited_for() {
     let world = World::with_map(ShardMap::initial(4), Limits::default(), false);
     *world.shards.map.lock() = grown_map(2);
     let failure = world.write(targets_batch(1, NOW)).await.unwrap_err();
-    assert!(failure.message.ends_with("its shard map is of epoch 2, ours of 1"), "{failure}");
+    assert!(failure.message.ends_with("its shard map has epoch 2, this node's has 1"), "{failure}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -484,7 +478,7 @@ async fn invalid_series_cost_only_themselves() {
             r#"series m{a="1", b="2", c="3"} has 4 labels, the limit is 3"#,
             r#"series {a="1"} has no metric name"#,
             r#"series without a metric name: labels are not sorted at label name "a""#,
-            r#"sample at 1700000000000 of up{instance="a:80", job="j"} has another value than the one stored at that time"#,
+            r#"sample at 1700000000000 of up{instance="a:80", job="j"} has a different value than the one stored at that time"#,
             r#"sample at 1699996000000 of up{instance="a:80", job="j"} is older than the retention floor 1699996400000 (2023-11-14T21:13:20Z), which follows from the cluster's settings "retention" and "retention-size""#,
         ]
     );

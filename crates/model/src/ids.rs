@@ -18,7 +18,9 @@ impl TenantId {
             return Err(format!("tenant id must have 1 to {} bytes, has {}", Self::MAX_LEN, name.len()));
         }
         if name == "." || name == ".." || !name.bytes().all(ok) {
-            return Err("tenant id may hold only letters, digits and _.*'()!- and not be . or ..".into());
+            return Err(
+                "tenant id may contain only letters, digits and _.*'()!- and must not be . or ..".into()
+            );
         }
         Ok(Self(name.into()))
     }

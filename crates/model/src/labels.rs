@@ -23,7 +23,7 @@ pub const UNIT_LABEL: &str = "__unit__";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
     /// The bytes end inside a pair or hold an impossible length.
-    #[error("label bytes are cut short at offset {0}")]
+    #[error("label bytes are truncated at offset {0}")]
     Truncated(usize),
     /// A name or value is not UTF-8.
     #[error("label bytes are not valid UTF-8 at offset {0}")]

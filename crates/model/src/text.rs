@@ -14,7 +14,7 @@ pub enum TextError {
         byte: u8,
     },
     /// Pairs of bytes that are no text.
-    #[error("line {line} is not UTF-16, though the file begins as such: save the file as UTF-8")]
+    #[error("line {line} is not valid UTF-16 despite the byte-order mark: save the file as UTF-8")]
     NotUtf16 {
         /// From 1.
         line: usize,
@@ -162,7 +162,7 @@ mod tests {
             "line 2 is not UTF-8 (byte 0xFC): save the file as UTF-8"
         );
         assert!(problem(b"a\0:\0").contains("may be UTF-16 without a byte-order mark"));
-        assert!(problem(b"\xff\xfea\0\n\0b").starts_with("line 2 is not UTF-16"));
+        assert!(problem(b"\xff\xfea\0\n\0b").starts_with("line 2 is not valid UTF-16"));
         assert_eq!(decode(b"").unwrap(), "");
     }
 }

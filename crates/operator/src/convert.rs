@@ -53,7 +53,7 @@ impl Converter<'_> {
         let name =
             OTHER_NAMES.iter().find(|(known, _)| *known == name).map_or(name, |(_, other)| (*other).into());
         if !self.files && (name.ends_with("_file") || name == "files") && !value.is_null() {
-            return Err(format!("{key} names a file of the node, which allow_files: false forbids"));
+            return Err(format!("{key} refers to a file on the node, which allow_files: false forbids"));
         }
         let value = match value {
             Value::String(text) if SMALL.contains(&name.as_str()) => Value::String(text.to_lowercase()),

@@ -226,7 +226,7 @@ fn begin(
 ) -> Result<Job, String> {
     if let Some(class) = text(&object.spec["scrapeClass"]) {
         return Err(format!(
-            "scrapeClass {class:?} is not known: scrape classes are part of Prometheus objects, which are not read"
+            "unknown scrapeClass {class:?}: scrape classes are part of Prometheus objects, which are not read"
         ));
     }
     let at = at.map_or(String::new(), |at| format!("/{at}"));

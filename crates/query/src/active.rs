@@ -93,7 +93,7 @@ impl SlotFile {
         let length = text.len().min(SLOT);
         bytes[..length].copy_from_slice(&text[..length]);
         if let Err(error) = self.file.write_all_at(&bytes, (slot * SLOT) as u64) {
-            tracing::debug!(%error, "cannot note a query in the file of active queries");
+            tracing::debug!(%error, "failed to record a query in the active query file");
         }
     }
 }
@@ -127,7 +127,7 @@ impl ActiveTable {
                 table
             }
             Err(error) => {
-                tracing::warn!(file = %path.display(), %error, "active queries are not noted in their file");
+                tracing::warn!(file = %path.display(), %error, "active queries are not recorded in the active query file");
                 Self::default()
             }
         }

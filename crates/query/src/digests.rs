@@ -90,7 +90,7 @@ impl Digests {
             if !std::mem::replace(&mut failed, outcome.is_err())
                 && let Err(error) = &outcome
             {
-                tracing::warn!(%tenant, %error, "a region gives no digest: every question will go there");
+                tracing::warn!(%tenant, %error, "region returned no digest; all queries will be sent to it");
             }
             last = outcome.ok().map(Arc::new).or(last);
             {
@@ -123,7 +123,7 @@ impl Digests {
         };
         let answer = self.transport.ask(tenant, lookup.encode()?, &Warnings::default()).await?;
         let LookupResponse::Digest(changes) = LookupResponse::decode(&answer)? else {
-            return Err(Failure::internal("the answer is no digest"));
+            return Err(Failure::internal("the response is not a digest"));
         };
         digest.apply(changes);
         Ok(Learned { digest, as_of, after })

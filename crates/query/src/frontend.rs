@@ -222,7 +222,7 @@ impl Frontend {
     ) -> Result<Outcome, QueryError> {
         if step_ms <= 0 || end_ms < start_ms {
             return Err(QueryError::Invalid(
-                "a range query needs a positive step and an end after its start".into(),
+                "a range query requires a positive step and an end after its start".into(),
             ));
         }
         if (i128::from(end_ms) - i128::from(start_ms)) / i128::from(step_ms)
@@ -251,7 +251,7 @@ impl Frontend {
     ) -> Result<serde_json::Value, QueryError> {
         if step_ms <= 0 || end_ms < start_ms {
             return Err(QueryError::Invalid(
-                "a step must be positive, and an end not before its start".into(),
+                "the step must be positive, and the end must not be before the start".into(),
             ));
         }
         let grid = StepGrid::range(start_ms, end_ms, step_ms);

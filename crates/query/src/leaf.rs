@@ -117,7 +117,7 @@ impl Pool {
             payload.downcast_ref::<&str>().copied().or(payload.downcast_ref::<String>().map(String::as_str));
         let message = text.unwrap_or("panic without a message");
         self.metrics.panics.inc();
-        tracing::error!(%message, "query ended in a panic");
+        tracing::error!(%message, "panic in a query");
         QueryError::Internal(format!("unexpected error: {message}"))
     }
 }

@@ -82,7 +82,7 @@ impl QueryLog {
             }
             Err(TrySendError::Disconnected(_)) => {
                 metrics.log_failures.inc();
-                tracing::debug!(file = %open.path.display(), "the query log's writer has ended");
+                tracing::debug!(file = %open.path.display(), "the query log writer has stopped");
             }
         }
     }
@@ -101,7 +101,7 @@ fn start(path: &Path, metrics: &Metrics) -> io::Result<Open> {
                 Err(error) => {
                     failures.inc();
                     if !broken {
-                        tracing::error!(file = %shown.display(), %error, "cannot write the query log");
+                        tracing::error!(file = %shown.display(), %error, "failed to write the query log");
                     }
                     broken = true;
                 }

@@ -126,11 +126,11 @@ impl LookupResponse {
                     .collect(),
             ),
         };
-        serde_json::to_vec(&json).map_err(|e| Failure::internal(format!("encoding a lookup's answer: {e}")))
+        serde_json::to_vec(&json).map_err(|e| Failure::internal(format!("encoding a lookup response: {e}")))
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let invalid = |e: String| Failure::new(Code::Invalid, format!("a lookup's answer is damaged: {e}"));
+        let invalid = |e: String| Failure::new(Code::Invalid, format!("corrupt lookup response: {e}"));
         let json: ResponseJson = serde_json::from_slice(bytes).map_err(|e| invalid(e.to_string()))?;
         Ok(match json {
             ResponseJson::Series(series) => Self::Series(
@@ -235,7 +235,7 @@ impl Lookup {
 
     /// The lookup of `bytes`, without their first one.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let invalid = |e: String| Failure::new(Code::Invalid, format!("a lookup is damaged: {e}"));
+        let invalid = |e: String| Failure::new(Code::Invalid, format!("corrupt lookup request: {e}"));
         let json: LookupJson = serde_json::from_slice(bytes).map_err(|e| invalid(e.to_string()))?;
         let matcher = |(name, op, value): (String, String, String)| {
             use model::MatchOp::{Equal, NotEqual, NotRegex, Regex};

@@ -55,28 +55,28 @@ impl Metrics {
         concurrent_max.set(i64::try_from(max_concurrency).unwrap_or(i64::MAX));
         registry.register(
             "isobar_query_duration_seconds",
-            "Time of queries and label calls, waiting included",
+            "Duration of queries and label requests, including queue time",
             metrics.duration.clone(),
         );
         registry.register(
             "isobar_query_queue_seconds",
-            "Time that queries waited for a place",
+            "Time that queries waited in the queue",
             metrics.queue.clone(),
         );
         registry.register(
             "isobar_query_failures",
-            "Failed queries and label calls",
+            "Failed queries and label requests",
             metrics.failures.clone(),
         );
-        registry.register("isobar_query_waiting", "Queries that wait for a place", metrics.waiting.clone());
+        registry.register("isobar_query_waiting", "Queries waiting in the queue", metrics.waiting.clone());
         registry.register(
             "isobar_query_panics",
-            "Queries that ended in a defect of ours",
+            "Queries that failed with an internal error",
             metrics.panics.clone(),
         );
         registry.register(
             "isobar_query_snapshot_retries",
-            "Snapshots of shards that were asked for again",
+            "Shard snapshot requests that were retried",
             metrics.snapshot_retries.clone(),
         );
         // Released names of mechanisms that no longer exist.
@@ -86,7 +86,7 @@ impl Metrics {
         registry.register("isobar_query_paused_seconds", deprecated, <Counter>::default());
         registry.register(
             "isobar_query_throttled_seconds",
-            "Time for which long queries were held back, to keep the process below its CPU limit",
+            "Time for which long queries were throttled to keep the process below its CPU limit",
             crate::throttle::waited_seconds(),
         );
         registry.register(
@@ -101,12 +101,12 @@ impl Metrics {
         );
         registry.register(
             "prometheus_engine_queries",
-            "Queries that are evaluated or wait",
+            "Queries being executed or waiting",
             metrics.running.clone(),
         );
         registry.register(
             "prometheus_engine_queries_concurrent_max",
-            "Most queries that are evaluated at a time",
+            "Maximum number of concurrent queries",
             concurrent_max,
         );
         metrics

@@ -108,7 +108,7 @@ impl Frontend {
     ) -> Result<(Vec<Group>, FanOut<'f>), QueryError> {
         let reader = self.reader();
         if reader.overlapping(TimeRange::ALL) {
-            let why = "the shards of this region have been cut anew, and it cannot answer for all of them as one yet";
+            let why = "this region was resharded and cannot yet serve a query across all its shards";
             return Err(Failure::new(model::Code::Unimplemented, why).into());
         }
         let fan =

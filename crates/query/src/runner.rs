@@ -84,7 +84,7 @@ impl Leaf {
         }
         Err(Failure::new(
             Code::WrongOwner,
-            format!("the query was placed by shard map {asked}, this node has shard map {own}"),
+            format!("the query was planned with shard map {asked}, this node has shard map {own}"),
         ))
     }
 

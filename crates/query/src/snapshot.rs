@@ -37,7 +37,7 @@ pub(crate) async fn once(
             Ok(Err(failure)) => {
                 Err(Failure { message: format!("shard {shard}: {}", failure.message), ..failure })
             }
-            Err(_) => Err(Failure::new(Code::Unavailable, format!("shard {shard}: no answer in time"))),
+            Err(_) => Err(Failure::new(Code::Unavailable, format!("shard {shard}: no response in time"))),
         };
     try_join_all(shards.iter().map(|shard| one(*shard))).await
 }
@@ -61,7 +61,7 @@ async fn one(
             Ok(Ok(source)) => return Ok(source),
             Ok(Err(failure)) => failure,
             Err(_) => {
-                let last = last.unwrap_or_else(|| "no answer in time".to_owned());
+                let last = last.unwrap_or_else(|| "no response in time".to_owned());
                 return Err(missing(reader, &[shard], &last));
             }
         };

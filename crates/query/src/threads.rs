@@ -209,7 +209,7 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
     let runtime = Handle::try_current().ok();
     let help = &|_core: Core<'_>, busy: usize| {
         if let Err(error) = leave_cpu(busy) {
-            tracing::debug!(%error, "a helper stays on the processor of its query");
+            tracing::debug!(%error, "failed to move a helper thread to another CPU");
         }
         let _inside = runtime.as_ref().map(Handle::enter);
         let _computing = Computing::begin();
@@ -227,7 +227,7 @@ fn each_on<T: Sync>(free: &AtomicIsize, items: &[T], work: impl Fn(&T, &dyn Fn()
                 let helper = std::thread::Builder::new().name("query-helper".into());
                 let own = rustix::thread::sched_getcpu();
                 if let Err(error) = helper.spawn_scoped(scope, move || help(core, own)) {
-                    tracing::debug!(%error, "a query gets no further thread");
+                    tracing::debug!(%error, "failed to start a helper thread for a query");
                     break;
                 }
                 // One that was put on this processor leaves it as soon as it runs.

@@ -59,9 +59,9 @@ pub(crate) fn wait_for_slice(slice: Duration) {
         if limit != bucket.as_ref().map(|bucket| bucket.limit) {
             match limit {
                 Some(CpuLimit { cores, .. }) => {
-                    tracing::info!(cores, "long queries keep below the CPU limit")
+                    tracing::info!(cores, "long queries are throttled to stay below the CPU limit")
                 }
-                None => tracing::info!("the process has no CPU limit any more"),
+                None => tracing::info!("the process no longer has a CPU limit"),
             }
             *bucket = limit.map(|limit| Bucket::full(limit, origin.elapsed(), process_cpu()));
         }

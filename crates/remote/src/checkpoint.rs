@@ -34,7 +34,7 @@ pub(crate) async fn run(dir: PathBuf, sender: Arc<Sender>, mut stored: Mark, don
                 Ok(()) => (stored, has_failed) = (mark, false),
                 Err(_) if has_failed => {}
                 Err(error) => {
-                    tracing::error!(dir = %dir.display(), %error, "cannot note what was sent to remote storage");
+                    tracing::error!(dir = %dir.display(), %error, "failed to save the remote write position");
                     has_failed = true;
                 }
             }

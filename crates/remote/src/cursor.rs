@@ -49,7 +49,7 @@ pub(crate) fn load(path: &Path) -> io::Result<Option<Mark>> {
     Ok(Some(match numbers[..] {
         [segment, offset, samples] => Mark { at: Position { segment, offset }, samples },
         _ => {
-            tracing::warn!(file = %path.display(), "not a cursor: everything that is there is sent again");
+            tracing::warn!(file = %path.display(), "invalid remote write cursor; resending all queued samples");
             Mark::default()
         }
     }))

@@ -49,10 +49,10 @@ impl Intake {
     /// Puts `batch` into the queue; it is on the disk when this returns well.
     pub(crate) async fn put(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
         let (done, answer) = oneshot::channel();
-        let closed = || Failure::unavailable("the queue for remote storage is closed", AGAIN);
+        let closed = || Failure::unavailable("the remote write queue is closed", AGAIN);
         self.0.send(Job { batch, done }).await.map_err(|_| closed())?;
         let written = answer.await.map_err(|_| closed())?;
-        written.map_err(|error| Failure::unavailable(format!("the queue for remote storage: {error}"), AGAIN))
+        written.map_err(|error| Failure::unavailable(format!("remote write queue: {error}"), AGAIN))
     }
 }
 
@@ -93,12 +93,12 @@ async fn write(
         let work = tokio::task::spawn_blocking(move || {
             let written = journal.append(&batches);
             if let Some(Err(error)) = sent.map(|sent| journal.sent(sent)) {
-                tracing::warn!(%error, "what was sent to remote storage cannot be removed");
+                tracing::warn!(%error, "failed to remove sent samples from the remote write queue");
             }
             (journal, written)
         });
         let Ok((own, written)) = work.await else {
-            tracing::error!("internal error: nothing more is sent to remote storage until a restart");
+            tracing::error!("internal error: remote write is stopped until a restart");
             return;
         };
         journal = own;

@@ -82,7 +82,7 @@ impl Journal {
                 Ok(begun) => begun,
                 Err(error) => {
                     // A power cut while it was begun: there is nothing in it.
-                    tracing::warn!(segment = %path.display(), %error, "a segment without a beginning is left out");
+                    tracing::warn!(segment = %path.display(), %error, "skipping a remote write segment without a header");
                     std::fs::remove_file(&path)?;
                     continue;
                 }
@@ -182,7 +182,7 @@ impl Journal {
             let written = self.file.write_all_at(records, self.end.position.offset);
             match written.and_then(|()| self.file.sync_data()) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull && self.segments.len() > 1 => {
-                    tracing::warn!("no space for what waits for remote storage: the oldest of it goes");
+                    tracing::warn!("no space for the remote write queue; dropping the oldest samples");
                     self.drop_oldest()?;
                 }
                 outcome => return outcome,

@@ -93,17 +93,17 @@ impl Metrics {
     fn register(&self, all: &mut Registry) {
         all.register(
             "isobar_remote_queue_lost_writes",
-            "Writes that were stored and could not be put into the queue for remote storage",
+            "Writes that were stored but could not be added to the remote write queue",
             self.lost_writes.clone(),
         );
         all.register(
             "isobar_remote_queue_bytes",
-            "Bytes on the disk for remote storage",
+            "Size of the remote write queue on disk, in bytes",
             self.queue_bytes.clone(),
         );
         all.register(
             "isobar_remote_queue_samples",
-            "Samples and histograms that a receiver has not confirmed, on the disk and in memory",
+            "Samples and histograms that an endpoint has not acknowledged, on disk and in memory",
             self.waiting.clone(),
         );
         all.register(
@@ -134,7 +134,7 @@ impl Metrics {
             let Some(incoming) = self.incoming.get(at) else { continue };
             registry.register(
                 name("_in"),
-                format!("Total number of {kind} put into the queue for remote storage"),
+                format!("Total number of {kind} added to the remote write queue"),
                 incoming.clone(),
             );
             registry.register(
@@ -161,12 +161,12 @@ impl Metrics {
         );
         registry.register(
             "highest_timestamp_in_seconds",
-            "Highest timestamp that was put into the queue for remote storage",
+            "Highest timestamp added to the remote write queue",
             self.newest.clone(),
         );
         registry.register(
             "queue_highest_timestamp_seconds",
-            "Highest timestamp that was put into a request",
+            "Highest timestamp added to a request",
             self.highest.clone(),
         );
         registry.register(
@@ -175,16 +175,20 @@ impl Metrics {
             self.highest_sent.clone(),
         );
         let shards = [
-            ("shards", "Requests that may be under way at a time"),
-            ("shards_min", "The fewest of them"),
-            ("shards_max", "The most of them"),
-            ("shard_capacity", "Samples that wait in memory for each of them"),
-            ("max_samples_per_send", "The most samples of a request"),
+            ("shards", "Number of concurrent requests allowed"),
+            ("shards_min", "Minimum number of shards"),
+            ("shards_max", "Maximum number of shards"),
+            ("shard_capacity", "Samples buffered in memory per shard"),
+            ("max_samples_per_send", "Maximum number of samples per request"),
         ];
         for ((name, help), gauge) in shards.into_iter().zip(&self.shards) {
             registry.register(name, help, gauge.clone());
         }
-        registry.register("shards_desired", "How many of them would keep up", self.desired.clone());
+        registry.register(
+            "shards_desired",
+            "Number of shards needed to keep up with incoming samples",
+            self.desired.clone(),
+        );
     }
 
     /// Counts what came in, `newest` being its newest timestamp, ms.

@@ -206,7 +206,7 @@ impl Order {
             if peer.stuck_since.get_or_insert_with(Instant::now).elapsed() >= limit {
                 peer.is_skipped = true;
                 self.sender.figures.unordered(NODE_UNAVAILABLE);
-                tracing::warn!(remote = %to.name, url = %to.url, %node, down = peer.is_down, waited = ?limit, "remote write no longer waits for another node; the receiver may reject that node's samples as out of order");
+                tracing::warn!(remote = %to.name, url = %to.url, %node, down = peer.is_down, waited = ?limit, "remote write no longer waits for another node; the endpoint may reject that node's samples as out of order");
             }
         }
     }

@@ -126,7 +126,7 @@ impl Queue {
             let gone = record.before.saturating_sub(self.read.samples);
             if gone > 0 {
                 let to = &self.sender.to.settings;
-                tracing::error!(remote = %to.name, url = %to.url, samples = gone, "samples went before the receiver had them: it was away for too long");
+                tracing::error!(remote = %to.name, url = %to.url, samples = gone, "remote write queue limit reached; dropped unsent samples");
                 self.sender.figures.dropped(0, QUEUE, gone);
             }
             self.sender.outstanding.progress.read(mark);
@@ -138,7 +138,11 @@ impl Queue {
                 Ok(None) => break,
                 Err(_) => {
                     let Position { segment, offset } = record.at;
-                    tracing::error!(segment, offset, "a record for remote storage cannot be read on");
+                    tracing::error!(
+                        segment,
+                        offset,
+                        "failed to decode a remote write record; skipping the rest of it"
+                    );
                     break;
                 }
             }
@@ -355,7 +359,7 @@ impl Queue {
         if next == now || (next as f64 - now as f64).abs() <= now as f64 * TOLERANCE {
             return Ok(());
         }
-        tracing::info!(remote = %settings.name, url = %settings.url, from = now, to = next, "other number of shards for remote storage");
+        tracing::info!(remote = %settings.name, url = %settings.url, from = now, to = next, "remote write resharding");
         for at in 0..now {
             self.send(at).await?;
         }

@@ -66,7 +66,7 @@ pub(crate) fn begun(file: &File) -> io::Result<i64> {
     file.read_exact_at(&mut header, 0)?;
     let (magic, time) = header.split_at(MAGIC.len());
     if magic != MAGIC {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "not a segment of this version"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "unsupported segment version"));
     }
     Ok(time.try_into().map_or(0, i64::from_le_bytes))
 }
@@ -179,7 +179,7 @@ mod tests {
         };
         assert_eq!(payloads(HEADER, third), (vec![b"one".to_vec()], first));
         assert_eq!(payloads(first, third), (vec![long], second));
-        assert_eq!(payloads(second, third - 1), (vec![], second), "cut short");
+        assert_eq!(payloads(second, third - 1), (vec![], second), "truncated");
         file.write_all_at(b"x", third - 1).unwrap();
         assert_eq!(payloads(second, third), (vec![], second), "damaged");
     }

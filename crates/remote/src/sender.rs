@@ -107,7 +107,7 @@ impl Sender {
         let body = match snappy::compress(&request.body) {
             Ok(body) => Bytes::from(body),
             Err(error) => {
-                tracing::error!(remote = %settings.name, url = %settings.url, %error, "a request cannot be compressed and is left out");
+                tracing::error!(remote = %settings.name, url = %settings.url, %error, "failed to compress a request; dropping it");
                 self.figures.done(request.counts, request.counts, 0, 0);
                 return true;
             }
@@ -130,7 +130,7 @@ impl Sender {
                     if let Some(reason) = reason {
                         self.show(request, &reason);
                         let [samples, histograms, exemplars, metadata] = failed;
-                        tracing::error!(remote = %settings.name, url = %settings.url, samples, histograms, exemplars, metadata, %reason, "not taken by the receiver, and not sent again");
+                        tracing::error!(remote = %settings.name, url = %settings.url, samples, histograms, exemplars, metadata, %reason, "non-recoverable error; the endpoint rejected the request, which is not retried");
                     }
                     self.figures.done(request.counts, failed, body.len(), request.newest);
                     let mut pace = self.pace.lock();
@@ -145,7 +145,7 @@ impl Sender {
             self.figures.retried(request.counts);
             let wait = after.unwrap_or_default().min(LONGEST_PAUSE).max(pause);
             if attempt == 0 {
-                tracing::warn!(remote = %settings.name, url = %settings.url, %reason, "not sent yet: trying again");
+                tracing::warn!(remote = %settings.name, url = %settings.url, %reason, "failed to send batch; retrying");
             }
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -207,11 +207,13 @@ impl Sender {
         let reason = match (is_good, failed == [0; 4]) {
             (true, true) => None,
             (true, false) if reply.written.is_none() => Some(format!(
-                "the receiver answered {} and did not say what it wrote: it may not know {}",
+                "the endpoint returned {} without reporting written samples: it may not support {}",
                 reply.status,
                 Version::V2.message()
             )),
-            (true, false) => Some(format!("the receiver answered {} and wrote only a part", reply.status)),
+            (true, false) => {
+                Some(format!("the endpoint returned {} and wrote only part of the request", reply.status))
+            }
             (false, _) => Some(said(&reply)),
         };
         Outcome::Final { failed, reason }

@@ -31,7 +31,10 @@ impl SampleSink for Tap {
         match (&self.store, intake) {
             (Some(store), None) => store.write(batch),
             (None, None) => Box::pin(async {
-                Err(Failure::new(model::Code::Unavailable, "no remote storage takes samples of this tenant"))
+                Err(Failure::new(
+                    model::Code::Unavailable,
+                    "no remote write endpoint accepts samples of this tenant",
+                ))
             }),
             (None, Some(intake)) => Box::pin(async move { intake.put(batch).await }),
             (Some(store), Some(intake)) => Box::pin(async move {
@@ -66,6 +69,6 @@ impl SampleSink for Forwarder {
 async fn forward(remote: &Remote, intake: &Intake, batch: WriteBatch) {
     if let Err(error) = intake.put(batch).await {
         remote.metrics.lost_writes.inc();
-        tracing::error!(%error, "what was stored is not sent to remote storage");
+        tracing::error!(%error, "failed to queue stored samples for remote write");
     }
 }

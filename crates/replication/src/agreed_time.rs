@@ -115,7 +115,7 @@ pub(crate) fn start(context: &Arc<Context>, time: &Arc<AgreedClock>) {
                         let ahead_ms = own.saturating_sub(now);
                         tracing::warn!(
                             ahead_ms,
-                            "this node's wall clock is wrong: rules and alerts go by those of the others"
+                            "this node's wall clock is wrong; rules and alerts use the time of the other nodes"
                         );
                     }
                     was_wrong = wrong;

@@ -499,7 +499,7 @@ fn a_removed_node_and_one_of_another_cluster_are_refused() {
         until("it says who refuses it", async || {
             let waits = foreign.progress().waits_for;
             waits.contains(&first.address)
-                && waits.contains("is of cluster \"us\"")
+                && waits.contains("to cluster \"us\"")
                 && waits.contains("--cluster.name")
         })
         .await;
@@ -726,7 +726,7 @@ fn nodes_that_store_nothing_come_and_go() {
         until("one has the place of the other", async || storeless().await == [second.node()]).await;
 
         // While it is there nobody else gets its name, and who stores nothing never that of one who does.
-        for (taken, how) in [("s", "answers"), ("a", "there is a node called")] {
+        for (taken, how) in [("s", "still responds"), ("a", "a node named")] {
             let (other, listener) = Site::new(taken).await;
             let other = other.start_with(listener, config(&other)).await;
             until("it is not let in", async || other.status().await.waits_for.contains(how)).await;
@@ -760,7 +760,7 @@ fn timed_who_stores_nothing_and_is_silent_is_forgotten() {
         node.stop_answering();
         until("it is forgotten", async || members().await == 3).await;
         let reason = tokio::time::timeout(TIMEOUT, node.forgotten()).await.unwrap();
-        assert!(reason.contains("silent for too long"), "{reason}");
+        assert!(reason.contains("unreachable for too long"), "{reason}");
         node.abandon().await;
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -787,7 +787,7 @@ fn timed_who_reaches_no_majority_says_so_within_two_seconds() {
         assert!(took < Duration::from_millis(3_500), "{took:?}");
         let model::seam::ShardWriteError::Failed(failure) = refused else { panic!("{refused:?}") };
         assert_eq!(failure.code, model::Code::Unavailable);
-        assert!(failure.message.contains("shard 1 has no majority"), "{failure}");
+        assert!(failure.message.contains("shard 1 has no quorum"), "{failure}");
         // Longer than a router waits inside.
         assert!(failure.retry_after.is_some_and(|wait| wait > Duration::from_secs(1)), "{failure:?}");
         let back = sites[gone].restart(&join, 3).await;

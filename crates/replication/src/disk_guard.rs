@@ -99,8 +99,8 @@ impl DiskGuard {
             return Ok(());
         }
         let message = format!(
-            "no space left: about {bytes} bytes are needed, and of {free} bytes free on the file system of {} {min} must \
-             stay so (--storage.min-free)",
+            "no space left: about {bytes} bytes are needed, {free} bytes are free on the file system of {}, and {min} must stay \
+             free (--storage.min-free)",
             self.dir.display()
         );
         Err(Failure::unavailable(message, RETRY * 60))
@@ -111,7 +111,7 @@ impl DiskGuard {
         let stat = match rustix::fs::statvfs(&self.dir) {
             Ok(stat) => stat,
             Err(error) => {
-                tracing::warn!(%error, dir = %self.dir.display(), "cannot ask for free disk space");
+                tracing::warn!(%error, dir = %self.dir.display(), "failed to get free disk space");
                 return;
             }
         };
@@ -126,7 +126,7 @@ impl DiskGuard {
         self.metrics.disk_free.set(i64::try_from(free).unwrap_or(i64::MAX));
         self.metrics.disk_full.set(i64::from(full));
         if !full && let Err(error) = keep_reserve(&self.dir, free, total <= SMALL_DISK) {
-            tracing::debug!(%error, "cannot reserve space for a start on a full disk");
+            tracing::debug!(%error, "failed to reserve space for starting on a full disk");
         }
         let mut since = self.full_since.lock();
         if since.is_some() == full {
@@ -137,10 +137,10 @@ impl DiskGuard {
             tracing::error!(
                 free,
                 min,
-                "the disk is full: this node leads nothing while others have space, and takes no writes; reads go on"
+                "the disk is full: this node rejects writes and gives up leadership to nodes with space; reads continue"
             );
         } else {
-            tracing::info!(free, min, "there is disk space again: writes are taken");
+            tracing::info!(free, min, "disk space is available again; accepting writes");
         }
     }
 }

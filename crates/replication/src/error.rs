@@ -14,7 +14,7 @@ pub(crate) const RETRY: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
     /// The data folder is not one that may be opened: another cluster's, another program's, a newer version's.
-    #[error("data folder {dir}: {reason}")]
+    #[error("data directory {dir}: {reason}")]
     Refused {
         /// The folder.
         dir: String,
@@ -22,7 +22,7 @@ pub enum ReplicationError {
         reason: String,
     },
     /// The system refused something on the data folder.
-    #[error("data folder {dir}: {action}: {source}")]
+    #[error("data directory {dir}: {action}: {source}")]
     Io {
         /// The folder or file.
         dir: String,

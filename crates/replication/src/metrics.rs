@@ -131,143 +131,147 @@ impl Metrics {
         );
         r.register_with_unit(
             "waiting",
-            "Batches that wait for commit",
+            "Batches waiting to be committed",
             bytes(),
             metrics.waiting_bytes.clone(),
         );
         r.register(
             "refused_overload",
-            "Writes refused since too much waits",
+            "Writes rejected because too much data is waiting to be committed",
             metrics.refused_overload.clone(),
         );
         r.register(
             "refused_disk_full",
-            "Writes refused since the disk is full",
+            "Writes rejected because the disk is full",
             metrics.refused_disk.clone(),
         );
         r.register_with_unit(
             "disk_free",
-            "Free space of the data folder's file system",
+            "Free space on the data directory's file system",
             bytes(),
             metrics.disk_free.clone(),
         );
         r.register(
             "disk_full",
-            "1 while this node leads nothing (where others can) and takes no writes for lack of disk space",
+            "1 while this node rejects writes and gives up leadership (where others can lead) for lack of disk space",
             metrics.disk_full.clone(),
         );
         r.register(
             "unready",
-            "1 while a node that has started is not ready: its log has failed, or a replica is far behind",
+            "1 while a started node is not ready: its WAL has failed, or a replica is far behind",
             metrics.unready.clone(),
         );
         r.register("flushes", "Flushes of shards to the database", metrics.flushes.clone());
         r.register("flush_failures", "Flushes of shards that failed", metrics.flush_failures.clone());
         r.register_with_unit(
             "flush_duration",
-            "Time of one flush",
+            "Duration of a flush",
             Unit::Seconds,
             metrics.flush_seconds.clone(),
         );
         r.register(
             "linearizable_reads",
-            "Reads that had to see every acknowledged write",
+            "Linearizable reads, which see every acknowledged write",
             metrics.reads.clone(),
         );
-        r.register("read_probes", "Probes of leadership made for those reads", metrics.read_probes.clone());
+        r.register(
+            "read_probes",
+            "Leadership probes made for linearizable reads",
+            metrics.read_probes.clone(),
+        );
         r.register(
             "ready_groups",
-            "Groups of this node that have a leader and have replayed",
+            "Raft groups of this node that have a leader and have finished replay",
             metrics.ready_groups.clone(),
         );
         r.register("replay_entries_left", "Log entries still to be replayed", metrics.replay_left.clone());
-        r.register("term", "Raft term of a shard in which this node leads", metrics.terms.clone());
+        r.register("term", "Raft term of a shard that this node leads", metrics.terms.clone());
         r.register(
             "resting_groups",
-            "Groups of this node in which nothing happens, and whose timers stand still",
+            "Idle Raft groups of this node that are hibernating",
             metrics.hibernating.clone(),
         );
         r.register(
             "compared_replicas",
-            "Replicas on other nodes whose state was compared with the one here, which leads",
+            "Replicas on other nodes whose state was compared with the leader on this node",
             metrics.compared.clone(),
         );
         r.register(
             "differing_replicas",
-            "Replicas of this node whose state differed from others' at the same log entry; always 0",
+            "Replicas of this node whose state differed from other replicas at the same log entry; expected to be 0",
             metrics.differing.clone(),
         );
         r.register(
             "quarantined_replicas",
-            "Replicas of this node that serve nothing since they differed from a majority, until they are made right",
+            "Replicas of this node that differed from the quorum and are quarantined until repaired",
             metrics.quarantined.clone(),
         );
         r.register(
             "quarantines",
-            "How often a replica of this node was found to differ from a majority",
+            "Times that a replica of this node was found to differ from the quorum",
             metrics.quarantines.clone(),
         );
         r.register_with_unit(
             "fetched",
-            "Size of state fetched from other nodes for replicas that the log could not bring up",
+            "Size of snapshots fetched from other nodes for replicas that could not catch up from the Raft log",
             bytes(),
             metrics.fetched_bytes.clone(),
         );
         r.register_with_unit(
             "transfer_limit",
-            "How much state may go to other nodes in a second, as writes allow it now; 0 = no limit",
+            "Current bandwidth limit for snapshot transfers, in bytes per second, adapted to the write load; 0 = no limit",
             bytes(),
             metrics.transfer_limit.clone(),
         );
         r.register(
             "snapshots_installed",
-            "States from other nodes that replaced a replica's own",
+            "Snapshots from other nodes that replaced a replica's state",
             metrics.installed_snapshots.clone(),
         );
         r.register(
             "replicas_restarted",
-            "Replicas of this node that had stopped by themselves and were started again",
+            "Replicas of this node that stopped unexpectedly and were restarted",
             metrics.restarted.clone(),
         );
         r.register(
             "replicas_left",
-            "Replicas that left this node for others, and whose data was deleted here",
+            "Replicas that moved to other nodes and whose local data was deleted",
             metrics.left.clone(),
         );
         r.register(
             "damage_healed",
-            "How often damaged replicas of this node stepped out for new ones, which are made from other nodes",
+            "Times that corrupt replicas of this node were replaced with replicas rebuilt from other nodes",
             metrics.healed.clone(),
         );
         r.register(
             "damaged_replicas",
-            "Replicas of this node whose data is damaged and that have not stepped out yet",
+            "Corrupt replicas of this node that have not been replaced yet",
             metrics.damaged.clone(),
         );
         r.register_with_unit(
             "scrubbed",
-            "Size of stored data that was read to find damage",
+            "Size of stored data that was read to detect corruption",
             bytes(),
             metrics.scrubbed.clone(),
         );
         r.register("leaders", "Shards that this node leads", metrics.leads.clone());
         r.register(
             "shards_without_leader",
-            "Shards with a replica here of which no leader is known",
+            "Shards with a replica on this node and no known leader",
             metrics.leaderless.clone(),
         );
         r.register(
             "shards_short_of_replicas",
-            "Shards led here that have fewer copies than the settings ask for, or copies that are behind or silent",
+            "Shards led by this node that have fewer replicas than the replication factor, or lagging or unreachable replicas",
             metrics.short.clone(),
         );
         r.register(
             "lag_entries",
-            "Committed log entries that a replica here has not applied",
+            "Committed log entries that a local replica has not applied",
             metrics.lag.clone(),
         );
         let r = registry.sub_registry_with_prefix("isobar_cluster");
-        r.register("members", "Nodes of the cluster", metrics.members.clone());
+        r.register("members", "Nodes in the cluster", metrics.members.clone());
         r.register(
             "settings_drift",
             "Settings in which this node's flags or configuration differ from the cluster's",

@@ -193,7 +193,7 @@ fn send_series(
     select: &SelectRequest,
     parts: &mpsc::Sender<Result<wire::SeriesPart, Status>>,
 ) -> Result<(), Failure> {
-    let gone = || Failure::new(Code::Cancelled, "the reader of a select went away");
+    let gone = || Failure::new(Code::Cancelled, "the reader of a select disconnected");
     let mut series = source.select(select)?;
     let mut data = SeriesData::default();
     let mut part = Vec::with_capacity(PART_BYTES + PART_BYTES / 4);
@@ -259,7 +259,7 @@ fn look(
             answer.exemplars = all.collect();
         }
         wire::Look::Unknown => {
-            return Err(Failure::new(Code::Unimplemented, "this node does not know what is looked for"));
+            return Err(Failure::new(Code::Unimplemented, "unsupported lookup type"));
         }
     }
     Ok(answer)
@@ -296,7 +296,7 @@ async fn exchange(
                 }
                 Ok(None) => return,
                 Err(status) => {
-                    tracing::debug!(peer = service.name_of(peer.node), %status, "a peer's stream of calls ended");
+                    tracing::debug!(peer = service.name_of(peer.node), %status, "a peer's call stream ended");
                     return;
                 }
             },
@@ -332,12 +332,12 @@ fn carry_out<'a>(
                 Ok(wire::Kind::Write) => write(service, peer, group, &body, limit).await,
                 Ok(wire::Kind::ReadIndex) => read_index(service, body).await,
                 Ok(wire::Kind::Unknown) | Err(_) => {
-                    Err(Failure::new(Code::Unimplemented, "this node does not know calls of that kind"))
+                    Err(Failure::new(Code::Unimplemented, "unsupported call type"))
                 }
             }
         };
         // The caller does not wait any longer than this.
-        let late = || Err(Failure::new(Code::Timeout, "the call's time was up"));
+        let late = || Err(Failure::new(Code::Timeout, "call deadline exceeded"));
         let answer = tokio::time::timeout(limit, work).await.unwrap_or_else(|_| late());
         match answer {
             Ok(body) => wire::Answer { id, body, failure: None },
@@ -361,7 +361,7 @@ async fn write(
 
 async fn read_index(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Failure> {
     let request = wire::ReadIndexRequest::decode(body)
-        .map_err(|error| Failure::invalid(format!("a request for read indexes: {error}")))?;
+        .map_err(|error| Failure::invalid(format!("read index request: {error}")))?;
     let indexes = service.read_index(request.shards.into_iter().map(ShardId).collect()).await;
     let indexes = indexes.into_iter().map(|index| match index {
         Ok(index) => wire::ReadIndex { index: index.0, ..Default::default() },

@@ -131,7 +131,7 @@ impl Dial<'_> {
             HandshakeError::Refused(reason) => PeerError::Refused { peer: self.peer(), reason },
         })?;
         if self.expected.is_some_and(|node| node != peer.node) {
-            let reason = format!("node {} is at its address now", self.names.of(peer.node));
+            let reason = format!("node {} is now at its address", self.names.of(peer.node));
             return Err(PeerError::Refused { peer: self.peer(), reason });
         }
         let which = PeerLane::new(peer.node, self.lane);
@@ -170,7 +170,7 @@ impl Dial<'_> {
 
     /// The first address of the name that takes a connection; names are looked up each time, since they move.
     async fn tcp(&self) -> io::Result<TcpStream> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name resolves to no address");
         for address in tokio::net::lookup_host(self.address).await? {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
@@ -196,30 +196,30 @@ pub(crate) async fn refresh(security: &Security, metrics: &Metrics) {
     let (certificates, secret) = match refreshed.await {
         Ok(refreshed) => refreshed,
         Err(error) => {
-            return tracing::warn!(%error, "the files of certificates and secret were not looked at");
+            return tracing::warn!(%error, "failed to check the certificate and secret files for changes");
         }
     };
     match certificates {
         Ok(true) => {
             metrics.certificate_reloads.inc();
-            tracing::info!("the peers' certificate files changed and are in use");
+            tracing::info!("reloaded the peer certificate files");
         }
         Ok(false) => {}
         Err(error) => {
             metrics.certificate_errors.inc();
-            tracing::warn!(%error, "changed certificate files cannot be used, the old ones stay");
+            tracing::warn!(%error, "failed to load the changed certificate files; keeping the previous ones");
         }
     }
     match secret {
         Ok(true) => {
             metrics.secret_reloads.inc();
             let valid = security.secret.keys().len();
-            tracing::info!(valid, "the file of the cluster's secret changed and is in use");
+            tracing::info!(valid, "reloaded the cluster secret file");
         }
         Ok(false) => {}
         Err(error) => {
             metrics.secret_errors.inc();
-            tracing::warn!(%error, "the changed file of the cluster's secret cannot be used, what it held before stays");
+            tracing::warn!(%error, "failed to load the changed cluster secret file; keeping the previous secret");
         }
     }
     if let Some(tls) = &security.tls {

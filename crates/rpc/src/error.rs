@@ -32,7 +32,7 @@ pub enum PeerError {
         reason: String,
     },
     /// No answer in time.
-    #[error("peer {peer} did not answer within {after:?}")]
+    #[error("peer {peer} did not respond within {after:?}")]
     Timeout {
         /// Node and address.
         peer: String,

@@ -60,7 +60,7 @@ pub(crate) async fn call<S: AsyncRead + AsyncWrite + Unpin>(
     send(stream, &hello).await?;
     let challenge = answer(stream).await?;
     let (peer_version, peer) =
-        parse_challenge(&challenge).ok_or_else(|| refused("its challenge does not decode"))?;
+        parse_challenge(&challenge).ok_or_else(|| refused("failed to decode its challenge"))?;
     same_cluster(me, peer_version, &peer)?;
     let keys = secret.keys();
     let proofs: Vec<u8> =
@@ -103,7 +103,7 @@ async fn answer_steps<S: AsyncRead + AsyncWrite + Unpin>(
         parse_hello(&hello).ok_or_else(|| refused("this port is for nodes of an Isobar cluster"))?;
     same_cluster(me, version, &peer)?;
     let (Some(lane), true) = (lane, peer.node.0 != 0) else {
-        return Err(refused("the greeting names no node or an unknown kind of traffic"));
+        return Err(refused("the handshake names no node or an unknown kind of traffic"));
     };
     let challenge = challenge(me)?;
     let mut message = vec![GO_ON];
@@ -128,16 +128,16 @@ fn refused(reason: impl Into<String>) -> HandshakeError {
 fn same_cluster(me: &Identity, version: u16, peer: &Identity) -> Result<(), HandshakeError> {
     if version > WIRE_VERSION {
         return Err(refused(format!(
-            "node {} speaks version {version} between nodes, node {} up to {WIRE_VERSION}: run the newer program there first",
+            "node {} uses peer protocol version {version}, node {} supports up to {WIRE_VERSION}: upgrade that node first",
             peer.node, me.node
         )));
     }
     if version == 0 {
-        return Err(refused("version 0 between nodes does not exist"));
+        return Err(refused("peer protocol version 0 does not exist"));
     }
     if peer.cluster_name != me.cluster_name {
         return Err(refused(format!(
-            "node {} is of cluster {:?}, node {} of cluster {:?} (--cluster.name)",
+            "node {} belongs to cluster {:?}, node {} to cluster {:?} (--cluster.name)",
             peer.node, peer.cluster_name, me.node, me.cluster_name
         )));
     }
@@ -152,7 +152,7 @@ fn same_cluster(me: &Identity, version: u16, peer: &Identity) -> Result<(), Hand
 
 fn nonce() -> Result<[u8; NONCE], HandshakeError> {
     let mut nonce = [0; NONCE];
-    rand::fill(&mut nonce).map_err(|_| io::Error::other("the system gives no random numbers"))?;
+    rand::fill(&mut nonce).map_err(|_| io::Error::other("failed to get random numbers from the system"))?;
     Ok(nonce)
 }
 
@@ -281,8 +281,8 @@ async fn answer<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, Handsha
             message.remove(0);
             Ok(message)
         }
-        Some(&REFUSAL) => Err(refused(format!("refused: {}", String::from_utf8_lossy(&message[1..])))),
-        _ => Err(refused("it is no node of an Isobar cluster")),
+        Some(&REFUSAL) => Err(refused(format!("rejected: {}", String::from_utf8_lossy(&message[1..])))),
+        _ => Err(refused("it is not an Isobar node")),
     }
 }
 
@@ -337,7 +337,7 @@ mod tests {
             (me("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
             (me("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
             (me("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
-            (me("eu", 7, 2), &s, WIRE_VERSION + 1, "run the newer program there first"),
+            (me("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
             (me("eu", 7, 2), &s, 0, "version 0"),
             (me("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
         ];

@@ -173,7 +173,7 @@ impl LaneHandle {
     fn gone(&self) -> PeerError {
         PeerError::Unreachable {
             peer: self.peer(),
-            reason: "the node was taken out of the cluster".to_owned(),
+            reason: "the node was removed from the cluster".to_owned(),
         }
     }
 }
@@ -233,19 +233,19 @@ impl Runner {
                 Ok((client, _)) => {
                     self.refused.store(false, Ordering::Relaxed);
                     if self.failed.take().is_some() {
-                        tracing::info!(%peer, lane = self.lane.as_str(), "a peer can be reached again");
+                        tracing::info!(%peer, lane = self.lane.as_str(), "a peer is reachable again");
                     }
                     match self.session(client, &peer, first).await {
                         End::Dropped => return,
                         End::Broken(error) => {
-                            tracing::info!(lane = self.lane.as_str(), %error, "a connection to a peer broke");
+                            tracing::info!(lane = self.lane.as_str(), %error, "lost the connection to a peer");
                         }
                     }
                 }
                 Err(error) => {
                     self.refused.store(true, Ordering::Relaxed);
                     if self.failed.is_none() {
-                        tracing::warn!(lane = self.lane.as_str(), %error, "a peer cannot be reached");
+                        tracing::warn!(lane = self.lane.as_str(), %error, "a peer is unreachable");
                     }
                     refuse(first, &error);
                     while let Ok(waiting) = self.requests.try_recv() {
@@ -269,7 +269,7 @@ impl Runner {
         let mut answers = match opened {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return stream.fail(broken(status.message())),
-            Err(_) => return stream.fail(broken("the stream of calls did not open in time")),
+            Err(_) => return stream.fail(broken("the call stream did not open in time")),
         };
         let mut batch = Vec::new();
         loop {
@@ -287,11 +287,11 @@ impl Runner {
                     let late = stream.expire();
                     self.context.metrics.timeouts.get_or_create(&self.which).inc_by(late.calls);
                     if late.silent {
-                        return stream.fail(broken("the stream is silent: torn down"));
+                        return stream.fail(broken("the stream is unresponsive and was closed"));
                     }
                 },
                 changed = self.address.changed() => {
-                    return stream.fail(broken(if changed.is_ok() { "the peer has another address" } else { "the node was taken out of the cluster" }));
+                    return stream.fail(broken(if changed.is_ok() { "the peer's address has changed" } else { "the node was removed from the cluster" }));
                 },
                 permit = frames.reserve(), if ready.is_some_and(|at| at <= Instant::now()) => match permit {
                     Ok(permit) => {
@@ -300,12 +300,12 @@ impl Runner {
                         self.context.metrics.calls.get_or_create(&self.which).inc_by(frame.calls.len() as u64);
                         permit.send(frame);
                     }
-                    Err(_) => return stream.fail(broken("the stream of calls ended")),
+                    Err(_) => return stream.fail(broken("the call stream ended")),
                 },
                 () = at(ready), if ready.is_some_and(|at| at > Instant::now()) => {},
                 count = self.requests.recv_many(&mut batch, 256), if room => {
                     if count == 0 {
-                        stream.fail(broken("the node was taken out of the cluster"));
+                        stream.fail(broken("the node was removed from the cluster"));
                         return End::Dropped;
                     }
                     for request in batch.drain(..) {

@@ -61,13 +61,13 @@ impl Metrics {
             "Attempts to connect to a peer that failed",
             metrics.connect_failures.clone(),
         );
-        r.register("frames", "Frames of calls sent to a peer", metrics.frames.clone());
+        r.register("frames", "Call frames sent to a peer", metrics.frames.clone());
         r.register(
             "calls",
-            "Calls sent to a peer in frames; by frames = calls a frame",
+            "Calls sent to a peer in frames; divide by frames for calls per frame",
             metrics.calls.clone(),
         );
-        r.register("timeouts", "Calls to a peer that were not answered in time", metrics.timeouts.clone());
+        r.register("timeouts", "Calls to a peer that timed out", metrics.timeouts.clone());
         r.register_with_unit("sent", "Bytes sent to a peer, before TLS", Unit::Bytes, metrics.sent.clone());
         r.register_with_unit(
             "received",
@@ -78,33 +78,33 @@ impl Metrics {
         r.register("accepted_connections", "Open connections from peers", metrics.accepted.clone());
         r.register(
             "handshakes_refused",
-            "Connections to the peer port that were refused",
+            "Connections to the peer port that were rejected",
             metrics.refused.clone(),
         );
         r.register(
             "certificate_reloads",
-            "Times the certificate files were read again after a change",
+            "Reloads of the certificate files after a change",
             metrics.certificate_reloads.clone(),
         );
         r.register(
             "certificate_reload_failures",
-            "Times changed certificate files could not be used; the old ones stay",
+            "Failed reloads of the certificate files; the previous certificates stay in use",
             metrics.certificate_errors.clone(),
         );
         r.register_with_unit(
             "certificate_not_after_timestamp",
-            "When this node's certificate for its peers runs out, since 1970; 0 without TLS",
+            "Expiry time of this node's peer certificate, as a Unix timestamp; 0 without TLS",
             Unit::Seconds,
             metrics.certificate_until.clone(),
         );
         r.register(
             "secret_reloads",
-            "Times the file of the cluster's secret was read again after a change",
+            "Reloads of the cluster secret file after a change",
             metrics.secret_reloads.clone(),
         );
         r.register(
             "secret_reload_failures",
-            "Times the changed file of the cluster's secret could not be used; what it held before stays",
+            "Failed reloads of the cluster secret file; the previous secret stays in use",
             metrics.secret_errors.clone(),
         );
         metrics

@@ -244,9 +244,9 @@ impl Peers {
         let call = Call { kind: wire::Kind::ReadIndex, group: 0, body, limit, patient: false };
         let answer = self.call(node, Lane::Control, call).await?;
         let answer = wire::ReadIndexAnswer::decode(answer)
-            .map_err(|_| self.malformed(node, Malformed("not an answer about read indexes")))?;
+            .map_err(|_| self.malformed(node, Malformed("not a read index response")))?;
         if answer.indexes.len() != shards.len() {
-            return Err(self.malformed(node, Malformed("an answer about other shards")));
+            return Err(self.malformed(node, Malformed("the response is for other shards")));
         }
         let indexes = answer.indexes.into_iter().map(|index| match index {
             wire::ReadIndex { failure: Some(failure), .. } => {

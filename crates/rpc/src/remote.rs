@@ -345,10 +345,7 @@ pub(crate) fn request_of(selector: wire::Selector) -> Result<SelectRequest, Fail
             2 => MatchOp::Regex,
             3 => MatchOp::NotRegex,
             _ => {
-                return Err(Failure::new(
-                    Code::Unimplemented,
-                    format!("this node does not know matchers of kind {op}"),
-                ));
+                return Err(Failure::new(Code::Unimplemented, format!("unsupported matcher type {op}")));
             }
         };
         let matcher = Matcher::new(name, op, value).map_err(|error| Failure::invalid(error.to_string()))?;

@@ -76,7 +76,8 @@ impl Secret {
         match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file) {
             Ok(mut new) => {
                 let mut random = [0_u8; 32];
-                rand::fill(&mut random).map_err(|_| failed(&"the system gives no random numbers"))?;
+                rand::fill(&mut random)
+                    .map_err(|_| failed(&"failed to get random numbers from the system"))?;
                 let text: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
                 let written = new.write_all(format!("{text}\n").as_bytes()).and_then(|()| new.sync_all());
                 if let Err(error) = written {
@@ -149,7 +150,7 @@ fn parse(text: &[u8], place: &str) -> Result<Vec<Key>, SetupError> {
     }
     if secrets.len() > MOST {
         let reason =
-            format!("it holds {} secrets with empty lines between them, at most {MOST}", secrets.len());
+            format!("it holds {} secrets separated by empty lines, the limit is {MOST}", secrets.len());
         return Err(SetupError::new(place, &reason));
     }
     let keys = secrets.iter().map(|secret| {

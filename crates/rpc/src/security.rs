@@ -90,7 +90,7 @@ impl Tls {
         let cluster = cluster.filter(|name| matches!(name, ServerName::DnsName(_))).ok_or_else(|| {
             SetupError::new(
                 format!("cluster name {cluster_name:?}"),
-                "with TLS it must be a DNS name (letters, digits, hyphens, dots), since it stands in certificates",
+                "with TLS it must be a DNS name (letters, digits, hyphens, dots), because it appears in certificates",
             )
         })?;
         let seen = stamps(&files).ok();
@@ -127,7 +127,7 @@ impl Tls {
 
     /// Whether a caller's certificate names the cluster.
     pub(crate) fn check_caller(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<(), String> {
-        let first = chain.and_then(<[_]>::first).ok_or("it showed no certificate")?;
+        let first = chain.and_then(<[_]>::first).ok_or("it presented no certificate")?;
         let parsed = ParsedCertificate::try_from(first).map_err(|error| error.to_string())?;
         rustls::client::verify_server_name(&parsed, &self.cluster)
             .map_err(|error| format!("its certificate does not name this cluster: {error}"))

@@ -171,7 +171,7 @@ async fn accept(listener: TcpListener, port: Arc<Port>) {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file handles, say: others end meanwhile.
-                tracing::warn!(%error, "a peer's connection was not accepted");
+                tracing::warn!(%error, "failed to accept a peer connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -194,7 +194,7 @@ async fn accept(listener: TcpListener, port: Arc<Port>) {
                 }
                 Err(_) => {
                     port.metrics.refuse("timeout");
-                    tracing::debug!(%from, "a connection to the peer port did not greet in time");
+                    tracing::debug!(%from, "handshake timed out on the peer port");
                 }
             }
         });
@@ -212,7 +212,7 @@ impl Port {
         }
         let unsaid = refusals.unsaid;
         *refusals = Refusals { said: Some(Instant::now()), unsaid: 0 };
-        tracing::warn!(%from, %reason, unsaid, "a connection to the peer port was refused");
+        tracing::warn!(%from, %reason, unsaid, "rejected a connection to the peer port");
     }
 
     /// TLS and handshake; or what kind of thing went wrong, and what.
@@ -242,7 +242,7 @@ impl Port {
         loop {
             tokio::time::sleep(RECHECK).await;
             if !self.security.secret.holds(&secret) {
-                return "the secret that it was made with is not valid any more".to_owned();
+                return "the secret that it was opened with is no longer valid".to_owned();
             }
             if let Err(failure) = self.service.admits(node, Entry::Raft) {
                 return failure.message;
@@ -285,7 +285,7 @@ impl Port {
                     tracing::debug!(%error, "a peer's connection ended");
                 },
                 reason = self.shown_out(node, secret) => {
-                    tracing::info!(node = self.service.name_of(node), %reason, "a peer's connection is closed");
+                    tracing::info!(node = self.service.name_of(node), %reason, "closing a peer's connection");
                 }
                 // An error means that the port is gone.
                 _ = close.wait_for(|closed| *closed) => {}

@@ -281,7 +281,7 @@ fn a_count_alone_allocates_nothing() {
     bytes.extend_from_slice(&[0, 0]);
     bytes.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
     let error = batch::decode(&bytes).unwrap_err();
-    assert!(error.to_string().contains("larger than what follows"), "{error}");
+    assert!(error.to_string().contains("exceeds the remaining bytes"), "{error}");
 }
 
 #[test]

@@ -250,7 +250,7 @@ async fn the_wrong_node_at_an_address_is_refused() {
     a.peers.set_address(NodeId(3), &b.address);
     let refused = a.peers.meta(NodeId(3), Bytes::new(), LIMIT).await;
     assert!(
-        matches!(&refused, Err(PeerError::Refused { reason, .. }) if reason.contains("is at its address now")),
+        matches!(&refused, Err(PeerError::Refused { reason, .. }) if reason.contains("is now at its address")),
         "{refused:?}"
     );
 }

@@ -195,7 +195,7 @@ impl Running {
             if !self.still_holds(&mut due).await {
                 return;
             }
-            tracing::debug!(group = %self.group.name, slot, "what rules gave is stored");
+            tracing::debug!(group = %self.group.name, slot, "storing rule results");
             samples += self.store(computed, due, &around).await;
         }
         self.end_orphans(slot).await;
@@ -253,7 +253,7 @@ impl Running {
         if health == Health::Err && !self.stop.is_cancelled() {
             shared.metrics.failures.get_or_create(&self.label).inc();
             let (Group { file, name, .. }, rule) = (&self.group, &self.group.rules[index]);
-            tracing::warn!(%file, group = %name, rule = %rule.name, index, slot, %error, "evaluating a rule failed");
+            tracing::warn!(%file, group = %name, rule = %rule.name, index, slot, %error, "failed to evaluate a rule");
         }
         self.rules[index].lock().1 = Report { health, error, at, took };
     }
@@ -276,7 +276,7 @@ impl Running {
                 Step::Asks(queries) => {
                     if answers.len() + queries.len() > MAX_TEMPLATE_QUERIES {
                         return Err(format!(
-                            "templates ask more than {MAX_TEMPLATE_QUERIES} different queries"
+                            "templates run more than {MAX_TEMPLATE_QUERIES} different queries"
                         ));
                     }
                     for query in queries {
@@ -297,7 +297,7 @@ impl Running {
         match self.end(&orphans, slot - self.group.query_offset).await {
             Ok(()) => self.rest.lock().0.orphans.clear(),
             Err(error) => {
-                tracing::warn!(group = %self.group.name, %error, "series of removed rules are not ended yet; next slot again");
+                tracing::warn!(group = %self.group.name, %error, "failed to mark series of removed rules as stale; will retry at the next evaluation");
             }
         }
     }
@@ -339,7 +339,7 @@ impl Running {
         if !series.is_empty()
             && let Err(error) = self.end(&series.into_iter().collect::<Vec<_>>(), slot).await
         {
-            tracing::warn!(group = %self.group.name, %error, "series of a removed group were not ended");
+            tracing::warn!(group = %self.group.name, %error, "failed to mark series of a removed group as stale");
         }
     }
 
@@ -414,7 +414,7 @@ impl Running {
                 match self.shared.queries.last_samples(&self.group.tenant, matchers, range).await {
                     Ok(samples) => found = samples,
                     Err(error) => {
-                        tracing::error!(alert = %rule.name, %error, "since when its alerts hold cannot be read: they wait anew");
+                        tracing::error!(alert = %rule.name, %error, "failed to restore `for` state; alerts restart as pending");
                     }
                 }
             }

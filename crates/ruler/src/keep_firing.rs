@@ -43,7 +43,7 @@ impl Running {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];
         for (index, prefix) in rule_prefixes(&self.group) {
             let records = self.shared.board.read(&prefix).unwrap_or_else(|error| {
-                tracing::error!(group = %self.group.name, %error, "cannot read keep_firing_for deadlines: they restart");
+                tracing::error!(group = %self.group.name, %error, "failed to restore keep_firing_for deadlines; they restart");
                 Vec::new()
             });
             let views = records.iter().filter_map(|(_, value)| wire::decode::<AlertView>(value));

@@ -121,7 +121,7 @@ impl Manager {
                 // Its present evaluation ends first, so that nothing is evaluated twice.
                 old.stop.cancel();
                 if let Err(error) = task.await {
-                    tracing::error!(group = %old.group.name, %error, "a rule group had ended by itself");
+                    tracing::error!(group = %old.group.name, %error, "a rule group stopped unexpectedly");
                 }
                 if old.group.file != group.file {
                     old.forget();
@@ -178,11 +178,11 @@ impl Manager {
         let others = board.peers().into_iter().filter(|peer| peer.node != me.node);
         let answers = others.map(|peer| async move {
             let answer = tokio::time::timeout(ANSWER, board.ask(peer)).await;
-            let late = |_| Err(Failure::unavailable(format!("no answer within {ANSWER:?}"), ANSWER));
+            let late = |_| Err(Failure::unavailable(format!("no response within {ANSWER:?}"), ANSWER));
             let groups = answer.unwrap_or_else(late).map(|bytes| wire::decode::<Vec<GroupView>>(&bytes));
             match groups {
                 Ok(Some(groups)) => Ok(groups),
-                Ok(None) => Err("the answer is of another version".to_owned()),
+                Ok(None) => Err("the response has an unsupported version".to_owned()),
                 Err(failure) => Err(failure.message),
             }
         });
@@ -194,9 +194,7 @@ impl Manager {
         for answer in answers {
             match answer {
                 Ok(groups) => groups.into_iter().for_each(|group| drop(add(group))),
-                Err(error) => {
-                    missing.push(format!("what another node knows of its rules is missing: {error}"))
-                }
+                Err(error) => missing.push(format!("the rule state of another node is missing: {error}")),
             }
         }
         let mut all: Vec<GroupView> = all.into_values().collect();
@@ -232,10 +230,10 @@ impl Manager {
             match tokio::time::timeout_at(deadline, &mut task).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    tracing::error!(group = %group.group.name, %error, "a rule group had ended by itself");
+                    tracing::error!(group = %group.group.name, %error, "a rule group stopped unexpectedly");
                 }
                 Err(_) => {
-                    tracing::info!(group = %group.group.name, "an evaluation is cut short by the shutdown");
+                    tracing::info!(group = %group.group.name, "an evaluation was interrupted by the shutdown");
                     task.abort();
                 }
             }
@@ -254,7 +252,7 @@ async fn follow(shared: Arc<Shared>, mut has: watch::Receiver<Option<Vec<u8>>>) 
             Ok(()) => failed = false,
             Err(error) if !failed => {
                 failed = true;
-                tracing::info!(%error, "who evaluates which rules is not settled yet");
+                tracing::info!(%error, "rule group assignment pending");
             }
             Err(_) => {}
         }

@@ -102,7 +102,7 @@ impl Metrics {
         );
         registry.register(
             "isobar_rule_query_retries",
-            "Queries of rules that were asked again within their interval, since not all data could be read",
+            "Rule queries that were retried within their interval because some data was unavailable",
             metrics.retries.clone(),
         );
         registry.register(

@@ -152,7 +152,7 @@ fn receivers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (Vec<String>, 
             let Ok(after) = labels.build() else { continue };
             match discovery::check_address(after.get("__address__").unwrap_or_default()) {
                 Ok(()) => kept.push(url_of(&after)),
-                Err(error) => tracing::error!(%error, "an alertmanager cannot be used"),
+                Err(error) => tracing::error!(%error, "an Alertmanager cannot be used"),
             }
         }
     }
@@ -319,7 +319,7 @@ impl Alertmanagers {
         if over > 0 {
             queue.drain(..over);
             if let Some(dropped) = receiver.overflows.due(over, Instant::now().into_std()) {
-                tracing::warn!(alertmanager = %receiver.origin, dropped, "the queue of alerts is full: the oldest are dropped");
+                tracing::warn!(alertmanager = %receiver.origin, dropped, "the alert queue is full; dropping the oldest alerts");
             }
             self.metrics.dropped.get_or_create(&Alertmanager::of(&receiver.shown)).inc_by(over as u64);
         }
@@ -370,7 +370,7 @@ impl Alertmanagers {
                 self.metrics.dropped.get_or_create(&label).inc_by(count);
                 if let Some(alerts) = receiver.failures.due(part.len(), Instant::now().into_std()) {
                     let alertname = model::text::shortened(part[0].0.get("alertname").unwrap_or_default());
-                    tracing::error!(alertmanager = %receiver.origin, alerts, alertname, %error, "alerts were not taken; what still fires is sent again");
+                    tracing::error!(alertmanager = %receiver.origin, alerts, alertname, %error, "failed to send alerts; those still firing will be resent");
                 }
             }
         }
@@ -395,7 +395,7 @@ impl Alertmanagers {
         current.sets.iter().for_each(|set| self.end(set));
         self.tasks.close();
         if tokio::time::timeout(DRAIN, self.tasks.wait()).await.is_err() {
-            tracing::warn!("not all alerts that waited were sent before the stop");
+            tracing::warn!("not all queued alerts were sent before shutdown");
         }
     }
 }

@@ -38,7 +38,7 @@ impl Running {
             // The group that takes its place reads them.
             Err(_) if self.stop.is_cancelled() => return,
             Err(error) => {
-                tracing::error!(group = %group.name, %error, "cannot read the group's alerts; retrying before each evaluation");
+                tracing::error!(group = %group.name, %error, "failed to read the group's alerts; retrying before each evaluation");
                 (Vec::new(), Some(last))
             }
         };

@@ -154,7 +154,7 @@ impl<'a> Tools<'a> {
         let answer = self.answers.and_then(|answers| answers.get(text));
         let Some(answer) = answer else {
             self.wanted.borrow_mut().insert(text.to_owned());
-            return Err("not asked yet".into());
+            return Err("not queried yet".into());
         };
         let samples = answer.as_ref().map_err(Clone::clone)?;
         let value = |sample: &Sample| {

@@ -82,7 +82,7 @@ impl Running {
         match self.shared.board.get(&key) {
             Ok(value) => value.as_deref().and_then(Progress::decode),
             Err(error) => {
-                tracing::error!(group = %self.group.name, %error, "how far the group is cannot be read: it begins anew");
+                tracing::error!(group = %self.group.name, %error, "failed to read the rule group's progress; restarting its schedule");
                 None
             }
         }
@@ -129,7 +129,7 @@ impl Running {
             // that took the group over did not end a slot.
             let remembers = self.last_slot() == Some(last);
             if !remembers || !progress.is_by(me) {
-                tracing::info!(group = %group.name, file = %group.file, slot = first, "the rule group goes on here");
+                tracing::info!(group = %group.name, file = %group.file, slot = first, "resuming the rule group on this node");
             }
             if !remembers {
                 self.resume(last).await;
@@ -187,7 +187,7 @@ impl Running {
                         let evaluations = std::mem::take(&mut skipped);
                         tracing::warn!(%file, group = %name, evaluations, "evaluations were skipped: ingestion was unavailable at their time");
                     }
-                    tracing::debug!(group = %self.group.name, slot, "a slot begins");
+                    tracing::debug!(group = %self.group.name, slot, "evaluation started");
                     self.resume_unread().await;
                     self.evaluate(Due { slot, until, is_begun, claimed }).await;
                     known = self.end_slot(known).await;
@@ -256,12 +256,12 @@ impl Running {
                     return Claim::Made;
                 }
                 Ok(false) => {
-                    tracing::info!(group = %self.group.name, slot, "another node went on with the rule group");
+                    tracing::info!(group = %self.group.name, slot, "another node has taken over the rule group");
                     return Claim::Lost;
                 }
                 Err(error) => {
                     if shared.clock.now_ms() + 1000 > until {
-                        tracing::warn!(group = %self.group.name, slot, %error, "a slot is left out: no majority of the cluster was there for it");
+                        tracing::warn!(group = %self.group.name, slot, %error, "skipping an evaluation: the cluster had no quorum at its time");
                         return Claim::Late;
                     }
                 }
@@ -295,7 +295,7 @@ impl Running {
     async fn end_slot(&self, known: Option<Progress>) -> Option<Progress> {
         // A slot that was cut short is not done.
         let done = Progress { done: true, ..known.filter(|known| self.last_slot() == Some(known.slot))? };
-        tracing::debug!(group = %self.group.name, slot = done.slot, "a slot ends");
+        tracing::debug!(group = %self.group.name, slot = done.slot, "evaluation finished");
         match tokio::time::timeout(NOTED, self.note(known, Some(done))).await {
             Ok(Ok(true)) => Some(done),
             // What became of it shows with the next claim.
@@ -321,7 +321,7 @@ impl Running {
                 if let Err(error) =
                     self.note(Some(known), Some(Progress { done: is_done, life, ..known })).await
                 {
-                    tracing::info!(group = %self.group.name, %error, "the rule group's next node has to wait");
+                    tracing::info!(group = %self.group.name, %error, "failed to hand over the rule group; its next node has to wait");
                 }
             }
             // Whichever is first.
@@ -333,7 +333,7 @@ impl Running {
     pub(crate) async fn strike(&self) {
         let Some(known) = self.progress() else { return };
         if let Err(error) = self.note(Some(known), None).await {
-            tracing::info!(group = %self.group.name, %error, "how far a removed rule group was stays noted");
+            tracing::info!(group = %self.group.name, %error, "failed to delete the state of a removed rule group");
         }
     }
 }

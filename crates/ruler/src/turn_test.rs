@@ -177,7 +177,7 @@ impl Board for Seat {
             let fault = self.0.unanswered.lock().filter(|(node, word, _)| {
                 *node == self.1.node && after.as_ref().is_some_and(|value| value.ends_with(word.as_bytes()))
             });
-            let lost = || Failure::unavailable("no answer", SECOND);
+            let lost = || Failure::unavailable("no response", SECOND);
             if fault.is_some_and(|(_, _, is_noted)| !is_noted) {
                 return Err(lost());
             }

@@ -137,7 +137,7 @@ impl Manager {
             });
             Ok(encode(VERSION, &all.collect::<Vec<Dropped>>()))
         } else {
-            Err(Failure::invalid("a question about scrape targets that this version does not know"))
+            Err(Failure::invalid("unsupported request about scrape targets"))
         }
     }
 
@@ -192,15 +192,19 @@ impl Manager {
             let peers = &peers;
             async move {
                 if !peers.contains(&node) {
-                    return Err(format!("node {name} does not answer: what it alone scrapes is missing"));
+                    return Err(format!(
+                        "node {name} is unreachable: the targets that only it scrapes are missing"
+                    ));
                 }
-                let late = |_| Err(Failure::unavailable(format!("no answer within {ANSWER:?}"), ANSWER));
+                let late = |_| Err(Failure::unavailable(format!("no response within {ANSWER:?}"), ANSWER));
                 let answer = tokio::time::timeout(ANSWER, board.ask(node, question.encode())).await;
                 let told = answer.unwrap_or_else(late).map(|bytes| decode(VERSION, &bytes));
                 match told {
                     Ok(Some(told)) => Ok((node, told)),
-                    Ok(None) => Err(format!("what node {name} scrapes is missing: it runs another version")),
-                    Err(error) => Err(format!("what node {name} scrapes is missing: {error}")),
+                    Ok(None) => {
+                        Err(format!("the targets of node {name} are missing: it runs another version"))
+                    }
+                    Err(error) => Err(format!("the targets of node {name} are missing: {error}")),
                 }
             }
         });
@@ -234,9 +238,7 @@ impl Manager {
             let jobs: Vec<&str> = told.pools.iter().filter(differs).map(|(job, _)| job.as_str()).collect();
             if !jobs.is_empty() {
                 let (there, jobs) = (name(*node), jobs.join(", "));
-                notes.push(format!(
-                    "the configuration of node {there} says something else of these jobs: {jobs}"
-                ));
+                notes.push(format!("the configuration of node {there} differs for these jobs: {jobs}"));
             }
         }
         let answered: HashSet<NodeId> = all.iter().map(|(node, _)| *node).chain([board.me()]).collect();
@@ -263,9 +265,11 @@ impl Manager {
             target.node = owner.map(name).unwrap_or_default();
             target.last_error = match owner {
                 Some(owner) if answered.contains(&owner) => {
-                    format!("{there} shall scrape it and does not find it: its files or its network differ")
+                    format!(
+                        "{there} is assigned this target but does not discover it: its files or its network differ"
+                    )
                 }
-                _ => format!("{there} scrapes it, as far as is known: another one takes over within seconds"),
+                _ => format!("{there} was last known to scrape it: another node takes over within seconds"),
             };
             active.push(target);
         }

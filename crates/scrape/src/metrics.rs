@@ -96,12 +96,12 @@ impl Metrics {
 
     fn register(&self, registry: &mut Registry) {
         let counters = [
-            ("isobar_scrapes", "Scrapes done", &self.scrapes),
+            ("isobar_scrapes", "Scrapes performed", &self.scrapes),
             ("isobar_scrape_failures", "Scrapes that failed (up is 0)", &self.failures),
             ("isobar_scrape_write_failures", "Failed attempts to store a scrape", &self.write_failures),
             (
                 "isobar_scrape_fenced",
-                "Scrapes that were not stored since another node had the target by then",
+                "Scrapes that were not stored because the target had moved to another node",
                 &self.fenced,
             ),
             ("isobar_scrape_samples_rejected", "Scraped samples that were not stored", &self.rejected),
@@ -156,7 +156,7 @@ impl Metrics {
         }
         registry.register(
             "isobar_scrape_buffer_bytes",
-            "Memory of scrapes that are not stored yet",
+            "Memory used by scrapes that are not stored yet",
             self.buffer_bytes.clone(),
         );
         registry.register(
@@ -166,12 +166,12 @@ impl Metrics {
         );
         registry.register(
             "isobar_scrape_buckets",
-            "Buckets of scrape targets, of 4096, that this node has among those of its cluster",
+            "Scrape target buckets, out of 4096, that are assigned to this node",
             self.buckets.clone(),
         );
         registry.register(
             "isobar_scrape_duration_seconds",
-            "Time of scrapes, from the request to the batch",
+            "Duration of scrapes, from the request to the batch",
             self.duration.clone(),
         );
         registry.register(

@@ -40,7 +40,7 @@ impl Prepared {
         let sources: Vec<Source> = job.discovery.iter().map(|d| Source::new(d, &shared.discovery)).collect();
         let checks = sources.iter().map(Source::check);
         for error in std::iter::once(runtime.client.check()).chain(checks).filter_map(Result::err) {
-            tracing::error!(job = %job.job_name, %error, "the job's scrapes or discovery fail until this is mended");
+            tracing::error!(job = %job.job_name, %error, "the job's scrapes or discovery will fail until this is fixed");
         }
         Self { runtime, sources }
     }

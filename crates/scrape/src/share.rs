@@ -155,7 +155,7 @@ pub(crate) async fn follow(shared: Arc<Shared>, board: Arc<dyn Board>) {
         if let Err(error) = &outcome
             && !failed
         {
-            tracing::info!(%error, "who scrapes which targets is not settled yet");
+            tracing::info!(%error, "target assignment pending");
         }
         failed = outcome.is_err();
         tokio::time::sleep(GATHER).await;
@@ -185,7 +185,7 @@ async fn look(
     if bytes == *known {
         return Ok(());
     }
-    let other = || Failure::internal("the table of scrape targets is damaged or of a newer version");
+    let other = || Failure::internal("the target assignment table is corrupt or from a newer version");
     let table = Arc::new(Table::decode(&bytes).ok_or_else(other)?);
     let mine = table.buckets_of(board.me());
     // First of all it stops what is another one's.
@@ -224,10 +224,10 @@ async fn look(
 
 /// Puts up a fence. Where a shard does not answer it is tried again in the background.
 async fn put_up(shared: &Arc<Shared>, board: &Arc<dyn Board>, fence: &Fence) {
-    let late = || Failure::unavailable(format!("not all shards have answered within {PATIENCE:?}"), AGAIN);
+    let late = || Failure::unavailable(format!("not all shards responded within {PATIENCE:?}"), AGAIN);
     let done = tokio::time::timeout(PATIENCE, board.fence(fence)).await.unwrap_or_else(|_| Err(late()));
     let Err(error) = done else { return };
-    tracing::warn!(%error, "a shard does not know yet that targets have another owner; it is told again");
+    tracing::warn!(%error, "failed to notify a shard that targets have a new owner; will retry");
     let (board, fence) = (Arc::clone(board), fence.clone());
     shared.spawn(async move {
         loop {
@@ -259,7 +259,9 @@ pub(crate) async fn leave(shared: &Shared, board: &dyn Board) {
         }
     };
     if tokio::time::timeout_at(deadline, gone).await.is_err() {
-        tracing::info!("other nodes take the scrape targets over once they miss this one");
+        tracing::info!(
+            "failed to hand over scrape targets; other nodes take them over once this node is unreachable"
+        );
     }
 }
 

@@ -393,7 +393,7 @@ impl Scraper {
         match headers(&runtime.job, self.target.timeout) {
             Ok(headers) => self.headers = headers,
             Err(error) => {
-                tracing::warn!(job = %self.pool.name, %error, "cannot build the headers of a scrape")
+                tracing::warn!(job = %self.pool.name, %error, "failed to build the headers of a scrape")
             }
         }
         self.runtime = runtime;
@@ -435,7 +435,7 @@ impl Scraper {
                 let mut text = self.oversize.failed(&error);
                 if too_large && job.body_size_limit == 0 {
                     text.push_str(&format!(
-                        ": {} MiB where the job sets no body_size_limit",
+                        ": {} MiB when the job sets no body_size_limit",
                         DEFAULT_BODY_LIMIT >> 20
                     ));
                 }

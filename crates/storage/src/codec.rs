@@ -7,10 +7,10 @@ pub(crate) use model::varint::{push as put_varint, unzigzag, zigzag};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end too early.
-    #[error("bytes end too early at offset {0}")]
+    #[error("unexpected end of data at offset {0}")]
     Truncated(usize),
     /// A field holds what no encoder writes.
-    #[error("impossible {what} at offset {at}")]
+    #[error("invalid {what} at offset {at}")]
     Invalid {
         /// Which field.
         what: &'static str,
@@ -18,7 +18,7 @@ pub enum DecodeError {
         at: usize,
     },
     /// The checksum does not fit the bytes.
-    #[error("checksum does not fit")]
+    #[error("checksum mismatch")]
     Checksum,
     /// A version that this program does not know.
     #[error("unknown version {0}")]

@@ -16,7 +16,7 @@ pub enum StorageError {
         full: bool,
     },
     /// Stored bytes failed their checksum or do not decode; the place is named.
-    #[error("{place} is damaged: {message}")]
+    #[error("{place} is corrupt: {message}")]
     Corrupt {
         /// Which record.
         place: String,
@@ -24,7 +24,7 @@ pub enum StorageError {
         message: String,
     },
     /// A log entry does not fit the state it is applied to: this replica or the proposer has diverged. Final.
-    #[error("log entry {index} does not fit the state of shard {shard}: {message}")]
+    #[error("log entry {index} is inconsistent with the state of shard {shard}: {message}")]
     Diverged {
         /// The shard.
         shard: u32,
@@ -34,7 +34,7 @@ pub enum StorageError {
         message: String,
     },
     /// Data written by a newer version, or by something else.
-    #[error("{place} has format version {found}, this program knows {known}: run the newer one here too")]
+    #[error("{place} has format version {found}, this binary supports {known}: upgrade this node")]
     Version {
         /// Which record.
         place: String,
@@ -44,7 +44,7 @@ pub enum StorageError {
         known: u32,
     },
     /// The folder is not one that this program may open.
-    #[error("cannot open {path}: {message}")]
+    #[error("failed to open {path}: {message}")]
     Open {
         /// The folder.
         path: String,

@@ -59,11 +59,15 @@ impl Metrics {
                 &metrics.histograms,
             ),
             ("exemplars", "Exemplars stored, or found to be stored already", &metrics.exemplars),
-            ("duplicate_samples", "Samples rejected because another value is stored", &metrics.duplicates),
+            (
+                "duplicate_samples",
+                "Samples rejected because a different value is stored",
+                &metrics.duplicates,
+            ),
             ("late_samples", "Samples older than the newest one of their series", &metrics.late_samples),
             (
                 "staleness_markers",
-                "Staleness markers made for series missing from a scrape",
+                "Staleness markers created for series missing from a scrape",
                 &metrics.staleness_markers,
             ),
             (
@@ -80,12 +84,12 @@ impl Metrics {
             ("flushes", "Flushes to the database", &metrics.flushes),
             ("flush_failures", "Flushes to the database that failed", &metrics.flush_failures),
             ("flushed_bytes", "Bytes of pages written by flushes", &metrics.flushed_bytes),
-            ("merged_bytes", "Bytes of pages written by merges", &metrics.merged_bytes),
-            ("corruptions", "Damaged records met when reading", &metrics.corruptions),
+            ("merged_bytes", "Bytes of pages written by compactions", &metrics.merged_bytes),
+            ("corruptions", "Corrupt records encountered when reading", &metrics.corruptions),
         ] {
             sub.register(name, help, counter.clone());
         }
-        sub.register("series", "Series that take samples", metrics.series.clone());
+        sub.register("series", "Active series", metrics.series.clone());
         metrics
     }
 }

@@ -167,7 +167,7 @@ impl Pieces {
         let had_refs = self.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_)));
         match error {
             ShardWriteError::UnknownRefs if !had_refs => ShardWriteError::Failed(Failure::unavailable(
-                "the shard changed its leader while a large write was stored in parts",
+                "the shard leader changed while a large write was being stored in parts",
                 RETRY,
             )),
             error => error,

@@ -72,7 +72,7 @@ pub fn salvage(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> 
         PathBuf::from(name)
     };
     let new_dir = beside(".salvaged");
-    if new_dir.try_exists().map_err(io("look for", &new_dir))? {
+    if new_dir.try_exists().map_err(io("check existence", &new_dir))? {
         std::fs::remove_dir_all(&new_dir).map_err(io("remove", &new_dir))?;
     }
     let new = RocksKv::open(&new_dir, &config)?;
@@ -85,7 +85,7 @@ pub fn salvage(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> 
     let mut number = 0;
     let kept = loop {
         let path = beside(&format!(".damaged-{number}"));
-        if !path.try_exists().map_err(io("look for", &path))? {
+        if !path.try_exists().map_err(io("check existence", &path))? {
             break path;
         }
         number += 1;
@@ -266,9 +266,7 @@ impl Findings {
             };
             let (after, before) = (name(after, "the beginning"), name(before, "the end"));
             let family = family.name();
-            self.report
-                .unreadable
-                .push(format!("{family}: what is stored between {after} and {before}: {reason}"));
+            self.report.unreadable.push(format!("{family}: data between {after} and {before}: {reason}"));
         }
     }
 }
@@ -381,7 +379,7 @@ fn check_indexes(kv: &dyn Kv, found: &mut Findings) -> Result<(), StorageError> 
     scan_readable(kv, Family::Index, |key, value| {
         let seal = key.get(DAY..DAY + 4) == Some(&[0xff; 4][..]);
         if seal && open_record(1, value).is_ok() && is_lost(&key[..DAY]) {
-            let text = (format!("seal of a day {key:02x?}"), "an index of the day is damaged".to_owned());
+            let text = (format!("seal of a day {key:02x?}"), "an index of the day is corrupt".to_owned());
             found.damaged((Family::Index, key, value), text.0, text.1, true);
         }
         Ok(())

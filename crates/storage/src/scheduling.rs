@@ -12,7 +12,7 @@ const SLICE_NS: u64 = 300_000;
 /// Has this thread run soon after it is woken. Threads that it starts do not inherit that.
 pub fn ask_for_short_slices() {
     if let Err(error) = set_slice(SLICE_NS) {
-        tracing::debug!(%error, "a thread of writes keeps the system's time slices");
+        tracing::debug!(%error, "failed to shorten the time slices of a write thread");
     }
 }
 

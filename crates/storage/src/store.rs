@@ -70,12 +70,12 @@ impl Collector for DatabaseMemory {
         for (name, help, bytes) in [
             (
                 "isobar_storage_write_buffer_bytes",
-                "Memory of what the database has yet to write to files",
+                "Memory used by database writes that are not flushed to files yet",
                 memory.write_buffers,
             ),
             (
                 "isobar_storage_cache_bytes",
-                "Memory of what the database keeps for reads",
+                "Memory used by the database's read cache",
                 memory.cache + pages.memory(),
             ),
         ] {
@@ -189,7 +189,7 @@ impl Store {
         for (family, from, until) in days.iter().flat_map(|day| crate::shard::ranges(shard, *day)) {
             // What is not given back now is when the database next writes these files anew.
             if let Err(error) = self.kv.compact(family, &from, &until) {
-                tracing::warn!(shard = shard.0, %error, "space of a deleted shard is given back later");
+                tracing::warn!(shard = shard.0, %error, "disk space of a deleted shard will be reclaimed later");
                 break;
             }
         }

@@ -196,7 +196,8 @@ impl Incoming {
     /// Starts over with the pieces that are there: another transfer follows.
     pub fn restart(&mut self) -> Result<(), StorageError> {
         if self.complete {
-            std::fs::remove_file(self.dir.join(ORDER)).map_err(|e| self.io("remove the order of", &e))?;
+            std::fs::remove_file(self.dir.join(ORDER))
+                .map_err(|e| self.io("remove the order file of", &e))?;
         }
         (self.complete, self.mark) = (false, None);
         self.order.clear();
@@ -206,9 +207,8 @@ impl Incoming {
     /// Keeps a piece; true when it was the last one, and all are on the disk. Fails for pieces that are damaged, out of
     /// order, or of another state.
     pub fn take(&mut self, piece: &[u8]) -> Result<bool, StorageError> {
-        let bad = |e: DecodeError| StorageError::corrupt("a piece of state from another node", e.to_string());
-        let misfit =
-            |what: &str| StorageError::corrupt("a piece of state from another node", what.to_owned());
+        let bad = |e: DecodeError| StorageError::corrupt("a state chunk from another node", e.to_string());
+        let misfit = |what: &str| StorageError::corrupt("a state chunk from another node", what.to_owned());
         let body = open_record(VERSION, piece).map_err(bad)?;
         let mut reader = Reader::new(body);
         let kind = reader.byte().map_err(bad)?;
@@ -218,7 +218,7 @@ impl Incoming {
         match kind {
             BEGIN => {
                 if reader.varint().map_err(bad)? != self.subject.number() {
-                    return Err(misfit("it is of another shard"));
+                    return Err(misfit("it belongs to another shard"));
                 }
                 let index = LogIndex(reader.varint().map_err(bad)?);
                 self.mark = Some((index, reader.bytes().map_err(bad)?.to_vec()));
@@ -234,13 +234,13 @@ impl Incoming {
             SAME => {
                 let hash = reader.u128().map_err(bad)?;
                 if !self.staged.contains(&hash) {
-                    return Err(misfit("it was said to be here and is not"));
+                    return Err(misfit("it was expected to exist locally but does not"));
                 }
                 self.order.push(hash);
             }
             END => {
                 if reader.varint().map_err(bad)? != self.order.len() as u64 {
-                    return Err(misfit("pieces are missing before the end"));
+                    return Err(misfit("chunks are missing before the end"));
                 }
                 self.write_order()?;
                 self.complete = true;
@@ -279,7 +279,7 @@ impl Incoming {
             std::fs::rename(&new, self.dir.join(name))?;
             File::open(&self.dir)?.sync_all()
         };
-        write().map_err(|e| self.io("write into", &e))
+        write().map_err(|e| self.io("write to", &e))
     }
 
     fn write_order(&self) -> Result<(), StorageError> {
@@ -326,7 +326,7 @@ impl Incoming {
             File::open(&path).and_then(|mut f| f.read_to_end(&mut piece)).map_err(|e| self.io("read", &e))?;
             let body = open_record(VERSION, &piece).map_err(|e| bad(e.to_string()))?;
             if xxh3_128(body) != *hash {
-                return Err(bad("its content is not what its name says".to_owned()));
+                return Err(bad("its content does not match its name".to_owned()));
             }
             let [RECORDS, family, goes_on, records @ ..] = body else {
                 return Err(bad("it holds no records".to_owned()));
@@ -360,10 +360,7 @@ pub(crate) fn write_all(
     let mut bytes = 0;
     incoming.each(|family, key, value| {
         if !allowed.contains(&family) {
-            return Err(StorageError::corrupt(
-                "state from another node",
-                "a record of a family that has no place there",
-            ));
+            return Err(StorageError::corrupt("state from another node", "a record of an unexpected family"));
         }
         bytes += key.len() + value.len();
         batch.put(family, key.to_vec(), change(family, key, value)?);

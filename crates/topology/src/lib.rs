@@ -23,13 +23,13 @@ pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TopologyError {
     /// The bytes end early or hold an impossible number.
-    #[error("shard map bytes are damaged at offset {0}")]
+    #[error("shard map bytes are corrupt at offset {0}")]
     Damaged(usize),
     /// Bytes follow the end of the map.
-    #[error("shard map has {0} bytes too many")]
+    #[error("shard map has {0} trailing bytes")]
     Trailing(usize),
     /// The map was made under a placement scheme that this build does not know.
-    #[error("placement scheme {0} is not known, this build knows {known}", known = shard_map::SCHEME)]
+    #[error("unknown placement scheme {0}, this binary supports {known}", known = shard_map::SCHEME)]
     UnknownScheme(u32),
     /// The list of versions is empty, not ascending, or does not begin with the beginning of time.
     #[error("shard map version {0} is out of order")]

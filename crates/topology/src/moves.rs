@@ -304,16 +304,16 @@ impl Layout {
         let (left, factor) = (stay(Some(node)).count(), self.factor);
         if left < factor.max(1) {
             return Some(format!(
-                "each shard has {factor} copies, which need {factor} nodes, and {left} would be left: let another node join first, or \
-                 ask for fewer copies (isobar cluster settings replication-factor=N)"
+                "each shard has {factor} replicas, which need {factor} nodes, and {left} would be left: add a node first, or \
+                 lower the replication factor (isobar cluster settings replication-factor=N)"
             ));
         }
         let zones = |not| stay(not).map(Site::zone_key).collect::<BTreeSet<_>>().len().min(factor);
         let (before, after) = (zones(None), zones(Some(node)));
         (after < before && !fewer_zones).then(|| {
             format!(
-                "the copies of a shard are in {before} zones and would be in {after}: let another node join in zone {:?} first, or say \
-                 that it may be so (--fewer-zones)",
+                "the replicas of a shard are in {before} zones and would be in {after}: add a node in zone {:?} first, or allow \
+                 this with --fewer-zones",
                 self.nodes.get(&node).map_or("", |(site, _)| &site.zone)
             )
         })
@@ -457,7 +457,7 @@ mod tests {
             three
                 .cannot_drain(NodeId(1), true)
                 .unwrap()
-                .contains("3 copies, which need 3 nodes, and 2 would be left")
+                .contains("3 replicas, which need 3 nodes, and 2 would be left")
         );
     }
 }

@@ -37,9 +37,9 @@ impl Step {
     /// What the log says when it begins.
     fn line(self) -> &'static str {
         match self {
-            Self::Evaluate => "msg=\"a slot begins\"",
-            Self::Store => "msg=\"what rules gave is stored\"",
-            Self::Note => "msg=\"a slot ends\"",
+            Self::Evaluate => "msg=\"evaluation started\"",
+            Self::Store => "msg=\"storing rule results\"",
+            Self::Note => "msg=\"evaluation finished\"",
         }
     }
 }
@@ -84,7 +84,8 @@ fn at_step(
     let (at, begun) = struck?;
     let (group, slot) = (field(&begun, "group")?, field(&begun, "slot")?.parse::<i64>()?);
     let is_next = |line: &str| {
-        line.contains("the rule group goes on here") && field(line, "group").is_ok_and(|of| of == group)
+        line.contains("resuming the rule group on this node")
+            && field(line, "group").is_ok_and(|of| of == group)
     };
     let (_, next) = line(s, &marks, HEAL, "it goes on with the group of the one that is gone", is_next)?;
     let went_on: i64 = field(&next, "slot")?.parse()?;

@@ -92,7 +92,7 @@ pub(super) fn fsync_fails(s: &mut Scenario, at: usize, inject: &str) -> Result<u
 fn log_failed(s: &mut Scenario, at: usize) -> Result<()> {
     until(s, "I16: a log that fails has failed for good", |s| Ok(number(s, at, "isobar_log_failed")? == 1))?;
     let (code, why) = s.cluster.node(at)?.get("/-/ready")?;
-    ensure!(code == 503 && why.contains("log"), "a node whose log has failed is not ready: {code} {why}");
+    ensure!(code == 503 && why.contains("WAL"), "a node whose log has failed is not ready: {code} {why}");
     let mut probe = s.probe(None)?;
     let reply = probe.send(&s.cluster.addresses[at]).context("a node whose log has failed answers")?;
     ensure!(reply.status < 300, "I16: the shard goes on, also for clients of that node: {reply:?}");

@@ -9,7 +9,7 @@ use super::{pause, resumes};
 use crate::scenario::{HEAL, Scenario};
 
 /// What a node says of a folder that is not its latest.
-const TOLD: &str = "is an older state of this node";
+const TOLD: &str = "is a stale state of this node";
 
 /// Copies a folder with all that is in it.
 ///

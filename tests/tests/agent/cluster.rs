@@ -90,7 +90,7 @@ fn drain_and_remove_wait_for_the_queue_of_a_node() -> Result<()> {
     sink.answer_with(204);
     command(&nodes[0], &["drain", "d"])?;
     ensure!(sink.samples("sent", &[]).len() == 5);
-    ensure!(command(&nodes[0], &["remove", "d"])? == "d is removed for good\n");
+    ensure!(command(&nodes[0], &["remove", "d"])? == "d is permanently removed\n");
     Ok(())
 }
 

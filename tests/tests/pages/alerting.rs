@@ -99,9 +99,9 @@ fn silences_alerts(browser: &mut Browser, node: &Node) -> Result<()> {
         "0 muted",
         "1 pending",
         "b is <b>down</b>",
-        "gone was not told",
-        "told team at",
-        "told team instead of spared",
+        "failed to notify gone",
+        "notified team at",
+        "notified team instead of spared",
     ] {
         browser.shows(text)?;
     }
@@ -145,30 +145,30 @@ fn keeps_silences(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.write("!=info")?;
     browser.press("Enter", 0)?;
     browser.shows("Mutes 2 alerts that fire now:")?;
-    browser.click(&first("input[aria-label=Why]"), 0)?;
+    browser.click(&first("input[aria-label=Comment]"), 0)?;
     browser.write("moving")?;
     browser.click(&named("dialog button", "Silence 2 alerts"), 0)?;
     for text in ["n=~\"a|b\"", "severity!=\"info\"", "moving", "2 alerts", "1h 59m left"] {
         browser.shows(text)?;
     }
     let id = silences(node, "active")?.first().context("a silence")?["id"].clone();
-    browser.click(&named("button", "Change"), 0)?;
+    browser.click(&named("button", "Edit"), 0)?;
     browser.click(&named("dialog button", "8h"), 0)?;
-    browser.click(&named("dialog button", "Change the silence"), 0)?;
+    browser.click(&named("dialog button", "Update silence"), 0)?;
     browser.shows("7h 59m left")?;
     let changed = silences(node, "active")?;
     ensure!(changed.len() == 1 && changed[0]["id"] == id, "{changed:?}");
-    browser.click(&named("button", "End"), 0)?;
+    browser.click(&named("button", "Expire"), 0)?;
     browser.shows("Nothing is silenced.")?;
-    browser.shows("Over (")?;
+    browser.shows("Expired (")?;
     ensure!(silences(node, "active")?.is_empty());
     // One that comes again keeps its hours when it is made anew.
     let hours = json!([{"weekdays": ["sunday"], "times": [{"start_time": "02:00", "end_time": "04:00"}], "location": "Europe/Berlin"}]);
     make_silence(browser, "c", &hours)?;
     browser.shows("only sunday 02:00–04:00 Europe/Berlin")?;
-    browser.click(&named("button", "End"), 0)?;
+    browser.click(&named("button", "Expire"), 0)?;
     browser.click(&named("button", "Silence again"), 0)?;
-    browser.shows("Nothing that fires now is muted")?;
+    browser.shows("No firing alert matches")?;
     browser.click(&named("dialog button", "Silence"), 0)?;
     browser.shows("Silenced until")?;
     let again: Vec<Value> = [silences(node, "active")?, silences(node, "pending")?].concat();
@@ -180,7 +180,7 @@ fn keeps_silences(browser: &mut Browser, node: &Node) -> Result<()> {
 fn opens_links_of_messages(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.open(&format!("http://{}/#/alerts?receiver=gone", node.address))?;
     browser.shows("Only alerts of receiver gone.")?;
-    browser.shows("gone was not told")?;
+    browser.shows("failed to notify gone")?;
     browser.open(&format!("http://{}/#/silences/new?filter=%7Balertname%3D%22Down%22%7D", node.address))?;
     browser.shows("Mutes 2 alerts that fire now:")?;
     browser.is_content()
@@ -213,7 +213,7 @@ fn pages_of_alerting_do_their_work() -> Result<()> {
         &mut browser,
         &node,
         "notifications",
-        &["first notification", "2 firing", "slack[0]", "not told", "127.0.0.1:1"],
+        &["first notification", "2 firing", "slack[0]", "failed", "127.0.0.1:1"],
     )?;
     silences_alerts(&mut browser, &node).context("alerts")?;
     keeps_silences(&mut browser, &node).context("silences")?;

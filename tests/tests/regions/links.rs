@@ -98,11 +98,14 @@ fn a_silent_endpoint_is_hedged_and_a_silent_region_is_waited_for_only_at_first()
     ensure!(answer.header("x-isobar-missing-regions") == Some("us"));
     ensure!(counted(&frontend, "isobar_region_requests_total{region=\"us\"}")? == 1);
 
-    frontend.wait_for("a region is away")?;
+    frontend.wait_for("a region is unreachable")?;
     let sent = || counted(&frontend, "isobar_region_sent_bytes_total{region=\"us\"}");
     let before = sent()?;
     let (status, answer) = frontend.get(&asking("count(mem)"))?;
-    ensure!(status == 503 && answer.contains("region us is not available: no answer within 3s"), "{answer}");
+    ensure!(
+        status == 503 && answer.contains("region us is not available: no response within 3s"),
+        "{answer}"
+    );
     for path in ["labels", "search/label_names", "alerts"] {
         let (status, answer) = frontend.get(&format!("/api/v1/{path}?partial_response=true"))?;
         ensure!(status == 200 && answer.contains("region us is not available"), "{path}: {answer}");
@@ -112,7 +115,9 @@ fn a_silent_endpoint_is_hedged_and_a_silent_region_is_waited_for_only_at_first()
     let shown =
         String::from_utf8(std::process::Command::new(tests::node::binary()).args(command).output()?.stdout)?;
     ensure!(
-        ["eu      available", "us      AWAY", "FAILS: no answer"].iter().all(|part| shown.contains(part)),
+        ["eu      available", "us      UNAVAILABLE", "FAILED: no response"]
+            .iter()
+            .all(|part| shown.contains(part)),
         "{shown}"
     );
 

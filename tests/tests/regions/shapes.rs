@@ -42,7 +42,10 @@ fn copies_are_merged_by_sample_and_a_region_may_be_a_federation() -> Result<()> 
 
     let too_deep = frontend(folder, "deep", &[listed("all", &all.address, "kind: federation")])?;
     let (status, answer) = too_deep.get(&asking("mem"))?;
-    ensure!(status == 503 && answer.contains("neither copies nor federations"), "{answer}");
+    ensure!(
+        status == 503 && answer.contains("cannot contain replica regions or other federations"),
+        "{answer}"
+    );
 
     // Without a label, equal series are one wherever they are: ten instances have the same names in both.
     let (file, both) =

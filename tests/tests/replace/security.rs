@@ -28,7 +28,7 @@ fn the_secret_is_changed_while_everything_runs() -> Result<()> {
     for text in [format!("{old}\n{new}"), new.to_owned()] {
         for (site, node) in sites.iter().zip(&mut nodes) {
             std::fs::write(file(site), &text)?;
-            node.wait_for("the file of the cluster's secret changed and is in use")?;
+            node.wait_for("reloaded the cluster secret file")?;
             send(&mut writer, &node.address, 5)?;
         }
     }
@@ -40,7 +40,7 @@ fn the_secret_is_changed_while_everything_runs() -> Result<()> {
     nodes.remove(2).kill()?;
     std::fs::write(file(&sites[2]), old)?;
     let mut c = sites[2].spawn(&[&format!("--cluster.secret-file={}", file(&sites[2]).display())])?;
-    waits_for(&mut c, "waiting for an answer from a, b")?;
+    waits_for(&mut c, "waiting for a response from a, b")?;
     std::fs::write(file(&sites[2]), new)?;
     c.wait_until_ready()
 }
@@ -90,7 +90,7 @@ fn a_certificate_that_runs_out_soon_is_told_until_it_is_renewed() -> Result<()> 
         nodes.push(site.spawn(&flags.iter().map(String::as_str).collect::<Vec<_>>())?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-    let warning = "the certificate of this node for other nodes runs out on";
+    let warning = "the peer certificate of this node expires on";
     if !nodes[1].log().iter().any(|line| line.contains(warning)) {
         nodes[1].wait_for(warning)?;
     }
@@ -100,14 +100,20 @@ fn a_certificate_that_runs_out_soon_is_told_until_it_is_renewed() -> Result<()> 
     let left = until.parse::<f64>()? - SystemClock::new().now_ms() as f64 / 1e3;
     ensure!((12.0..13.0).contains(&(left / DAY as f64)), "{left} s are left by its metric");
     // Whoever is asked.
-    let told = "the certificate of node b for other nodes runs out on";
+    let told = "the peer certificate of node b expires on";
     let notes = |node: &Node, text: &str| Ok(command(node, &["status"])?.contains(text).then_some(()));
     nodes[0].eventually(PATIENCE, "the status names it", |node| notes(node, told))?;
-    nodes[0].eventually(PATIENCE, "it says when", |node| notes(node, "in 12 days: put new files"))?;
+    nodes[0].eventually(PATIENCE, "it says when", |node| {
+        notes(node, "in 12 days: replace the certificate files")
+    })?;
     authority.certify(folder.path(), "b", 1000)?;
-    nodes[1].wait_for("certificate files changed and are in use")?;
-    nodes[0].eventually(PATIENCE, "nothing is to be done", |node| notes(node, "no other does before"))?;
-    ensure!(!command(&nodes[0], &["status"])?.contains("put new files"), "nothing is to be done");
+    nodes[1].wait_for("reloaded the peer certificate files")?;
+    nodes[0]
+        .eventually(PATIENCE, "nothing is to be done", |node| notes(node, "it is the first to expire"))?;
+    ensure!(
+        !command(&nodes[0], &["status"])?.contains("replace the certificate files"),
+        "nothing is to be done"
+    );
     Ok(())
 }
 
@@ -127,7 +133,7 @@ fn a_certificate_that_has_run_out_stops_no_shard() -> Result<()> {
     let leads = |node: &Node| Ok(leaders(node)?.is_some_and(|all| all.contains(&b)).then_some(()));
     nodes[0].eventually(PATIENCE, "b leads a shard", leads)?;
     authority.certify(folder.path(), "b", -1)?;
-    nodes[1].wait_for("certificate files changed and are in use")?;
+    nodes[1].wait_for("reloaded the peer certificate files")?;
     let mut writer = Writer::new(1, 60);
     // Nothing was written yet, so this needs new connections. It may be refused.
     let _ = writer.send(&nodes[0].address);
@@ -139,7 +145,7 @@ fn a_certificate_that_has_run_out_stops_no_shard() -> Result<()> {
         writer.check(node)?;
     }
     nodes[0].eventually(PATIENCE, "it is told", |node| {
-        Ok(command(node, &["status"])?.contains(" do not reach each other").then_some(()))
+        Ok(command(node, &["status"])?.contains(" cannot reach each other").then_some(()))
     })?;
     authority.certify(folder.path(), "b", 1000)?;
     nodes[0].eventually(PATIENCE, "b leads a shard again", leads)?;

@@ -36,11 +36,11 @@ impl Config {
             let others =
                 if unknown.len() > 1 { format!(" (and {} more)", unknown.len() - 1) } else { String::new() };
             return Err(format!(
-                "isobar.alerting: there is no receiver {name:?}{others} in the alertmanager file"
+                "isobar.alerting: undefined receiver {name:?}{others} in the Alertmanager configuration file"
             ));
         }
         if let Some((name, _)) = extras.fallback.iter().find(|(name, others)| others.contains(name)) {
-            return Err(format!("isobar.alerting.fallback: {name:?} cannot stand in for itself"));
+            return Err(format!("isobar.alerting.fallback: {name:?} cannot be its own fallback"));
         }
         Ok(Self { extras, ..self })
     }

@@ -438,7 +438,7 @@ pub(super) fn sns(fields: &mut Fields<'_>, _: &Global, _: &mut Common) -> Option
     }
     let attributes = templates(fields, "attributes");
     if secret_key.is_none() || access_key.is_empty() || region.is_empty() {
-        let what = "sns_configs: credentials that do not stand in sigv4 (region, access_key, secret_key): nobody is told";
+        let what = "sns_configs: credentials other than sigv4 (region, access_key, secret_key): no notifications are sent";
         fields.reader.not_active(what);
     }
     Some(Service::Sns(Box::new(Sns { texts, attributes, region, access_key, secret_key })))

@@ -141,7 +141,7 @@ fn host_port(fields: &mut Fields<'_>, key: &str) -> Option<(String, u16)> {
             Some((host.trim_matches(['[', ']']).to_owned(), port))
         }
         _ => {
-            fields.error(key, format!("address {text}: host and port are needed, with a number as port"));
+            fields.error(key, format!("address {text}: expected a host and a numeric port"));
             None
         }
     }
@@ -478,7 +478,7 @@ fn telegram(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<
     match &chat {
         None => fields.error("chat_id", "missing chat_id or chat_id_file on telegram_config"),
         Some(Source::Inline(id)) if id.expose().parse::<i64>().is_err() => {
-            fields.error("chat_id", "chat_id must be a whole number");
+            fields.error("chat_id", "chat_id must be an integer");
         }
         Some(_) => {}
     }

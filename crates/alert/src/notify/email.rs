@@ -74,7 +74,7 @@ pub(super) fn build(email: &Email, ask: &MessageContext<'_>) -> Result<Mail, Str
     {
         let value = header(name, template)?;
         let name = HeaderName::new_from_ascii(name.clone())
-            .map_err(|_| format!("{} is no header name", golang::quote(name)))?;
+            .map_err(|_| format!("{} is not a valid header name", golang::quote(name)))?;
         builder = builder.raw_header(HeaderValue::new(name, value));
     }
     let mut parts = MultiPart::alternative().boundary(&ask.idempotency_key[..32]).build();

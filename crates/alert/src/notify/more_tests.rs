@@ -262,5 +262,5 @@ fn sns_gets_a_signed_form() {
     let refused = Verdict::Failed("unexpected status code 404: Topic does not exist".into());
     assert_eq!(judge(&service, &reply(404, error)), refused);
     let without = message_of("sns_configs: [{phone_number: '+1'}]", &[alert("a", i64::MAX)]).1;
-    assert!(without.unwrap_err().contains("nobody was told"));
+    assert!(without.unwrap_err().contains("no notification was sent"));
 }

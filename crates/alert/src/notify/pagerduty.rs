@@ -87,7 +87,7 @@ pub(super) fn build(pagerduty: &PagerDuty, ask: &MessageContext<'_>) -> Result<R
         return Ok(request);
     }
     let size = request.body.len();
-    let note = format!("left out: the event has {size} bytes with them, PagerDuty takes {MAX_EVENT}");
+    let note = format!("omitted: the event is {size} bytes with details, the PagerDuty limit is {MAX_EVENT}");
     ask.post(url, &event(object([("error", note.into())]))?)
 }
 

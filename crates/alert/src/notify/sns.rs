@@ -23,7 +23,7 @@ pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<Signed, Strin
     let Some(secret_key) =
         sns.secret_key.clone().filter(|_| !sns.access_key.is_empty() && !sns.region.is_empty())
     else {
-        return Err("sigv4 needs region, access_key and secret_key: nobody was told".into());
+        return Err("sigv4 requires region, access_key and secret_key: no notification was sent".into());
     };
     let (topic, phone) = (text("topic_arn")?, text("phone_number")?);
     let whole = text("message")?;

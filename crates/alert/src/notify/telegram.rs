@@ -16,7 +16,7 @@ pub(super) fn build(telegram: &Telegram, ask: &MessageContext<'_>) -> Result<Req
     let text = text.trim();
     let count = text.chars().count();
     let (text, parse_mode) = match count {
-        0 => return Err("message: the text is empty, Telegram takes none such".into()),
+        0 => return Err("message: the text is empty, which Telegram rejects".into()),
         // Cut markup would be refused: what fits is sent as plain text.
         _ if count > MAX_MESSAGE && !telegram.parse_mode.is_empty() => {
             let plain = if is_html { plain(text) } else { text.to_owned() };
@@ -26,7 +26,7 @@ pub(super) fn build(telegram: &Telegram, ask: &MessageContext<'_>) -> Result<Req
     };
     let token = telegram.token.load().map_err(|error| format!("bot_token_file: {error}"))?;
     let chat = telegram.chat.load().map_err(|error| format!("chat_id_file: {error}"))?;
-    let chat: i64 = chat.parse().map_err(|_| "chat_id: it must be a whole number".to_owned())?;
+    let chat: i64 = chat.parse().map_err(|_| "chat_id: must be an integer".to_owned())?;
     let body = object([
         ("chat_id", Value::Int(chat)),
         ("message_thread_id", if telegram.thread == 0 { Value::Nil } else { Value::Int(telegram.thread) }),

@@ -355,6 +355,6 @@ fn broken_templates_and_files_are_named() {
     );
     assert!(
         error("webhook_configs: [{url: 'http://x', payload: '{{ range 1000000000 }}{{ end }}'}]")
-            .contains("does it end?")
+            .contains("it may not terminate")
     );
 }

@@ -107,7 +107,7 @@ impl State {
                     let id: GroupId = (timer.route, timer.labels);
                     timers.insert(id, timer.next);
                 }),
-                _ => Err("its kind is not known".to_owned()),
+                _ => Err("unknown record kind".to_owned()),
             };
             if let Err(error) = read {
                 errors.push(format!("{name}: {error}"));

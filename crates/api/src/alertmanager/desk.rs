@@ -41,7 +41,7 @@ impl Desk {
         let request = request.map_err(|error| Failure::internal(format!("another node sent {error}")))?;
         let response = self.0.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
         if response.extensions().get::<Brought>().is_some() {
-            return Err(Failure::unavailable("this node does the alerting no longer", PAUSE));
+            return Err(Failure::unavailable("this node no longer holds the alerting lease", PAUSE));
         }
         let media = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
         let answered =
@@ -49,7 +49,7 @@ impl Desk {
         let body = response.into_body().collect().await;
         let body = body.map_err(|error| Failure::internal(error.to_string()))?.to_bytes();
         if body.len() > MAX_ANSWER {
-            return Err(Failure::new(Code::TooMany, format!("the answer has more than {MAX_ANSWER} bytes")));
+            return Err(Failure::new(Code::TooMany, format!("the response exceeds {MAX_ANSWER} bytes")));
         }
         Ok(framed(&answered, &body))
     }

@@ -105,7 +105,7 @@ pub(super) async fn take(State(state): Shared, request: Request) -> Result<Respo
     let Taken { invalid, left_out } = alerting.take(alerts).await?;
     let mut errors = Vec::new();
     if left_out > 0 {
-        let message = format!("{left_out} new alerts were left out: there are too many");
+        let message = format!("{left_out} new alerts were dropped: too many alerts");
         // A node would retry at once and hold up its other alerts; its rules resend them anyway.
         if !from_rules {
             return Err(Failure::unavailable(message, RETRY_FULL).into());

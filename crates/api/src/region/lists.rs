@@ -43,9 +43,9 @@ impl Gathered {
         for (region, body) in regions.into_iter().zip(bodies) {
             let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
             let name = &region.name;
-            match body
-                .and_then(|body| serde_json::from_slice::<Value>(&body).map_err(|e| format!("no JSON: {e}")))
-            {
+            match body.and_then(|body| {
+                serde_json::from_slice::<Value>(&body).map_err(|e| format!("invalid JSON: {e}"))
+            }) {
                 Ok(mut answer) => {
                     let warnings = items(&mut answer, "warnings").iter().filter_map(Value::as_str);
                     all.warnings.extend(warnings.map(|warning| format!("region {name}: {warning}")));

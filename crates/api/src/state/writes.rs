@@ -56,7 +56,9 @@ impl WritePlaces {
             let _permit = permit;
             decode()
         });
-        decoded.await.map_err(|_| ApiError::new(ErrorKind::Internal, "decoding ended in a defect of ours"))?
+        decoded
+            .await
+            .map_err(|_| ApiError::new(ErrorKind::Internal, "internal error while decoding the request"))?
     }
 }
 
@@ -67,8 +69,7 @@ impl Held<'_> {
         self.metrics.writes_held_bytes.inc_by(bytes as i64);
         self.bytes += bytes;
         if others > 0 && others + self.bytes > self.limit {
-            let message =
-                format!("too many write requests are under way: limit {} bytes of memory", self.limit);
+            let message = format!("too many write requests in flight: limit {} bytes of memory", self.limit);
             return Err(ApiError::busy(message, Duration::from_secs(1)));
         }
         Ok(())

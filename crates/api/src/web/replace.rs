@@ -60,12 +60,12 @@ pub fn replace(source: &WebSource, loaded: Result<Web, String>) -> Result<bool, 
             return Ok(false);
         }
         if loaded.tls.is_some() != before.tls.is_some() {
-            return Err("TLS can be switched on or off only by a restart".to_owned());
+            return Err("enabling or disabling TLS requires a restart".to_owned());
         }
         if let Some(loss) = loss(&before.settings, &loaded.settings) {
             return Err(format!(
-                "{loss}; that is refused while the node runs, since a file that is being written or was cut off looks the same. \
-                 If it is meant, restart the node"
+                "{loss}; a reload rejects this change, because a partly written or truncated file looks the same. If it is \
+                 intended, restart the node"
             ));
         }
         source.store(Arc::new(Web { reports: Arc::clone(&before.reports), ..loaded }));
@@ -80,7 +80,7 @@ fn loss(before: &WebSettings, after: &WebSettings) -> Option<String> {
     if !before.users.is_empty() && after.users.is_empty() {
         let count = before.users.len();
         return Some(format!(
-            "basic_auth_users is gone (it had {count}): everybody could ask without a password"
+            "basic_auth_users is missing (it had {count}): requests would need no password"
         ));
     }
     let untied = before
@@ -94,11 +94,13 @@ fn loss(before: &WebSettings, after: &WebSettings) -> Option<String> {
     if strength(after.client_auth) < strength(before.client_auth) {
         let (was, is) = (before.client_auth, after.client_auth);
         return Some(format!(
-            "client_auth_type is {is:?} instead of {was:?}: clients could connect without a certificate that is verified"
+            "client_auth_type is {is:?} instead of {was:?}: clients could connect without a verified certificate"
         ));
     }
     if before.client_allowed_sans.is_some() && after.client_allowed_sans.is_none() {
-        return Some("client_allowed_sans is gone: every certificate of client_ca would do".into());
+        return Some(
+            "client_allowed_sans is missing: any certificate signed by client_ca would be accepted".into(),
+        );
     }
     None
 }
@@ -135,11 +137,11 @@ mod tests {
         use ClientAuth::{NoClientCert, RequireAndVerifyClientCert as Verify, RequireAnyClientCert as Any};
         let full = settings(&["a", "b"], &["b"], tls(Verify, Some("x")));
         for (after, words) in [
-            (settings(&[], &[], tls(Verify, Some("x"))), Some("basic_auth_users is gone (it had 2)")),
+            (settings(&[], &[], tls(Verify, Some("x"))), Some("basic_auth_users is missing (it had 2)")),
             (settings(&["a", "b"], &[], tls(Verify, Some("x"))), Some("isobar.user_tenants lacks \"b\"")),
             (settings(&["b"], &["b"], tls(Any, Some("x"))), Some("RequireAnyClientCert instead of")),
             (settings(&["b"], &["b"], tls(NoClientCert, Some("x"))), Some("NoClientCert instead of")),
-            (settings(&["b"], &["b"], tls(Verify, None)), Some("client_allowed_sans is gone")),
+            (settings(&["b"], &["b"], tls(Verify, None)), Some("client_allowed_sans is missing")),
             (settings(&["a"], &[], tls(Verify, Some("y"))), None),
             (settings(&["a", "b", "c"], &["a", "b"], tls(Verify, Some("x"))), None),
         ] {

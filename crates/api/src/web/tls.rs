@@ -137,7 +137,7 @@ fn provider(settings: &TlsServerSettings) -> Result<CryptoProvider, String> {
             kept.extend(names.iter().position(|name| name == ours));
         }
         if kept.len() == before && settings.max_version < TlsVersion::Tls13 {
-            return Err("cipher_suites: none of them is spoken here".into());
+            return Err("cipher_suites: none of them is supported".into());
         }
         provider.cipher_suites = kept.into_iter().map(|at| all[at]).collect();
     }
@@ -155,7 +155,7 @@ fn provider(settings: &TlsServerSettings) -> Result<CryptoProvider, String> {
             });
         }
         if kept.is_empty() {
-            return Err("curve_preferences: none of them is spoken here".into());
+            return Err("curve_preferences: none of them is supported".into());
         }
         provider.kx_groups = kept;
     }
@@ -172,9 +172,7 @@ pub(super) fn server_config(settings: &TlsServerSettings, http2: bool) -> Result
         }
     }
     if versions.is_empty() {
-        return Err(
-            "min_version and max_version leave no version of TLS that is spoken here (1.2 and 1.3)".into()
-        );
+        return Err("min_version and max_version leave no supported TLS version (1.2 and 1.3)".into());
     }
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)

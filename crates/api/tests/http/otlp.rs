@@ -112,7 +112,8 @@ async fn refusals_say_why() {
     let mut liar = bomb;
     let end = liar.len();
     liar[end - 4..].copy_from_slice(&1000u32.to_le_bytes());
-    check(&[JSON, &[("content-encoding", "gzip")]].concat(), liar, 400, "more than its trailer says").await;
+    check(&[JSON, &[("content-encoding", "gzip")]].concat(), liar, 400, "larger than its trailer declares")
+        .await;
     assert!(server.sink.batches.lock().is_empty());
     still_takes(&server).await;
     let text = server.get("/metrics").await.text().to_owned();

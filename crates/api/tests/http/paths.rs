@@ -63,12 +63,12 @@ async fn changes_answer_501() {
         ("DELETE", "/config/v1/rules/team/group"),
     ] {
         let answer = server.call(method, path).await;
-        assert_refused(&answer, 501, "not_implemented", "is not there yet", path);
+        assert_refused(&answer, 501, "not_implemented", "is not implemented yet", path);
     }
     assert_eq!(server.get("/debug/pprof/trace?seconds=1").await.status, 501);
     let profile = server.get("/debug/pprof/profile?seconds=30").await;
     assert_eq!(profile.status, 200);
-    assert!(profile.text().contains("takes no profiles yet"), "{}", profile.text());
+    assert!(profile.text().contains("does not collect profiles yet"), "{}", profile.text());
 }
 
 #[tokio::test]
@@ -81,7 +81,7 @@ async fn the_admin_api_is_off_or_deletes_cleans_and_copies() {
             assert_refused(&off.call(method, &path).await, 500, "unavailable", "admin APIs disabled", &path);
         }
         let path = format!("/api/v1/admin/tsdb/{path}");
-        assert_refused(&on.get(&path).await, 405, "bad_data", "this path takes only POST, PUT", &path);
+        assert_refused(&on.get(&path).await, 405, "bad_data", "this path accepts only POST, PUT", &path);
     }
     assert_eq!(on.call("POST", "/api/v1/admin/tsdb/clean_tombstones").await.status, 204);
     let snapshot = "/api/v1/admin/tsdb/snapshot";

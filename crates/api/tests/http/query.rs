@@ -290,7 +290,7 @@ async fn queries_under_way_are_listed_and_cancelled() {
     let server = server();
     assert_eq!(server.data("/api/v1/status/active_queries").await, json!([]));
     let missing = server.call("DELETE", "/api/v1/status/active_queries/12").await;
-    assert_refused(&missing, 404, "not_found", "there is no query \"12\" under way", "delete");
+    assert_refused(&missing, 404, "not_found", "no active query with ID \"12\"", "delete");
     server.reader.down.store(true, Ordering::Relaxed);
     // A query that waits for a shard without a leader is under way.
     let waiting = tokio::spawn({

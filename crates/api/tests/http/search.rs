@@ -131,8 +131,8 @@ async fn with_tenancy_targets_belong_to_the_default_tenant_alone() {
         ("..", "not be . or .."),
         (".", "not be . or .."),
         ("", "must have 1 to 150 bytes"),
-        ("a/b", "may hold only letters"),
-        ("a|b", "may hold only letters"),
+        ("a/b", "may contain only letters"),
+        ("a|b", "may contain only letters"),
         (&"x".repeat(151), "must have 1 to 150 bytes"),
     ] {
         let answer = ask("/api/v1/query?query=1", bad).await;

@@ -185,14 +185,14 @@ async fn versions_suites_and_bad_settings() {
         Web::new(WebSettings { tls: Some(tls), ..WebSettings::default() }).unwrap_err()
     };
     let cbc = vec!["TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA".to_owned()];
-    assert!(refused(TlsServerSettings { cipher_suites: cbc, ..old }).contains("none of them is spoken here"));
+    assert!(refused(TlsServerSettings { cipher_suites: cbc, ..old }).contains("none of them is supported"));
     let none =
         TlsServerSettings { max_version: TlsVersion::Tls11, min_version: TlsVersion::Tls10, ..base.clone() };
-    assert!(refused(none).contains("leave no version of TLS"));
+    assert!(refused(none).contains("leave no supported TLS version"));
     let ca_without_policy = TlsServerSettings { client_ca: ca.1.clone(), ..base.clone() };
     assert!(refused(ca_without_policy).contains("without a Client Auth Policy"));
     let foreign_key = TlsServerSettings { key: ca.issue("localhost").key, ..base.clone() };
-    assert!(refused(foreign_key).contains("certificate and key do not go together"));
+    assert!(refused(foreign_key).contains("certificate and key do not match"));
     let curve = TlsServerSettings { curve_preferences: vec!["P1".to_owned()], ..base };
     assert!(refused(curve).contains("unknown curve: P1"));
 }

@@ -129,13 +129,7 @@ async fn pages_of_other_sites_change_nothing() {
     for path in changes {
         for headers in foreign {
             let answer = post_with(&server, path, headers).await;
-            assert_refused(
-                &answer,
-                403,
-                "forbidden",
-                "a page of another site",
-                &format!("{path} {headers:?}"),
-            );
+            assert_refused(&answer, 403, "forbidden", "from another site", &format!("{path} {headers:?}"));
         }
         for headers in own {
             assert_ne!(post_with(&server, path, headers).await.status, 403, "{path} {headers:?}");
@@ -198,7 +192,7 @@ async fn users_have_their_tenants_only() {
     put(&server, tie(&["a", "b"]));
     assert_eq!(post_with(&server, delete, &named("b")).await.status, 204);
     let unnamed = post_with(&server, delete, &[("authorization", GOOD)]).await;
-    assert_refused(&unnamed, 400, "bad_data", "name one of a, b by the header X-Scope-OrgID", delete);
+    assert_refused(&unnamed, 400, "bad_data", "select one of a, b with the X-Scope-OrgID header", delete);
     // What is about the whole node is nothing for them; what everybody may know is.
     for path in [
         "/metrics",
@@ -241,7 +235,7 @@ async fn a_reload_that_lets_everybody_in_is_refused_and_shown() {
     assert_eq!((metric().await.as_str(), server.notifications.list().len()), ("1", 0));
     let emptied = replace(&server.web, Web::new(WebSettings::default())).unwrap_err();
     assert!(
-        emptied.contains("basic_auth_users is gone") && emptied.contains("restart the node"),
+        emptied.contains("basic_auth_users is missing") && emptied.contains("restart the node"),
         "{emptied}"
     );
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 401);

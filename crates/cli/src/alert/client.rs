@@ -87,7 +87,7 @@ impl Client {
         match answer {
             Some(answer) => Ok(answer),
             None if reply.body.is_empty() => Ok(Value::Null),
-            None => Err(unanswered(format!("{path}: the answer is no JSON"))),
+            None => Err(unanswered(format!("{path}: the response is not JSON"))),
         }
     }
 }

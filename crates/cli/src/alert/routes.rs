@@ -12,7 +12,7 @@ use super::pairs;
 
 #[derive(Args, Debug)]
 pub(super) struct Routes {
-    /// An alertmanager file, instead of what the server has.
+    /// Alertmanager configuration file to use instead of the server's.
     #[arg(long = "config.file", value_name = "FILE", global = true)]
     file: Option<PathBuf>,
     #[command(subcommand)]
@@ -21,7 +21,7 @@ pub(super) struct Routes {
 
 #[derive(Subcommand, Debug)]
 enum What {
-    /// Show the tree of routes.
+    /// Show the routing tree.
     Show,
     /// Show the receivers of an alert.
     Test {

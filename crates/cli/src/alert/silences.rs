@@ -15,24 +15,24 @@ use super::{Common, ms_of, named, now, pairs, print, push_filter};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Silences {
-    /// Make a silence; prints its id.
+    /// Add a silence and print its ID.
     Add {
-        /// Who makes it; the user's name when absent.
+        /// Author of the silence; defaults to the current user.
         #[arg(short, long)]
         author: Option<String>,
-        /// Why.
+        /// A comment that describes the silence.
         #[arg(short, long, default_value = "")]
         comment: String,
-        /// Take it without a comment.
+        /// Allow a silence without a comment.
         #[arg(long)]
         no_require_comment: bool,
-        /// For how long.
+        /// Duration of the silence.
         #[arg(short, long, default_value = "1h")]
         duration: String,
-        /// From when (RFC 3339); now when absent.
+        /// Start time (RFC 3339); defaults to now.
         #[arg(long)]
         start: Option<String>,
-        /// Until when (RFC 3339), instead of a duration.
+        /// End time (RFC 3339), instead of a duration.
         #[arg(long)]
         end: Option<String>,
         /// An annotation, as name=value; may be repeated.
@@ -40,68 +40,68 @@ pub(super) enum Silences {
         annotation: Vec<String>,
         #[command(flatten)]
         hours: Hours,
-        /// Matchers such as severity=critical; the first may be the name of an alert.
+        /// Matchers such as severity=critical; the first may be an alert name.
         #[arg(required = true)]
         matchers: Vec<String>,
     },
-    /// Show silences that are not over.
+    /// Show active and pending silences.
     Query {
         /// Show expired silences instead.
         #[arg(long)]
         expired: bool,
-        /// Print ids only.
+        /// Print IDs only.
         #[arg(short, long)]
         quiet: bool,
-        /// Show those that this person made.
+        /// Show silences created by this author.
         #[arg(long)]
         created_by: Option<String>,
         /// Show this silence only.
         #[arg(long)]
         id: Option<String>,
-        /// Show those that end within so long, or have ended within so long.
+        /// Show silences that expire, or have expired, within this duration.
         #[arg(long)]
         within: Option<String>,
-        /// Matchers that silences must have; the first may be the name of an alert.
+        /// Matchers that silences must have; the first may be an alert name.
         matchers: Vec<String>,
     },
-    /// End silences.
+    /// Expire silences.
     Expire {
-        /// Their ids.
+        /// Silence IDs.
         #[arg(required = true)]
         ids: Vec<String>,
     },
-    /// Change silences.
+    /// Update silences.
     Update {
-        /// Print ids only.
+        /// Print IDs only.
         #[arg(short, long)]
         quiet: bool,
-        /// For how long, from their start.
+        /// Duration of the silences, from their start.
         #[arg(short, long)]
         duration: Option<String>,
-        /// From when (RFC 3339).
+        /// Start time (RFC 3339).
         #[arg(long)]
         start: Option<String>,
-        /// Until when (RFC 3339), instead of a duration.
+        /// End time (RFC 3339), instead of a duration.
         #[arg(long)]
         end: Option<String>,
-        /// Why.
+        /// A comment that describes the silence.
         #[arg(short, long)]
         comment: Option<String>,
-        /// Their ids.
+        /// Silence IDs.
         #[arg(required = true)]
         ids: Vec<String>,
     },
-    /// Make silences from JSON, as `query -o json` prints it.
+    /// Import silences from JSON, as printed by `query -o json`.
     Import {
-        /// Make new ones even of those that are there.
+        /// Create new silences even if they already exist.
         #[arg(short, long)]
         force: bool,
-        /// The file; standard input when absent.
+        /// The file to import; defaults to standard input.
         file: Option<PathBuf>,
     },
 }
 
-/// The hours in which a silence mutes, again and again; always without any of these.
+/// The recurring hours in which a silence mutes; without any of these flags it always does.
 #[derive(Args, Debug, Default)]
 pub(super) struct Hours {
     /// Hours of the day, such as 02:00-04:00; may be repeated.
@@ -113,7 +113,7 @@ pub(super) struct Hours {
     /// Days of the month such as 1:7, or -1 for the last; may be repeated.
     #[arg(long, value_name = "DAYS", allow_hyphen_values = true)]
     days_of_month: Vec<String>,
-    /// Time zone of these hours, such as Europe/Berlin; UTC when absent.
+    /// Time zone of these hours, such as Europe/Berlin; defaults to UTC.
     #[arg(long, value_name = "ZONE")]
     location: Option<String>,
 }
@@ -141,7 +141,7 @@ impl Hours {
         match (interval.is_empty(), &self.location) {
             (true, None) => return Ok(None),
             (true, Some(_)) => {
-                return Err("--location says where --times, --weekdays or --days-of-month hold".into());
+                return Err("--location requires --times, --weekdays or --days-of-month".into());
             }
             (false, Some(zone)) => interval.insert("location".to_owned(), json!(zone)),
             (false, None) => None,
@@ -164,7 +164,7 @@ fn span(start: i64, end: Option<&str>, duration: Option<&str>, known: i64) -> Re
 }
 
 fn time_of(text: &str) -> Result<i64, String> {
-    parse_rfc3339(text).ok_or_else(|| format!("cannot parse {text:?} as a time of RFC 3339"))
+    parse_rfc3339(text).ok_or_else(|| format!("cannot parse {text:?} as an RFC 3339 time"))
 }
 
 /// Who runs this: as the environment says, which cron and containers may leave empty, or the list of accounts.

@@ -12,18 +12,18 @@ use serde_json::{Value, json};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Templates {
-    /// Show what a template gives.
+    /// Render a template.
     Render {
-        /// Files with templates; `*` may stand in the last part.
+        /// Template files; the last path element may contain `*`.
         #[arg(long = "template.glob", value_name = "GLOB")]
         files: Vec<PathBuf>,
         /// The template, such as '{{ template "slack.default.title" . }}'.
         #[arg(long = "template.text", value_name = "TEMPLATE")]
         text: String,
-        /// Whether values are escaped for a page.
+        /// Template type; html escapes values.
         #[arg(long = "template.type", value_enum, default_value_t = Kind::Text)]
         kind: Kind,
-        /// File with the notification: the JSON that a webhook gets. Without it, one alert that fires.
+        /// File with the template data, in the JSON format of a webhook. Defaults to one firing alert.
         #[arg(long = "template.data", value_name = "FILE")]
         data: Option<PathBuf>,
     },

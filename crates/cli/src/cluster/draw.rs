@@ -83,7 +83,7 @@ fn member_row(member: &Value) -> Vec<String> {
             }
             (Value::Bool(true), _) if member["drained"] == true => "drained",
             (Value::Bool(true), _) => "up",
-            _ => "SILENT",
+            _ => "UNREACHABLE",
         }
         .to_owned(),
         meta.to_owned(),
@@ -121,7 +121,7 @@ pub(super) fn status(status: &Value) -> String {
     let silent = members.iter().filter(|m| m["answers"] != true).count();
     let health = if lost == 0 && under == 0 && silent == 0 { "healthy" } else { "NOT HEALTHY" };
     let mut out = format!(
-        "cluster {} ({health}): {} nodes, {silent} silent; {} shards, {lost} without leader, {under} short of copies\n\n",
+        "cluster {} ({health}): {} nodes, {silent} unreachable; {} shards, {lost} without leader, {under} under-replicated\n\n",
         text(status, "name"),
         members.len(),
         shards.len()
@@ -135,7 +135,7 @@ pub(super) fn status(status: &Value) -> String {
             let replicas = list(shard, "replicas").iter().map(|replica| {
                 let (state, lag) = (text(replica, "state"), number(replica, "lag"));
                 let behind = if lag > 0 { format!(" -{lag}") } else { String::new() };
-                let leaves = if replica["leaving"] == true { " leaves" } else { "" };
+                let leaves = if replica["leaving"] == true { " leaving" } else { "" };
                 format!("{}:{state}{behind}{leaves}", name(text(replica, "node")))
             });
             let leader = shard["leader"].as_str().map_or_else(|| "NONE".to_owned(), name);
@@ -148,12 +148,14 @@ pub(super) fn status(status: &Value) -> String {
             ]
         })
         .collect();
-    out += &table(&["SHARD", "LEADER", "COPIES", "REPLICAS (entries behind)"], &rows);
+    out += &table(&["SHARD", "LEADER", "REPLICATION", "REPLICAS (entries behind)"], &rows);
     out.push('\n');
     let moves = list(status, "moves");
     if !moves.is_empty() {
-        out +=
-            &table(&["MOVES", "FROM", "TO", "CAME", "LEFT"], &moves.iter().map(move_row).collect::<Vec<_>>());
+        out += &table(
+            &["MOVES", "FROM", "TO", "TRANSFERRED", "LEFT"],
+            &moves.iter().map(move_row).collect::<Vec<_>>(),
+        );
         out.push('\n');
     }
     out += &format!("settings version {}:", number(status, "settingsVersion"));
@@ -168,7 +170,7 @@ pub(super) fn status(status: &Value) -> String {
     for member in members {
         for drift in list(member, "drift") {
             out += &format!(
-                "DRIFT: {} says {}={}, the cluster {}\n",
+                "DRIFT: {} has {}={}, the cluster {}\n",
                 text(member, "name"),
                 text(drift, "setting"),
                 text(drift, "node"),
@@ -203,23 +205,23 @@ mod tests {
         });
         let drawn = status(&status_of);
         let expected = "\
-cluster eu (NOT HEALTHY): 2 nodes, 1 silent; 1 shards, 0 without leader, 1 short of copies
+cluster eu (NOT HEALTHY): 2 nodes, 1 unreachable; 1 shards, 0 without leader, 1 under-replicated
 
-NODE  ZONE  ADDRESS  STATE   META    REPLICAS  LEADS
-a     z     h:1      up      leader  1         1
-b     z     h:1      SILENT  voter   1         0
+NODE  ZONE  ADDRESS  STATE        META    REPLICAS  LEADS
+a     z     h:1      up           leader  1         1
+b     z     h:1      UNREACHABLE  voter   1         0
 
-SHARD  LEADER  COPIES     REPLICAS (entries behind)
-1      a       1 MISSING  a:leader  b:unknown -7
+SHARD  LEADER  REPLICATION  REPLICAS (entries behind)
+1      a       1 MISSING    a:leader  b:unknown -7
 
-MOVES  FROM  TO  CAME                LEFT
+MOVES  FROM  TO  TRANSFERRED         LEFT
 1      b     a   20 MiB of 1024 MiB  1m30s
 1      -     b   -                   -
 
 settings version 2: replication-factor=3
 stored data of a: 1 of 2 parts read
-DRIFT: a says retention=30d, the cluster 15d
-DRIFT: b says retention=30d, the cluster 15d
+DRIFT: a has retention=30d, the cluster 15d
+DRIFT: b has retention=30d, the cluster 15d
 NOTE: a certificate runs out
 ";
         assert_eq!(drawn, expected);

@@ -12,15 +12,15 @@ use super::{At, call, run_as};
 #[derive(Parser, Debug)]
 #[command(
     name = "isobar federation",
-    about = "See the regions that a node asks",
+    about = "Inspect the regions that a node queries",
     disable_version_flag = true
 )]
 enum Command {
-    /// Try every endpoint of every region, and show what went to and from them.
+    /// Probe every endpoint of every region, and show request and traffic statistics.
     Status {
         #[command(flatten)]
         at: At,
-        /// The API's answer.
+        /// Print the API response as JSON.
         #[arg(long)]
         json: bool,
     },
@@ -36,17 +36,17 @@ pub fn run(args: Vec<String>) -> ExitCode {
 
 fn draw(regions: &[Value]) -> String {
     if regions.is_empty() {
-        return "this node answers for its own cluster: its configuration has no isobar.federation\n"
+        return "this node serves only its own cluster: its configuration has no isobar.federation\n"
             .to_owned();
     }
     let (mut rows, mut endpoints) = (Vec::new(), Vec::new());
     for region in regions {
         let name = text(region, "name").to_owned();
         let bytes = |key: &str| size(region[key].as_u64().unwrap_or(0));
-        let copies = region["copiesOf"].as_str().map(|of| format!(", copies of {of}")).unwrap_or_default();
+        let copies = region["copiesOf"].as_str().map(|of| format!(", replica of {of}")).unwrap_or_default();
         rows.push(vec![
             name.clone(),
-            if region["available"] == true { "available" } else { "AWAY" }.to_owned(),
+            if region["available"] == true { "available" } else { "UNAVAILABLE" }.to_owned(),
             format!("{}{copies}", text(region, "kind")),
             if region["required"] == true { "yes" } else { "no" }.to_owned(),
             region["requests"].to_string(),
@@ -57,13 +57,13 @@ fn draw(regions: &[Value]) -> String {
         ]);
         for endpoint in list(region, "endpoints") {
             let outcome = match endpoint["seconds"].as_f64() {
-                Some(seconds) => format!("answers in {:.1} ms", seconds * 1e3),
+                Some(seconds) => format!("responded in {:.1} ms", seconds * 1e3),
                 // It may hold what the other side sent.
-                None => format!("FAILS: {}", text(endpoint, "error").replace(char::is_control, " ")),
+                None => format!("FAILED: {}", text(endpoint, "error").replace(char::is_control, " ")),
             };
             endpoints.push(vec![name.clone(), text(endpoint, "url").to_owned(), outcome]);
         }
     }
     let head = ["REGION", "STATE", "KIND", "REQUIRED", "REQUESTS", "FAILED", "SENT", "RECEIVED", "DIGEST"];
-    format!("{}\n{}", table(&head, &rows), table(&["REGION", "ENDPOINT", "JUST NOW"], &endpoints))
+    format!("{}\n{}", table(&head, &rows), table(&["REGION", "ENDPOINT", "PROBE"], &endpoints))
 }

@@ -27,8 +27,8 @@ pub(super) async fn move_copy(at: &At, shard: u32, from: &str, to: &str) -> Resu
         let here = copies_on(status, from).into_iter().filter(|(of, _)| *of == u64::from(shard));
         here.map(|(shard, _)| format!("shard {shard}")).collect()
     };
-    wait(at, &format!("the copy on {from}"), left).await?;
-    Ok(format!("{to} has the copy of shard {shard} that {from} had\n"))
+    wait(at, &format!("the replica on {from}"), left).await?;
+    Ok(format!("moved the replica of shard {shard} from {from} to {to}\n"))
 }
 
 /// Empties a node of its copies and its remote write queue.
@@ -48,15 +48,15 @@ pub(super) async fn drain(at: &At, node: &str, fewer_zones: bool) -> Result<Stri
         } else if clock.monotonic().saturating_sub(progressed) >= QUEUE_STANDS {
             let state = message.split("; ").next().unwrap_or_default();
             return Err(format!(
-                "{state}, and the queue is not shrinking. Its replicas have moved. Check the receiver, then run drain again"
+                "{state}, and the queue is not shrinking. Its replicas have moved. Check the endpoint, then run drain again"
             ));
         }
         before = samples;
     }
     let caveat = unchecked_queue(at, node).await?;
     Ok(format!(
-        "{node} has no copies any more, and gets none. To take it out: isobar cluster remove {node}; to use it again: isobar cluster \
-         undrain {node}\n{caveat}"
+        "{node} has no replicas any more, and gets no new ones. To remove it: isobar cluster remove {node}; to use it again: \
+         isobar cluster undrain {node}\n{caveat}"
     ))
 }
 
@@ -74,7 +74,7 @@ async fn unsent(at: &At, form: &str) -> Result<Option<(u64, String)>, String> {
 pub(super) async fn remove(at: &At, node: &str) -> Result<String, String> {
     let caveat = unchecked_queue(at, node).await?;
     call(at, &Method::POST, "cluster/remove", &format!("node={}", escape(node))).await?;
-    Ok(format!("{node} is removed for good\n{caveat}"))
+    Ok(format!("{node} is permanently removed\n{caveat}"))
 }
 
 /// A warning where the node cannot be asked for its queue.
@@ -109,7 +109,7 @@ pub(super) async fn rebalance(at: &At, dry_run: bool) -> Result<String, String> 
         let status = call(at, &Method::GET, "cluster/status", "").await?;
         let moving: Vec<String> = left(&status);
         if list(&answer, "moves").is_empty() && moving.is_empty() {
-            return Ok("load is even\n".to_owned());
+            return Ok("load is balanced\n".to_owned());
         }
         tokio::time::sleep(LOOK).await;
     }
@@ -144,7 +144,7 @@ fn plan_lines(moves: &[Value]) -> String {
 
 fn plan(moves: &[Value]) -> String {
     if moves.is_empty() {
-        return "load is even: nothing would move\n".to_owned();
+        return "load is balanced: nothing would move\n".to_owned();
     }
     let or = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
     let bytes = |m: &Value| m["bytes"].as_u64().unwrap_or(0);
@@ -152,7 +152,7 @@ fn plan(moves: &[Value]) -> String {
         |m: &Value| vec![m["shard"].to_string(), or(text(m, "from")), or(text(m, "to")), size(bytes(m))];
     let rows: Vec<Vec<String>> = moves.iter().map(row).collect();
     let sum = size(moves.iter().map(bytes).sum());
-    format!("{}{} copies would move, {sum}\n", table(&["SHARD", "FROM", "TO", "SIZE"], &rows), moves.len())
+    format!("{}{} replicas would move, {sum}\n", table(&["SHARD", "FROM", "TO", "SIZE"], &rows), moves.len())
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
@@ -169,7 +169,7 @@ async fn wait(at: &At, what: &str, left: impl Fn(&Value) -> Vec<String>) -> Resu
         let status = call(at, &Method::GET, "cluster/status", "").await;
         let now = clock.monotonic();
         match status {
-            Err(message) => say(&format!("{message}; trying again\n")),
+            Err(message) => say(&format!("{message}; retrying\n")),
             Ok(status) => {
                 let left = left(&status);
                 if left.is_empty() {
@@ -179,11 +179,11 @@ async fn wait(at: &At, what: &str, left: impl Fn(&Value) -> Vec<String>) -> Resu
                 if left.len() != before {
                     let done = first.saturating_sub(left.len());
                     let time = remaining(now, done, left.len());
-                    say(&format!("{what}: {} of {first} copies left to move{time}\n", left.len()));
+                    say(&format!("{what}: {} of {first} replicas left to move{time}\n", left.len()));
                     (before, changed) = (left.len(), now);
                 } else if now.saturating_sub(changed) >= STANDS {
                     say(&format!(
-                        "{what}: nothing has arrived for {} s ({}); isobar cluster status shows how far copies are\n",
+                        "{what}: no progress for {} s ({}); isobar cluster status shows the progress of each replica\n",
                         STANDS.as_secs(),
                         left.join(", ")
                     ));
@@ -227,8 +227,8 @@ mod tests {
             drawn.starts_with("SHARD  FROM  TO  SIZE\n1      a     c   1024 KiB\n2      b     -   0 B\n"),
             "{drawn}"
         );
-        assert!(drawn.ends_with("2 copies would move, 1024 KiB\n"), "{drawn}");
-        assert_eq!(plan(&[]), "load is even: nothing would move\n");
+        assert!(drawn.ends_with("2 replicas would move, 1024 KiB\n"), "{drawn}");
+        assert_eq!(plan(&[]), "load is balanced: nothing would move\n");
         assert_eq!(plan_lines(planned.as_array().unwrap()), "shard 1: a -> c\nshard 2: b -> (deleted)\n");
     }
 

@@ -9,62 +9,63 @@ use super::{Bytes, Millis, byte_size};
 /// `--node.*` and `--cluster.*`.
 #[derive(Args, Debug, Clone)]
 pub struct ClusterFlags {
-    /// Name of this node in the cluster, for people; unique. Default: made of its id.
+    /// Unique, human-readable name of this node in the cluster. Defaults to a name derived from its ID.
     #[arg(long = "node.name", value_name = "NAME")]
     pub node_name: Option<String>,
-    /// Zone of this node: replicas are spread over zones.
+    /// Zone of this node; replicas are spread across zones.
     #[arg(long = "node.zone", value_name = "NAME", default_value = "")]
     pub zone: String,
-    /// Name of the cluster; can be set once for a data folder. A new folder without it belongs to `isobar`.
+    /// Name of the cluster; can be set once per data directory. A new directory defaults to `isobar`.
     #[arg(long = "cluster.name", value_name = "NAME")]
     pub name: Option<String>,
-    /// File with the secret that all nodes of the cluster share, at least 16 bytes; or with two, an empty line between them,
-    /// which are both valid. It is read again when it changes.
+    /// File with the secret that all nodes of the cluster share, at least 16 bytes. For rotation it may hold two valid secrets,
+    /// separated by an empty line. Reloaded when it changes.
     #[arg(long = "cluster.secret-file", value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
     /// Address to listen on for other nodes.
     #[arg(long = "cluster.listen-address", value_name = "ADDR", default_value = "127.0.0.1:9095", value_parser = super::listen_address)]
     pub peer_listen: std::net::SocketAddr,
-    /// Where other nodes reach that address, HOST:PORT; default is the address itself.
+    /// Address at which other nodes reach this node, HOST:PORT; defaults to the listen address.
     #[arg(long = "cluster.advertise-address", value_name = "ADDR", value_parser = host_port)]
     pub advertise: Option<String>,
-    /// Nodes to form a cluster with or to join: HOST:PORT,… or dns+NAME:PORT for all addresses of a name; may be
-    /// repeated. A node with such a list never forms a cluster alone.
+    /// Nodes to bootstrap a cluster with or to join: HOST:PORT,… or dns+NAME:PORT for all addresses of a name; may be repeated. A
+    /// node with this flag never bootstraps a cluster alone.
     #[arg(long = "cluster.join", value_name = "ADDRS", value_delimiter = ',', value_parser = join_entry)]
     pub join: Vec<String>,
-    /// Take the place of the node that had this node's name and is lost: with new ids, its copies are made anew from the
-    /// other nodes. For the first start with an empty data folder; later it has no effect.
+    /// Replace the lost node that had this node's name; its replicas are rebuilt from the other nodes with new IDs. Applies only
+    /// to the first start with an empty data directory.
     #[arg(long = "cluster.replace")]
     pub replace: bool,
-    /// How many empty nodes form the cluster together.
+    /// Number of empty nodes that bootstrap the cluster together.
     #[arg(long = "cluster.bootstrap-expect", value_name = "N", default_value_t = 1, value_parser = expect)]
     pub bootstrap_expect: usize,
-    /// Copies of each shard when the cluster is formed: 1, 3, 5, or auto (3 where three nodes or more form it, else 1).
+    /// Replicas of each shard at bootstrap: 1, 3, 5, or auto (3 with three or more nodes, otherwise 1).
     #[arg(long = "cluster.replication-factor", value_name = "N", default_value = "auto", value_parser = factor)]
     pub replication_factor: Factor,
-    /// Number of shards when the cluster is formed.
+    /// Number of shards at bootstrap.
     #[arg(long = "cluster.shards", value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub shards: u32,
-    /// Certificate of this node for other nodes, PEM; the cluster's name is among its DNS names.
+    /// Peer certificate of this node, PEM; its DNS names must include the cluster name.
     #[arg(long = "cluster.tls.cert-file", value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
     pub tls_cert: Option<PathBuf>,
-    /// Key of that certificate, PEM.
+    /// Private key of the peer certificate, PEM.
     #[arg(long = "cluster.tls.key-file", value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
     /// CAs that sign the certificates of the cluster's nodes, PEM.
     #[arg(long = "cluster.tls.ca-file", value_name = "FILE", requires = "tls_cert")]
     pub tls_ca: Option<PathBuf>,
-    /// Speak to other nodes in plain text although they are not on this machine.
+    /// Allow unencrypted connections to nodes on other machines.
     #[arg(long = "cluster.insecure")]
     pub insecure: bool,
-    /// The longest time that a message to another node and its answer may take; heartbeats, elections and what counts as
-    /// silence follow from it. The same on all nodes.
+    /// Maximum round-trip time between nodes; heartbeat, election and failure detection timeouts are derived from it. Must be the
+    /// same on all nodes.
     #[arg(long = "cluster.round-trip", value_name = "DURATION", default_value = "150ms", value_parser = round_trip)]
     pub round_trip: Millis,
-    /// How long a node that stores may be silent before its copies are made anew on others; 0 = never. The same on all nodes.
+    /// How long a storage node may be unreachable before its replicas are rebuilt on other nodes; 0 = never. Must be the same on
+    /// all nodes.
     #[arg(long = "cluster.repair-after", value_name = "DURATION", default_value = "15m", value_parser = super::duration)]
     pub repair_after: Millis,
-    /// Bytes a second that this node sends to bring replicas elsewhere up; 0 = no limit.
+    /// Bandwidth limit for snapshot transfers, in bytes per second; 0 = no limit.
     #[arg(long = "cluster.snapshot-rate", value_name = "SIZE", default_value = "64MiB", value_parser = byte_size)]
     pub snapshot_rate: Bytes,
 }

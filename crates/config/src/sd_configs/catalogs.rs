@@ -31,7 +31,7 @@ fn dns(section: &mut Section<'_>, found: &mut Vec<Discovery>) {
         let name = item.text_or("type", "SRV");
         let port = match item.raw_number("port").map(u16::try_from) {
             Some(Err(_)) => {
-                item.problem("port", "this is no port");
+                item.problem("port", "invalid port");
                 0
             }
             port => port.and_then(Result::ok).unwrap_or(0),

@@ -65,7 +65,7 @@ fn aws(item: &mut Section<'_>) -> Option<Kind> {
     port(item, 80);
     item.opaque("filters");
     item.opaque("clusters");
-    let message = format!("{}: role {kind} is not supported: it finds no targets", item.path);
+    let message = format!("{}: role {kind} is not supported: it discovers no targets", item.path);
     item.reader.unsupported(at, &message);
     item.reader.not_active(message);
     None

@@ -102,7 +102,7 @@ fn selectors(item: &mut Section<'_>, role_of_item: Option<Role>) -> Vec<Selector
         }
         let Some(selected) = selected else {
             if !section.has("role") {
-                section.problem("role", "a selector needs a role");
+                section.problem("role", "a selector requires a role");
             }
             return section.finish();
         };

@@ -48,7 +48,7 @@ fn marathon(item: &mut Section<'_>, http: &HttpConfig) -> Option<Kind> {
     }
     let token = token.or(file);
     if token.is_some() && http.auth != Auth::None {
-        let message = "marathon_sd: auth_token and auth_token_file go with no other way to authenticate";
+        let message = "marathon_sd: auth_token and auth_token_file cannot be combined with other authentication methods";
         item.problem("auth_token", message);
     }
     Some(Kind::Marathon(Marathon { servers, token }))

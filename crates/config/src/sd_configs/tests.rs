@@ -131,7 +131,7 @@ fn what_is_wrong_is_named_with_its_place() {
             "scaleway_sd_configs: [{project_id: p, access_key: a, role: instance}]",
             "one of secret_key & secret_key_file",
         ),
-        ("ec2_sd_configs: [{port: 70000}]", "70000 is no port"),
+        ("ec2_sd_configs: [{port: 70000}]", "70000 is not a valid port"),
     ] {
         let error = load(items).unwrap_err();
         assert!(
@@ -145,11 +145,12 @@ fn what_is_wrong_is_named_with_its_place() {
 fn kinds_that_find_nothing_are_refused_by_checks_only() {
     let loaded = load("rds_sd_configs: [{region: r}]").unwrap();
     let what = "scrape_configs[job_name=\"a\"].rds_sd_configs";
-    assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {what} is not supported: it finds no targets")]);
+    assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {what} is not supported: it discovers no targets")]);
     assert_eq!(loaded.not_active, [what]);
     let loaded = load("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
     assert!(
-        loaded.unsupported[0].ends_with("aws_sd_configs[0]: role msk is not supported: it finds no targets")
+        loaded.unsupported[0]
+            .ends_with("aws_sd_configs[0]: role msk is not supported: it discovers no targets")
     );
 }
 

@@ -31,7 +31,7 @@ impl Ec2 {
         // Many accounts may list machines but not zones.
         let zones = session.query("ec2", &[("Action", "DescribeAvailabilityZones"), VERSION]).await;
         let zones = zones.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot list availability zones");
+            tracing::debug!(%error, "failed to list availability zones");
             Value::Null
         });
         let zones: BTreeMap<String, String> = items(&zones, "/availabilityZoneInfo/item")

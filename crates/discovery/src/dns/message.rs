@@ -81,13 +81,13 @@ pub(crate) fn question(id: u16, name: &str, kind: RecordType, udp: bool) -> Resu
     for label in name.trim_end_matches('.').split('.') {
         match u8::try_from(label.len()) {
             Ok(len @ 1..=63) => out.push(len),
-            _ => return Err(format!("{name:?} is no domain name")),
+            _ => return Err(format!("{name:?} is not a valid domain name")),
         }
         out.extend(label.as_bytes());
     }
     out.push(0);
     if out.len() - start > MAX_NAME {
-        return Err(format!("{name:?} is longer than a domain name may be"));
+        return Err(format!("{name:?} is too long for a domain name"));
     }
     out.extend(kind.code().to_be_bytes());
     out.extend(1_u16.to_be_bytes());
@@ -134,7 +134,7 @@ pub(crate) fn reply(bytes: &[u8], question: &[u8]) -> Result<Option<Reply>, Stri
     Ok(Some(Reply { code, truncated: flags & 0x0200 != 0, records }))
 }
 
-const SHORT: &str = "the answer ends too early";
+const SHORT: &str = "the response is truncated";
 
 struct Reader<'a> {
     bytes: &'a [u8],

@@ -98,9 +98,9 @@ impl Resolver {
         let mut failures = Vec::new();
         for server in &self.servers {
             let answer = tokio::time::timeout(self.timeout, ask(*server, name, kind)).await;
-            match answer.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.timeout))) {
+            match answer.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout))) {
                 Ok(reply) if reply.code == 0 || reply.code == NO_NAME => return Ok(reply),
-                Ok(reply) => failures.push(format!("{server} answers with code {}", reply.code)),
+                Ok(reply) => failures.push(format!("{server} returned response code {}", reply.code)),
                 Err(reason) => failures.push(format!("{server}: {reason}")),
             }
         }
@@ -135,5 +135,5 @@ async fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Reply, 
     stream.write_all(&[&len.to_be_bytes(), asked.as_slice()].concat()).await.map_err(io)?;
     let mut bytes = vec![0; usize::from(stream.read_u16().await.map_err(io)?)];
     stream.read_exact(&mut bytes).await.map_err(io)?;
-    reply(&bytes, &asked)?.ok_or_else(|| "the answer is to another question".to_owned())
+    reply(&bytes, &asked)?.ok_or_else(|| "the response does not match the query".to_owned())
 }

@@ -49,7 +49,7 @@ pub(super) async fn get<T: DeserializeOwned>(file: &str, path: &str) -> Result<T
     };
     tokio::time::timeout(TIMEOUT, answer)
         .await
-        .unwrap_or_else(|_| Err(failed(format!("no answer within {TIMEOUT:?}"))))
+        .unwrap_or_else(|_| Err(failed(format!("no response within {TIMEOUT:?}"))))
 }
 
 #[cfg(test)]

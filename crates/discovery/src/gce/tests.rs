@@ -109,7 +109,7 @@ async fn files_have_credentials_too() {
         "{error}"
     );
     let (error, _) = ask("CANARY").await;
-    assert!(error.contains("no JSON") && !error.contains("CANARY"), "{error}");
+    assert!(error.contains("invalid JSON") && !error.contains("CANARY"), "{error}");
 }
 
 #[test]

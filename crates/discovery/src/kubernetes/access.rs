@@ -55,8 +55,8 @@ impl Access {
                 in_cluster(host, port, Path::new(SERVICE_ACCOUNT))
             }
             Self::InCluster { service: None } => Err(ApiError::other(
-                "unable to load in-cluster configuration, KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT must be \
-                 defined; outside of a cluster, api_server or kubeconfig_file says where it is",
+                "unable to load in-cluster configuration, KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT must be defined; \
+                 outside of a cluster, set api_server or kubeconfig_file",
             )),
             Self::KubeConfig(path) => {
                 let text = std::fs::read_to_string(path);
@@ -138,8 +138,8 @@ fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
     let config: KubeConfig = serde_saphyr::from_str_with_options(text, golang::yaml::options())
         // The library's message may show the line, which may hold a key.
         .map_err(|error| match error.location() {
-            Some(at) => format!("line {}: no kubeconfig", at.line()),
-            None => "no kubeconfig".to_owned(),
+            Some(at) => format!("line {}: invalid kubeconfig", at.line()),
+            None => "invalid kubeconfig".to_owned(),
         })?;
     let name = &config.current_context;
     let context = named(config.contexts, name).ok_or_else(|| format!("there is no context {name:?}"))?;
@@ -151,8 +151,8 @@ fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
     let user = named(config.users, &context.user).unwrap_or_default();
     if user.exec.is_some() || user.auth_provider.is_some() {
         return Err(format!(
-            "user {:?} gets credentials from a program (exec or auth-provider), which is not supported; a token of a service \
-             account does it (token, tokenFile)",
+            "user {:?} gets credentials from a plugin (exec or auth-provider), which is not supported; use a service account \
+             token (token, tokenFile)",
             context.user
         ));
     }
@@ -205,8 +205,8 @@ fn named<T>(all: Option<Vec<Named<T>>>, name: &str) -> Option<T> {
 }
 
 fn decoded(data: &str, what: &str) -> Result<String, String> {
-    let bytes = STANDARD.decode(data.trim()).map_err(|_| format!("{what} is no base64"))?;
-    String::from_utf8(bytes).map_err(|_| format!("{what} holds no PEM text"))
+    let bytes = STANDARD.decode(data.trim()).map_err(|_| format!("{what} is not valid base64"))?;
+    String::from_utf8(bytes).map_err(|_| format!("{what} contains no PEM data"))
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ impl Cluster {
             let failed = |error: &ApiError| {
                 changed.condition.bad();
                 metrics.kubernetes_failures.inc();
-                tracing::error!(%error, "cannot follow a resource of Kubernetes; what was known of it stays");
+                tracing::error!(%error, "failed to watch a Kubernetes resource; keeping its last known state");
             };
             follow(&api, &url, &asked, |change| changed.take_in(change, count), failed).await;
         });

@@ -26,7 +26,7 @@ impl Project {
         let page = api.send(Request::post(&url, "application/json", body(identity).to_string())).await?;
         let token = page.headers.get("x-subject-token").and_then(|token| token.to_str().ok());
         let token =
-            token.ok_or_else(|| ApiError::other(format!("{url}: the answer has no token")))?.to_owned();
+            token.ok_or_else(|| ApiError::other(format!("{url}: the response has no token")))?.to_owned();
         let mut answer: Value = parse(&url, &page.body)?;
         let catalog = answer["token"]["catalog"].take();
         Ok(Self { token, region: region.to_owned(), availability: availability.to_owned(), catalog })

@@ -32,7 +32,7 @@ impl Kuma {
         let kind = all.get("type_url").or(all.get("typeUrl")).map(text).unwrap_or_default();
         if kind != ASSIGNMENT {
             return Err(ApiError::other(format!(
-                "the control plane answers with {kind:?} instead of assignments"
+                "the control plane returned {kind:?} instead of assignments"
             )));
         }
         Ok(all["resources"].as_array().into_iter().flatten().flat_map(of_assignment).collect())

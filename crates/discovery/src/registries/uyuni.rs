@@ -82,7 +82,7 @@ impl Uyuni {
         if let Some(fault) = answer.pointer("/fault/value") {
             return Err(failed(text(&read(fault)["faultString"])));
         }
-        let value = answer.pointer("/params/param/value").ok_or_else(|| failed("no answer".into()))?;
+        let value = answer.pointer("/params/param/value").ok_or_else(|| failed("no response".into()))?;
         Ok(read(value))
     }
 }

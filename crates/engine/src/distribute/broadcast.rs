@@ -58,7 +58,7 @@ pub(super) fn open(
     ctx: &EvalContext,
 ) -> Result<FoundParts, EvalError> {
     let side =
-        small_side(node).ok_or_else(|| Failure::new(Code::Invalid, "a part with an input is no join"))?;
+        small_side(node).ok_or_else(|| Failure::new(Code::Invalid, "a part with an input is not a join"))?;
     side.remote = Some(0);
     let columns = [Part { kind: PartKind::Columns, ..part.clone() }];
     Ok(Partial::decode(input, &columns, &ctx.budget)?.open(&columns)?.0)

@@ -156,7 +156,7 @@ impl Fragment {
             let known = format!("{CODING_VERSION}.{LANGUAGE_VERSION}");
             return Err(Failure::new(
                 Code::Unimplemented,
-                format!("query fragment of version {coding}.{language}, this node knows {known}"),
+                format!("query fragment has version {coding}.{language}, this node supports {known}"),
             ));
         }
         let tenant = TenantId::new(&from.text()?).map_err(|e| from.damaged(&e))?;
@@ -181,7 +181,7 @@ impl Fragment {
         let lookback_ms = from.signed()?;
         let features = from.u8()?;
         if lookback_ms <= 0 || features > 15 {
-            return Err(from.damaged("an impossible evaluation context"));
+            return Err(from.damaged("invalid evaluation context"));
         }
         let steps = match from.varint()? {
             0 => None,
@@ -198,7 +198,7 @@ impl Fragment {
         }
         for (at, input) in inputs {
             let part = usize::try_from(at).ok().and_then(|at| parts.get_mut(at));
-            part.ok_or_else(|| from.damaged("an input of no part"))?.input = Some(input.into());
+            part.ok_or_else(|| from.damaged("input refers to an unknown part"))?.input = Some(input.into());
         }
         let label = if features & 8 != 0 { Some((from.text()?, from.text()?)) } else { None };
         from.end()?;
@@ -227,7 +227,7 @@ fn grid(from: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
     let (start, step) = (from.signed()?, from.signed()?);
     let last = step.checked_mul(count as i64).and_then(|all| start.checked_add(all));
     if step <= 0 || count == 0 || count > MAX_COUNTED || last.is_none() {
-        return Err(from.damaged("an impossible step grid"));
+        return Err(from.damaged("invalid step grid"));
     }
     Ok(StepGrid { start, step, count: count as usize })
 }
@@ -253,7 +253,7 @@ fn part(from: &mut Reader<'_>) -> Result<Part, Failure> {
     let (start, step, count) = (from.signed()?, from.signed()?, from.varint()?);
     let last = step.checked_mul(count as i64).and_then(|all| start.checked_add(all));
     if step <= 0 || count == 0 || count > MAX_STEPS || last.is_none() {
-        return Err(from.damaged("an impossible step grid"));
+        return Err(from.damaged("invalid step grid"));
     }
     let range = TimeRange { after: from.signed()?, until: from.signed()? };
     Ok(Part {

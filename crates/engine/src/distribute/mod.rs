@@ -187,7 +187,7 @@ impl Plan {
 fn operator(node: &Node) -> Result<AggregateOp, Failure> {
     match &node.kind {
         Kind::Aggregate(group) => Ok(group.op),
-        _ => Err(Failure::new(model::Code::Invalid, "a part of kind groups is no aggregation")),
+        _ => Err(Failure::new(model::Code::Invalid, "a part of kind groups is not an aggregation")),
     }
 }
 

@@ -232,7 +232,7 @@ impl Partial {
         if version != CODING_VERSION {
             return Err(Failure::new(
                 Code::Unimplemented,
-                format!("partial of version {version}, this node knows {CODING_VERSION}"),
+                format!("partial result has version {version}, this node supports {CODING_VERSION}"),
             ));
         }
         let error = if from.flag()? { Some(from.text()?) } else { None };
@@ -272,7 +272,7 @@ impl Partial {
 }
 
 fn mismatch() -> EvalError {
-    EvalError::Source(Failure::new(Code::Internal, "partials of different queries were joined"))
+    EvalError::Source(Failure::new(Code::Internal, "partial results of different queries were merged"))
 }
 
 /// Makes sure that `bytes` fit before they are allocated.
@@ -325,7 +325,7 @@ fn read_series(from: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<Charg
     let mut labels = Labels::empty();
     for _ in 0..n_series {
         labels = from.labels(&labels)?;
-        let order = u32::try_from(from.varint()?).map_err(|_| from.damaged("an impossible order"))?;
+        let order = u32::try_from(from.varint()?).map_err(|_| from.damaged("invalid order"))?;
         let count = from.count(1)?;
         let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
         fits(budget, 16 * count as u64)?;
@@ -428,7 +428,7 @@ fn read_columns(from: &mut Reader<'_>, steps: usize, budget: &Arc<QueryBudget>) 
                 next = step + 1;
                 let h = match (from.flag()?, before.take()) {
                     (true, Some(same)) => same,
-                    (true, None) => return Err(from.damaged("a histogram equal to none")),
+                    (true, None) => return Err(from.damaged("reference to a missing histogram")),
                     (false, _) => Arc::new(from.histogram()?),
                 };
                 column.put_histogram(step as usize, Arc::clone(&h));
@@ -510,7 +510,7 @@ fn read_counts(count: &mut [u32], from: &mut Reader<'_>) -> Result<(), Failure> 
     let values = from.floats(count.len())?;
     for (n, value) in count.iter_mut().zip(values) {
         if value.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&value) {
-            return Err(from.damaged("a count that is none"));
+            return Err(from.damaged("invalid count"));
         }
         *n = value as u32;
     }

@@ -53,7 +53,7 @@ fn one(
     notes: &RefCell<Annotations>,
 ) -> Result<Answered, EvalError> {
     let invalid = |what: String| {
-        let text = format!("a part of a query cannot be read: {what}: {}", part.text.text);
+        let text = format!("failed to parse a query part: {what}: {}", part.text.text);
         EvalError::Source(Failure::new(Code::Invalid, text))
     };
     if part.kind == PartKind::Series {
@@ -76,7 +76,7 @@ fn one(
                 evaluator.admit()?;
                 Ok(Answered::Found(Found::Groups(evaluator.groups(group)?)))
             }
-            _ => Err(invalid("it is no aggregation".into())),
+            _ => Err(invalid("not an aggregation".into())),
         }
     })
 }

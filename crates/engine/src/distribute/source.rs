@@ -116,5 +116,5 @@ impl SeriesSource for Moved {
 }
 
 fn no_lookup() -> Failure {
-    Failure::new(Code::Unimplemented, "series that moved for a query answer no lookups")
+    Failure::new(Code::Unimplemented, "series transferred for a query do not support lookups")
 }

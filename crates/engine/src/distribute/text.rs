@@ -43,7 +43,7 @@ impl PartText {
         let mut expr = parse(&self.text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
         let mut spans = self.spans.iter();
         if !set_spans(&mut expr, &mut spans) || spans.next().is_some() {
-            return Err("the spans do not fit the expression".into());
+            return Err("the spans do not match the expression".into());
         }
         lower_part(&expr, self.counts_only).map_err(|e| e.to_string())
     }

@@ -37,7 +37,7 @@ impl Evaluator<'_> {
             }
             (Found::Columns(mut columns), _) => columns.list.iter_mut().try_for_each(sink),
             (Found::Groups(_), _) => {
-                Err(EvalError::Invalid(format!("part {at} of the query is no aggregation")))
+                Err(EvalError::Invalid(format!("part {at} of the query is not an aggregation")))
             }
         }
     }

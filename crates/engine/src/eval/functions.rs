@@ -88,7 +88,7 @@ fn histogram_variance(h: &model::Histogram) -> f64 {
 }
 
 fn misplaced(call: &Call) -> EvalError {
-    EvalError::Invalid(format!("{} does not give what is wanted here", call.function.name))
+    EvalError::Invalid(format!("{} does not return the expected type", call.function.name))
 }
 
 impl Evaluator<'_> {

@@ -150,7 +150,7 @@ impl Evaluator<'_> {
         let loses_label =
             |column: &Column| matching.include.iter().any(|name| column.labels.get(name).is_some());
         if self.is_part && many.list.iter().any(loses_label) {
-            return Err(EvalError::Invalid("series of other places may get the same labels".into()));
+            return Err(EvalError::Invalid("series on other nodes may get the same labels".into()));
         }
         let (fill_one, fill_many) = if swapped {
             (matching.fill_left, matching.fill_right)

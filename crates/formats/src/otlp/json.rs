@@ -149,7 +149,7 @@ impl Value<'_> {
     fn whole<E: Error>(self, bits: u64) -> Result<(), E> {
         match self.field.kind {
             Kind::Double => {
-                return Err(E::custom("whole number for a double"));
+                return Err(E::custom("integer for a double"));
             }
             Kind::Fixed64 => {
                 tag(self.out, self.field.number, 1);
@@ -234,11 +234,11 @@ impl<'de> Visitor<'de> for Value<'_> {
             Kind::Text => self.bytes(text.as_bytes()),
             Kind::Hex => match hex(text) {
                 Some(bytes) => self.bytes(&bytes),
-                None => return Err(self.unexpected("no hexadecimal text")),
+                None => return Err(self.unexpected("invalid hexadecimal string")),
             },
             Kind::Base64 => match base64(text) {
                 Some(bytes) => self.bytes(&bytes),
-                None => return Err(self.unexpected("no base64 text")),
+                None => return Err(self.unexpected("invalid base64 string")),
             },
             Kind::Double => match text {
                 "NaN" => self.double(f64::NAN),
@@ -246,7 +246,7 @@ impl<'de> Visitor<'de> for Value<'_> {
                 "-Infinity" => self.double(f64::NEG_INFINITY),
                 _ => match text.parse::<f64>() {
                     Ok(value) if value.is_finite() => self.double(value),
-                    _ => return Err(self.unexpected("no number")),
+                    _ => return Err(self.unexpected("an invalid number")),
                 },
             },
             Kind::Enum(names) => match names.iter().position(|name| *name == text) {
@@ -257,10 +257,10 @@ impl<'de> Visitor<'de> for Value<'_> {
                 let bits = text.parse::<u64>().or_else(|_| text.parse::<i64>().map(|value| value as u64));
                 return match bits {
                     Ok(bits) => self.whole(bits),
-                    Err(_) => Err(self.unexpected("no whole number")),
+                    Err(_) => Err(self.unexpected("an invalid integer")),
                 };
             }
-            Kind::Bool | Kind::Message(_) => return Err(self.unexpected("a text")),
+            Kind::Bool | Kind::Message(_) => return Err(self.unexpected("a string")),
         }
         Ok(())
     }

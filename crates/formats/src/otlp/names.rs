@@ -124,7 +124,7 @@ pub(super) fn metric_name(
         out.insert(0, '_');
     }
     if out.is_empty() || (out != name && out.chars().all(|c| c == '_')) {
-        return Err(format!("metric {:?}: nothing remains of its name", shortened(name)));
+        return Err(format!("metric {:?}: name is empty after normalization", shortened(name)));
     }
     Ok(out)
 }
@@ -220,7 +220,7 @@ pub(super) fn label_name<'a>(name: &'a str, settings: &Settings) -> Result<Cow<'
         out.insert_str(0, "key");
     }
     if out.chars().all(|c| c == '_') {
-        return Err(format!("label name {:?}: only underscores remain of it", shortened(name)));
+        return Err(format!("label name {:?}: only underscores remain after normalization", shortened(name)));
     }
     Ok(if out == name { Cow::Borrowed(name) } else { Cow::Owned(out) })
 }

@@ -209,7 +209,7 @@ impl<'a> Walk<'a> {
                 "metric {:?}: delta temporality is not supported, send cumulative points",
                 shortened(fields.name)
             )),
-            _ => Err(format!("metric {:?}: aggregation temporality is not stated", shortened(fields.name))),
+            _ => Err(format!("metric {:?}: aggregation temporality is unspecified", shortened(fields.name))),
         };
         let typed = self.settings.type_and_unit_labels.then(|| (kind.as_str(), unit_name(fields.unit)));
         let (is_sum, is_cumulative) = (field == 7, temporality == 2);
@@ -339,8 +339,11 @@ impl<'a> Walk<'a> {
                     kept.push(exemplar);
                 }
                 other => {
-                    let why =
-                        if other.is_some() { "lies too far ahead" } else { "has no value or no label set" };
+                    let why = if other.is_some() {
+                        "is too far in the future"
+                    } else {
+                        "has no value or no label set"
+                    };
                     let name = shortened(metric.sent_name);
                     self.reason("invalid_exemplar", format!("metric {name:?}: an exemplar {why}"));
                 }

@@ -332,7 +332,7 @@ fn points_that_make_no_sense_are_counted() {
     );
     check(
         r#"{"name":"d","exponentialHistogram":{"dataPoints":[{"scale":0}]}}"#,
-        &["1 of 1 rejected", "metric \"d\": aggregation temporality is not stated"],
+        &["1 of 1 rejected", "metric \"d\": aggregation temporality is unspecified"],
     );
     let histogram = |point: &str| {
         format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#)
@@ -355,7 +355,7 @@ fn points_that_make_no_sense_are_counted() {
             "__name__=s 1@1 #{} 2@2600000",
             "0 of 1 rejected",
             "metric \"s\": an exemplar has no value or no label set",
-            "metric \"s\": an exemplar lies too far ahead",
+            "metric \"s\": an exemplar is too far in the future",
         ],
     );
     check(r#"{"name":"nothing"}"#, &[]);
@@ -412,7 +412,7 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
     }
     let attribute = [field(1, b"k"), field(2, &value)].concat();
     let nested = field(1, &field(1, &field(1, &attribute)));
-    assert!(fails(&nested, Coding::Protobuf).contains("more than 64 times"));
+    assert!(fails(&nested, Coding::Protobuf).contains("more than 64 levels"));
     let json = r#"{"arrayValue":{"values":["#.repeat(10_000);
     let json = format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
     assert!(fails(json.as_bytes(), Coding::Json).contains("recursion limit exceeded"));

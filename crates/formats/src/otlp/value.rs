@@ -168,7 +168,7 @@ impl Json {
 
     fn list(&mut self, mut wire: Wire<'_>, depth: usize) -> Result<(), DecodeError> {
         if depth == MAX_DEPTH {
-            return Err(wire.error("lists and maps in one another more than 64 times"));
+            return Err(wire.error("lists and maps nested more than 64 levels deep"));
         }
         self.out.push('[');
         let mut first = true;
@@ -192,7 +192,7 @@ impl Json {
 
     fn map(&mut self, mut wire: Wire<'_>, depth: usize) -> Result<(), DecodeError> {
         if depth == MAX_DEPTH {
-            return Err(wire.error("lists and maps in one another more than 64 times"));
+            return Err(wire.error("lists and maps nested more than 64 levels deep"));
         }
         let mut entries = BTreeMap::new();
         while !wire.is_done() {

@@ -171,7 +171,7 @@ fn wrong_labels_cost_only_their_series() {
             "label name \"a\" appears twice 1.0@1",
             "label bytes are not valid UTF-8 at offset 7 1.0@1",
             "a label name is empty 1.0@1",
-            "label bytes are cut short at offset 4 1.0@1",
+            "label bytes are truncated at offset 4 1.0@1",
             r#"{"ok": "1"} 1.0@1"#,
         ]
     );
@@ -381,7 +381,7 @@ fn v2_leaves_out_what_has_wrong_references() {
     for (refs, problem) in [
         (&[1, 9][..], "label reference beyond the symbols"),
         (&[1], "odd number of label references"),
-        (&[1, 2, 1, 2], "exemplar labels that are no label set"),
+        (&[1, 2, 1, 2], "exemplar labels that are not a valid label set"),
     ] {
         check(good().message(4, msg().packed(1, refs)), 0, 1, problem);
     }

@@ -19,7 +19,7 @@ pub(super) const MAX_EXEMPLAR_LABELS: usize = 4096;
 /// What is told of an exemplar over [`MAX_EXEMPLAR_LABELS`].
 pub(super) const TOO_LONG: &str = "exemplar labels of more than 4096 bytes";
 /// What is told of an exemplar with a repeated name, say.
-pub(super) const NO_LABEL_SET: &str = "exemplar labels that are no label set";
+pub(super) const NO_LABEL_SET: &str = "exemplar labels that are not a valid label set";
 
 pub(super) fn decode(
     mut body: Vec<u8>,

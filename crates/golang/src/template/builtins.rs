@@ -45,7 +45,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> Result<Value, String> {
             Ok((words.join(" ") + "\n").into())
         }
         ("printf", [layout, values @ ..]) => Ok(format(layout.as_text().unwrap_or_default(), values).into()),
-        _ => Err(format!("{name} does not take these arguments")),
+        _ => Err(format!("{name} does not accept these arguments")),
     }
 }
 

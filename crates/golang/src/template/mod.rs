@@ -64,7 +64,7 @@ impl Budget {
             }
             None => {
                 self.left.set(0);
-                Err(format!("the template takes more than {} steps; does it end?", self.limits.steps))
+                Err(format!("the template takes more than {} steps; it may not terminate", self.limits.steps))
             }
         }
     }

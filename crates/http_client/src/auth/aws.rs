@@ -84,7 +84,7 @@ impl Keys {
         let part = |name: &str| text(&value[name]);
         let (id, secret) = (part("AccessKeyId"), part("SecretAccessKey"));
         if id.is_empty() || secret.is_empty() {
-            return Err(ApiError::other("the answer of a credentials service holds no keys"));
+            return Err(ApiError::other("the response of the credentials service contains no keys"));
         }
         Ok(Self::new(&id, &secret, &part(token)))
     }

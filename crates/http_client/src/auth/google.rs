@@ -32,7 +32,7 @@ pub async fn token(api: &Api, environment: &Environment, scope: &str) -> Result<
     let answer: Value = if !named.is_empty() || tokio::fs::try_exists(&path).await.unwrap_or(false) {
         let wrong = |reason: &str| ApiError::other(format!("{}: {reason}", path.display()));
         // The parser's message may show a part of the text, which holds a key.
-        let file = serde_json::from_str(&read(&path).await?).map_err(|_| wrong("this is no JSON"))?;
+        let file = serde_json::from_str(&read(&path).await?).map_err(|_| wrong("invalid JSON"))?;
         let form = form(&file, scope, api.now_ms() / 1000).map_err(|reason| wrong(&reason))?;
         let server = text(&file["token_uri"]);
         let server = if server.is_empty() { TOKEN_SERVER.to_owned() } else { server };
@@ -47,7 +47,7 @@ pub async fn token(api: &Api, environment: &Environment, scope: &str) -> Result<
         api.json(request.header("metadata-flavor", "Google")?).await?
     };
     if answer["access_token"].as_str().is_none_or(str::is_empty) {
-        return Err(ApiError::other("the token server gave no token"));
+        return Err(ApiError::other("the token server returned no token"));
     }
     let lifetime = answer["expires_in"].as_u64().unwrap_or(0).saturating_sub(300);
     Ok((answer["access_token"].clone(), Duration::from_secs(lifetime)))
@@ -78,7 +78,7 @@ fn form(file: &Value, scope: &str, now: i64) -> Result<String, String> {
 
 /// A token signed with an RSA key (RFC 7515).
 fn signed(header: &Value, claims: &Value, key: &str) -> Result<String, String> {
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "private_key holds no PEM key")?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "private_key contains no PEM key")?;
     let pair = match &key {
         PrivateKeyDer::Pkcs8(key) => RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()),
         key => RsaKeyPair::from_der(key.secret_der()),
@@ -88,6 +88,6 @@ fn signed(header: &Value, claims: &Value, key: &str) -> Result<String, String> {
     let text = format!("{}.{}", encoded(header), encoded(claims));
     let mut signature = vec![0; pair.public_modulus_len()];
     pair.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), text.as_bytes(), &mut signature)
-        .map_err(|_| "private_key cannot sign")?;
+        .map_err(|_| "failed to sign with private_key")?;
     Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
 }

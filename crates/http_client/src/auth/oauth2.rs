@@ -145,7 +145,7 @@ impl TokenSource {
         })?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
-        let body = body.map_err(|e| failed(format!("answer of the token server: {e}")))?.to_bytes();
+        let body = body.map_err(|e| failed(format!("token server response: {e}")))?.to_bytes();
         let answer: Option<Answer> = serde_json::from_slice(&body).ok();
         match answer {
             Some(answer) if status.is_success() && !answer.access_token.is_empty() => Ok(answer),
@@ -155,7 +155,7 @@ impl TokenSource {
                 Err(Refused::Answered(format!("token server returned HTTP status {status}: {name:?}")))
             }
             _ if status.is_success() => {
-                Err(Refused::Failed(error("the token server's answer has no access_token".into())))
+                Err(Refused::Failed(error("the token server's response has no access_token".into())))
             }
             _ => Err(Refused::Answered(format!("token server returned HTTP status {status}"))),
         }

@@ -210,7 +210,9 @@ async fn tls_files_are_read_again_and_mistakes_show_at_once() {
     );
     assert!(problem(&|c| c.tls.ca = Some(Pem::Inline("x".into()))).contains("CA cert"));
     assert!(problem(&|c| c.tls.cert = Some(Pem::Inline(CERT.into()))).contains("together"));
-    assert!(problem(&|c| c.tls.max_version = Some(TlsVersion::Tls11)).contains("no TLS version"));
+    assert!(
+        problem(&|c| c.tls.max_version = Some(TlsVersion::Tls11)).contains("allow neither TLS 1.2 nor 1.3")
+    );
     assert!(problem(&|c| c.tls.server_name = "not a name".into()).contains("server_name"));
     assert!(problem(&|c| drop(c.headers.insert("bad name".into(), vec![]))).contains("bad name"));
 
@@ -385,7 +387,7 @@ async fn heads_are_read_as_by_go() {
 
 #[tokio::test]
 async fn what_tls_lacks_is_said() {
-    for (alert, want) in [(40, "not with CBC or RSA key exchange"), (70, "TLS 1.2 and 1.3 are spoken")] {
+    for (alert, want) in [(40, "not with CBC or RSA key exchange"), (70, "TLS 1.2 and 1.3 are supported")] {
         let server = listen(move |mut stream| async move {
             let mut start = [0; 5];
             stream.read_exact(&mut start).await.unwrap();
@@ -547,7 +549,7 @@ async fn token_servers_that_refuse() {
     assert_eq!(error, "oauth2: token server returned HTTP status 400 Bad Request: \"invalid_scope\"");
     let empty = Server::start(|_| json(200, "{}")).await;
     let error = get(&with(oauth2(&empty.url("/"))), &target.url("/")).await.unwrap_err();
-    assert_eq!(error, "oauth2: the token server's answer has no access_token");
+    assert_eq!(error, "oauth2: the token server's response has no access_token");
     assert!(target.take().is_empty(), "a target is not asked without a token");
     let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let error = get(&with(oauth2(&format!("http://{gone}/"))), &target.url("/")).await.unwrap_err();

@@ -107,7 +107,7 @@ impl QueryBudget {
         let left = self.allowance.load(Ordering::Relaxed).saturating_sub(samples);
         self.allowance.store(left, Ordering::Relaxed);
         if left == 0 {
-            Err(Failure::new(Code::Cancelled, "query is too large to run in place"))
+            Err(Failure::new(Code::Cancelled, "query is too large to run inline"))
         } else {
             Ok(())
         }

@@ -86,7 +86,7 @@ pub struct ShardStatus {
 }
 
 fn unable<T: Send + 'static>(what: &str) -> BoxFuture<'static, Result<T, Failure>> {
-    Box::pin(std::future::ready(Err(Failure::invalid(format!("this node knows of no {what}")))))
+    Box::pin(std::future::ready(Err(Failure::invalid(format!("this node has no {what}")))))
 }
 
 /// A copy of a shard on its way.
@@ -163,21 +163,21 @@ pub trait ClusterView: Send + Sync {
     /// stops.
     fn move_copy(&self, shard: ShardId, from: String, to: String) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (shard, from, to);
-        unable("copies of shards")
+        unable("shard replicas")
     }
 
     /// Has a node have no copies from now on (`drained`), or have some again. `Ok` once that is noted; what it has moves to others.
     /// [`crate::Code::Invalid`] where too few nodes would be left for the copies, or fewer zones and not `fewer_zones`.
     fn drain(&self, node: String, drained: bool, fewer_zones: bool) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (node, drained, fewer_zones);
-        unable("nodes that could be emptied")
+        unable("nodes that can be drained")
     }
 
     /// What would move until load is even (`dry_run`), in order; or what begins to move at once for that: empty when nothing is left
     /// to begin.
     fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         let _ = dry_run;
-        unable("copies of shards")
+        unable("shard replicas")
     }
 
     /// What an operator should know beside the status, a sentence each: a certificate that runs out, a node that was
@@ -190,7 +190,7 @@ pub trait ClusterView: Send + Sync {
     /// the copies of the one that is lost, which can never come back. [`crate::Code::Invalid`] while that one still
     /// answers, and where it has the only copy of a shard.
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
-        let reason = format!("this node cannot let another one take the place of {node:?}");
+        let reason = format!("this node cannot replace {node:?}");
         Box::pin(std::future::ready(Err(Failure::invalid(reason))))
     }
 }

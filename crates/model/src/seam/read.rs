@@ -200,7 +200,7 @@ pub trait SeriesSource: Send + Sync {
     /// [`Code::Unimplemented`] where no index is at hand.
     fn digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
         let _ = request;
-        Err(Failure::new(Code::Unimplemented, "no digest of labels can be made here"))
+        Err(Failure::new(Code::Unimplemented, "label digests are not available here"))
     }
 
     /// The exemplars with timestamps in the range of the series that match: the series sorted by labels, those

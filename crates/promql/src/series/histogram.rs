@@ -104,7 +104,7 @@ fn integer(values: &mut Values<'_>) -> Result<i32, Failed> {
     values.accept(b'-');
     values.at += values.text[values.at..].bytes().take_while(u8::is_ascii_digit).count();
     let text = &values.text[start..values.at];
-    text.parse().map_err(|_| (start, format!("{} is not a whole number of 32 bits", quote(text))))
+    text.parse().map_err(|_| (start, format!("{} is not a 32-bit integer", quote(text))))
 }
 
 /// `[1 2 3]`

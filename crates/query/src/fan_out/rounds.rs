@@ -43,7 +43,7 @@ impl Rounds<'_> {
                 Ok(plan.give_input(all, context)?.then_some(plan))
             });
             let Some(next) = taken.await? else {
-                return Ok(Some(Err("a side of a join cannot be sent".into())));
+                return Ok(Some(Err("failed to encode one side of a join".into())));
             };
             plan = next;
         }

@@ -146,7 +146,7 @@ struct Described {
 }
 
 fn broken(error: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Unavailable, format!("an answer that cannot be read: {error}"))
+    Failure::new(Code::Unavailable, format!("failed to parse the response: {error}"))
 }
 
 fn is_plain(name: &str) -> bool {
@@ -215,7 +215,7 @@ impl Store {
         let mut logged = self.logged.lock();
         if logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
             *logged = Some(Instant::now());
-            tracing::warn!(region = %self.link.name(), warning = model::text::beginning(&text, 500), "a region warns about a response");
+            tracing::warn!(region = %self.link.name(), warning = model::text::beginning(&text, 500), "a region returned a warning");
         }
     }
 
@@ -247,7 +247,7 @@ impl Store {
         )?;
         let answer: Answer<T> = serde_json::from_slice(&answer).map_err(broken)?;
         if answer.is_partial {
-            return Err(Failure::new(Code::Unavailable, "some parts of the store do not answer"));
+            return Err(Failure::new(Code::Unavailable, "some parts of the store are unavailable"));
         }
         answer.warnings.iter().flatten().for_each(|text| self.warn(text));
         Ok(answer.data)
@@ -324,7 +324,7 @@ impl Store {
         let matrix: Matrix = self.api(&request.tenant, (Method::POST, "/api/v1/query"), &fields)?;
         let series = matrix.result.into_iter().map(|found| {
             if !found.histograms.is_empty() {
-                let why = "the store has native histograms, which cannot be read exactly by its interface";
+                let why = "the store has native histograms, which its API cannot return exactly";
                 return Err(Failure::new(Code::Unimplemented, why));
             }
             let mut data = SeriesData {

@@ -62,7 +62,7 @@ impl Identity {
         if cluster == seen.previous {
             seen.alternated = Some(Instant::now());
         } else if seen.cluster.is_some() {
-            tracing::warn!(region = %self.config.name, endpoint = %self.url(at), "an endpoint belongs to another cluster than before");
+            tracing::warn!(region = %self.config.name, endpoint = %self.url(at), "an endpoint now belongs to a different cluster");
         }
         seen.previous = std::mem::replace(&mut seen.cluster, cluster);
     }
@@ -87,7 +87,7 @@ impl Identity {
         let mut first = None;
         for (at, seen) in &*self.seen.lock() {
             if seen.alternated.is_some_and(|when| when.elapsed() < ALTERNATING_FOR) {
-                return Err(format!("its endpoint {} leads to different clusters in turn", self.url(*at)));
+                return Err(format!("its endpoint {} alternates between different clusters", self.url(*at)));
             }
             let Some(cluster) = seen.cluster else { continue };
             let (other, expected) = *first.get_or_insert((*at, cluster));

@@ -81,7 +81,7 @@ fn unavailable(why: impl Into<String>) -> Failure {
 
 fn silent_for(time: Duration) -> String {
     format!(
-        "no answer within {}",
+        "no response within {}",
         model::time::format_duration(i64::try_from(time.as_millis()).unwrap_or(i64::MAX))
     )
 }
@@ -91,7 +91,7 @@ impl Link {
     pub(super) fn new(config: &RegionConfig, common: &Common, figures: Figures) -> Arc<Self> {
         let caller = Caller::new(&config.http, http_client::USER_AGENT, Arc::clone(&common.clock));
         if let Err(error) = caller.check() {
-            tracing::error!(region = %config.name, %error, "this region cannot be asked until that is mended");
+            tracing::error!(region = %config.name, %error, "this region cannot be queried until this is fixed");
         }
         let link = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
@@ -142,7 +142,7 @@ impl Link {
             link.identify(0..link.config.endpoints.len()).await;
             let error = link.identity.check().err();
             if let Some(error) = error.as_ref().filter(|_| error != logged) {
-                tracing::error!(region = %link.config.name, %error, "a region is misconfigured: queries about it fail");
+                tracing::error!(region = %link.config.name, %error, "a region is misconfigured; queries that need it fail");
             }
             logged = error;
             drop(link);
@@ -230,9 +230,9 @@ impl Link {
                 let region = &link.config.name;
                 match (std::mem::replace(&mut *link.open.lock(), why.clone()), &why) {
                     (None, Some(why)) => {
-                        tracing::warn!(%region, %why, "a region is away: questions about it fail at once")
+                        tracing::warn!(%region, %why, "a region is unreachable; requests to it fail immediately")
                     }
-                    (Some(_), None) => tracing::info!(%region, "a region is back"),
+                    (Some(_), None) => tracing::info!(%region, "a region is reachable again"),
                     _ => {}
                 }
                 if why.is_none() {
@@ -272,10 +272,10 @@ impl Link {
                 }
                 Ok(reply.body)
             }
-            200 => Err(Failure::new(Code::TooMany, format!("an answer of more than {most} bytes"))),
+            200 => Err(Failure::new(Code::TooMany, format!("the response exceeds {most} bytes"))),
             404 => {
                 let code = if question.optional { Code::NotFound } else { Code::Unavailable };
-                Err(Failure::new(code, format!("nothing answers at {}: HTTP status 404", question.path)))
+                Err(Failure::new(code, format!("no API found at {}: HTTP status 404", question.path)))
             }
             _ => Err(self.refusal(&reply)),
         }

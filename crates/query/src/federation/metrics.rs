@@ -9,9 +9,12 @@ type Label = [(&'static str, String); 1];
 const COUNTERS: [(&str, &str); 5] = [
     ("isobar_region_requests", "Requests to a region"),
     ("isobar_region_failures", "Requests for which a region was not available"),
-    ("isobar_region_hedges", "Requests that went to a further endpoint of a region because one was silent"),
-    ("isobar_region_sent_bytes", "Bytes of the bodies of requests to a region"),
-    ("isobar_region_received_bytes", "Bytes of the bodies of a region's answers"),
+    (
+        "isobar_region_hedges",
+        "Requests that were hedged to another endpoint of a region because one did not respond",
+    ),
+    ("isobar_region_sent_bytes", "Bytes of request bodies sent to a region"),
+    ("isobar_region_received_bytes", "Bytes of response bodies received from a region"),
 ];
 
 /// The counters of one region.

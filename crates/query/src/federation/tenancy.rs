@@ -39,7 +39,7 @@ impl Tenancy {
                 "its http_headers name a tenant, and {tenant} is neither that nor the default tenant"
             )),
             None if region.kind.is_isobar() || region.kind == StoreKind::Mimir => Ok(()),
-            None => Err(format!("the store there has no tenants, and {tenant} is not the default tenant")),
+            None => Err(format!("its store has no tenants, and {tenant} is not the default tenant")),
         }
     }
 

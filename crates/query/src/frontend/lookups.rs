@@ -196,5 +196,5 @@ impl Frontend {
 }
 
 fn unexpected() -> QueryError {
-    QueryError::Internal("a lookup was answered by another kind of answer".into())
+    QueryError::Internal("unexpected response type for a lookup".into())
 }

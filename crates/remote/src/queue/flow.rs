@@ -134,7 +134,7 @@ impl Queue {
             let mut records = match self.read_chunk(end.position).await {
                 Ok(records) => records,
                 Err(error) => {
-                    tracing::error!(dir = %self.dir.display(), %error, "cannot read what waits for remote storage");
+                    tracing::error!(dir = %self.dir.display(), %error, "failed to read the remote write queue");
                     return Some(Instant::now() + AGAIN);
                 }
             };

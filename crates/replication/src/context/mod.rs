@@ -193,7 +193,7 @@ impl Context {
         match meta.propose(command.into(), term).await? {
             Applied::Meta(held) => Ok(held),
             other => {
-                let what = format!("applying a meta command gave {other:?}");
+                let what = format!("applying a meta command returned {other:?}");
                 Err(LeadError::Failed(Failure::internal(what)))
             }
         }
@@ -234,7 +234,7 @@ impl Context {
     ) -> Result<Response, Failure> {
         let answer = self.peers.meta(node, request.encode().into(), limit).await?;
         Response::decode(&answer).ok_or_else(|| {
-            Failure::internal(format!("node {} gave an answer that does not decode", self.name_of(node)))
+            Failure::internal(format!("failed to decode the response of node {}", self.name_of(node)))
         })
     }
 
@@ -246,7 +246,7 @@ impl Context {
         limit: Duration,
     ) -> Result<Response, PeerError> {
         let answer = self.peers.meta_at(address, request.encode().into(), limit).await?;
-        let garbled = || Failure::internal(format!("{address} gave an answer that does not decode"));
+        let garbled = || Failure::internal(format!("failed to decode the response of {address}"));
         Response::decode(&answer).ok_or_else(|| PeerError::Failed(garbled()))
     }
 
@@ -257,14 +257,14 @@ impl Context {
         let deadline = tokio::time::Instant::now() + self.config.leader_wait * 2;
         loop {
             let led = tokio::time::timeout_at(deadline, self.lead_command(bytes.clone())).await;
-            let silent = || Failure::unavailable("no majority of the meta group answers", RETRY);
+            let silent = || Failure::unavailable("no quorum of the meta group is reachable", RETRY);
             let failure = match led.unwrap_or_else(|_| Err(LeadError::Failed(silent()))) {
                 Ok(held) => return Ok(held),
                 Err(LeadError::NotLeader(Some(node))) if node != self.node => {
                     match self.request(node, &Request::Command(bytes.clone()), COMMITTED_ANSWER).await {
                         Ok(Response::Held(held)) => return Ok(held),
                         Ok(Response::Refused(reason)) => return Err(Failure::unavailable(reason, RETRY)),
-                        Ok(_) => Failure::unavailable("the meta group has no leader just now", RETRY),
+                        Ok(_) => Failure::unavailable("the meta group currently has no leader", RETRY),
                         Err(failure) => failure,
                     }
                 }
@@ -353,7 +353,7 @@ impl Context {
     pub(crate) fn group_of(&self, subject: Subject) -> Result<Arc<Group>, Failure> {
         let groups = self.groups.read();
         let found = groups.values().find(|group| group.target().subject() == subject);
-        let missing = || Failure::unavailable(format!("there is no {subject:?} here"), RETRY);
+        let missing = || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY);
         found.map(Arc::clone).ok_or_else(missing)
     }
 
@@ -365,14 +365,13 @@ impl Context {
             return Ok(());
         };
         if let Some(name) = cluster.removed.get(&from) {
-            let reason =
-                format!("node {name} ({from}) was removed from the cluster, or another one took its place");
+            let reason = format!("node {name} ({from}) was removed from the cluster or replaced");
             return Err(Failure::unavailable(reason, RETRY));
         }
         match entry {
             Entry::Raft => Ok(()),
             Entry::Data => {
-                let reason = format!("node {from} is no member of the cluster as far as this node knows");
+                let reason = format!("node {from} is not a known member of the cluster");
                 Err(Failure::unavailable(reason, RETRY))
             }
         }

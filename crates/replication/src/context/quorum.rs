@@ -42,7 +42,7 @@ impl Context {
             match self.without_majority(shard) {
                 Some((reached, all)) if looks >= CHECKS => {
                     let reason = format!(
-                        "shard {shard} has no majority that this node reaches: {reached} of {all} replicas answer"
+                        "shard {shard} has no quorum reachable from this node: {reached} of {all} replicas respond"
                     );
                     // Longer than what is tried again inside.
                     return Failure::unavailable(reason, RETRY * 2);

@@ -67,7 +67,7 @@ pub(super) struct Board {
 impl Board {
     pub(super) fn read(table: &MetaTable) -> Result<Self, ReplicationError> {
         let damaged = |key: &[u8]| {
-            ReplicationError::Meta(format!("record {:?} is damaged", String::from_utf8_lossy(key)))
+            ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)))
         };
         let mut board = Self::default();
         for (key, value) in table.scan(HERE.as_bytes())? {

@@ -178,7 +178,7 @@ pub(crate) fn start(state: &Arc<State>) {
             if let Err(failure) = &outcome
                 && !failed
             {
-                tracing::info!(%failure, "who does what for the cluster is not settled yet");
+                tracing::info!(%failure, "lease assignment pending");
             }
             failed = outcome.is_err();
             tokio::select! {
@@ -282,7 +282,7 @@ impl Duties {
     /// Says that this node cannot do `name` any more; whoever can has it within a moment. Who says it mostly stops, so it waits
     /// a moment at most: others miss it soon.
     pub async fn withdraw(&self, name: &'static str) -> Result<(), Failure> {
-        let late = |_| Err(Failure::unavailable("no majority of the cluster answers", RETRY));
+        let late = |_| Err(Failure::unavailable("no quorum of the cluster is reachable", RETRY));
         tokio::time::timeout(FAREWELL, self.leave(name)).await.unwrap_or_else(late)
     }
 
@@ -359,7 +359,7 @@ impl Duties {
 
     /// Asks whoever does `name`.
     pub async fn ask(&self, name: &str, question: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        let nobody = || Failure::unavailable(format!("no node does {name:?} just now"), RETRY);
+        let nobody = || Failure::unavailable(format!("no node currently holds the lease {name:?}"), RETRY);
         self.ask_node(self.holder(name).ok_or_else(nobody)?, name, question).await
     }
 

@@ -92,8 +92,9 @@ impl DataFolder {
                     std::fs::rename(&from, &to)
                 }
             });
-            done.map_err(ReplicationError::io(from.display().to_string(), "move aside"))?;
-            tracing::error!(%part, %reason, "a part of the data folder is damaged and was moved to damaged/; this node gets new copies from others");
+            done.map_err(ReplicationError::io(from.display().to_string(), "move corrupt data"))?;
+            tracing::error!(%part, %reason, "part of the data directory is corrupt and was moved to `damaged/`; rebuilding this node's replicas from other \
+                 nodes");
             *moved = true;
         }
         if lines.is_empty() { Ok(()) } else { self.write_damaged(&lines) }

@@ -144,7 +144,7 @@ impl DataFolder {
     /// Opens a folder that must be there, to make a cluster of its own of it.
     pub(crate) fn open_to_recover(dir: &Path) -> Result<Self, ReplicationError> {
         let node = dir.join("NODE");
-        if !node.try_exists().map_err(ReplicationError::io(node.display().to_string(), "look for"))? {
+        if !node.try_exists().map_err(ReplicationError::io(node.display().to_string(), "check existence"))? {
             return Err(refused(dir, "no node has ever run on it"));
         }
         Self::open_any(dir, None)
@@ -161,9 +161,9 @@ impl DataFolder {
             Some((found, past)) => {
                 // What copied it may have left it in the system's memory, where a power cut would take parts of it away after
                 // this node has promised what follows from them.
-                if past.copied || born(&lock).map_err(ReplicationError::io(at(), "look at"))? == 0 {
+                if past.copied || born(&lock).map_err(ReplicationError::io(at(), "read metadata"))? == 0 {
                     rustix::fs::syncfs(&lock)
-                        .map_err(|error| ReplicationError::io(at(), "put on the disk")(error.into()))?;
+                        .map_err(|error| ReplicationError::io(at(), "sync to disk")(error.into()))?;
                 }
                 (agree(dir, found, cluster_name)?, past)
             }
@@ -275,7 +275,8 @@ impl DataFolder {
 /// Takes the folder out of the reach of everybody but its owner.
 fn keep_private(dir: &Path) -> Result<(), ReplicationError> {
     let at = || dir.display().to_string();
-    let mode = std::fs::metadata(dir).map_err(ReplicationError::io(at(), "look at"))?.permissions().mode();
+    let mode =
+        std::fs::metadata(dir).map_err(ReplicationError::io(at(), "read metadata"))?.permissions().mode();
     if mode & 0o077 == 0 {
         return Ok(());
     }
@@ -284,11 +285,11 @@ fn keep_private(dir: &Path) -> Result<(), ReplicationError> {
         Ok(()) if empty => {}
         Ok(()) => {
             let before = format!("{:04o}", mode & 0o7777);
-            tracing::info!(dir = %at(), %before, "others could read the data folder; from now on only its owner can");
+            tracing::info!(dir = %at(), %before, "the data directory was readable by other users; restricted it to its owner");
         }
         // Somebody else's folder, as volumes that are mounted for a group of users are.
         Err(error) => {
-            tracing::warn!(dir = %at(), %error, "others may read the data folder: it cannot be made its owner's alone");
+            tracing::warn!(dir = %at(), %error, "failed to restrict the data directory to its owner; other users may read it");
         }
     }
     Ok(())
@@ -296,7 +297,7 @@ fn keep_private(dir: &Path) -> Result<(), ReplicationError> {
 
 /// Removes what is left of snapshots in `dir` that were not made to the end.
 pub(crate) fn remove_parts(dir: &Path) -> Result<(), ReplicationError> {
-    let failed = || ReplicationError::io(dir.display().to_string(), "tidy up");
+    let failed = || ReplicationError::io(dir.display().to_string(), "clean up");
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(failed())?,
@@ -314,13 +315,13 @@ pub(crate) fn remove_parts(dir: &Path) -> Result<(), ReplicationError> {
 fn release_reserve(dir: &Path) -> Result<(), ReplicationError> {
     let at = || dir.display().to_string();
     let stat = rustix::fs::statvfs(dir)
-        .map_err(|error| ReplicationError::io(at(), "ask for free space of")(error.into()))?;
+        .map_err(|error| ReplicationError::io(at(), "get free space")(error.into()))?;
     if stat.f_bavail * stat.f_frsize >= OPENING_BYTES {
         return Ok(());
     }
     match std::fs::remove_file(dir.join("RESERVE")) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(ReplicationError::io(at(), "free the reserve of")(error))
+            Err(ReplicationError::io(at(), "release reserved space")(error))
         }
         _ => Ok(()),
     }
@@ -347,7 +348,7 @@ pub(crate) fn keep_reserve(dir: &Path, free: u64, is_small_disk: bool) -> std::i
 
 fn is_recovering(dir: &Path) -> Result<bool, ReplicationError> {
     let path = dir.join(RECOVERING);
-    path.try_exists().map_err(ReplicationError::io(path.display().to_string(), "look for"))
+    path.try_exists().map_err(ReplicationError::io(path.display().to_string(), "check existence"))
 }
 
 fn refused(dir: &Path, reason: impl Into<String>) -> ReplicationError {
@@ -368,7 +369,7 @@ fn lock(dir: &Path) -> Result<File, ReplicationError> {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => Err(refused(
             dir,
-            "another process uses it; stop that one, or give each its own --storage.tsdb.path",
+            "another process uses it; stop that process, or give each its own --storage.tsdb.path",
         )),
         Err(std::fs::TryLockError::Error(error)) => Err(ReplicationError::io(at(), "lock")(error)),
     }
@@ -402,9 +403,8 @@ fn refuse_foreign(dir: &Path) -> Result<(), ReplicationError> {
     Err(refused(
         dir,
         format!(
-            "{what}, which Isobar neither uses in place nor can import yet; start with an empty folder \
-             (--storage.tsdb.path=OTHER) and keep the Prometheus that has the old data beside Isobar until that data \
-             is old enough to go",
+            "{what}, which Isobar can neither use in place nor import yet; start with an empty directory \
+             (--storage.tsdb.path=OTHER) and keep the old Prometheus running until its data expires",
         ),
     ))
 }
@@ -417,7 +417,7 @@ fn refuse_headless(dir: &Path) -> Result<(), ReplicationError> {
         if filled {
             return Err(refused(
                 dir,
-                format!("it holds {part}/ but no NODE file; put the NODE file back from a copy"),
+                format!("it holds {part}/ but no NODE file; restore the NODE file from a backup"),
             ));
         }
     }
@@ -550,12 +550,12 @@ mod tests {
             std::fs::write(&path, &bytes).unwrap();
             let told = error(temp.path(), None);
             assert!(
-                ["NODE file is damaged", "newer program", "first release"].iter().any(|t| told.contains(t)),
+                ["NODE file is corrupt", "newer binary", "first release"].iter().any(|t| told.contains(t)),
                 "byte {at}: {told}"
             );
         }
         std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 3")).unwrap();
-        assert!(error(temp.path(), None).contains("has format 3, this program reads up to 2"));
+        assert!(error(temp.path(), None).contains("has format 3, this binary reads up to 2"));
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(temp.path().join("log")).unwrap();
         std::fs::write(temp.path().join("log/x"), "").unwrap();

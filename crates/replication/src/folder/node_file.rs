@@ -99,7 +99,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, Past)>, Repl
     let born = match read {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            return Err(refused(dir, "its NODE file is damaged; put it back from a copy"));
+            return Err(refused(dir, "its NODE file is corrupt; restore it from a backup"));
         }
         Err(error) => return Err(ReplicationError::io(path.display().to_string(), "read")(error)),
         Ok(born) => born,
@@ -116,7 +116,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, Past)>, Repl
 }
 
 fn decode_identity(text: &str) -> Result<Identity, String> {
-    let damaged = || "its NODE file is damaged; put it back from a copy".to_owned();
+    let damaged = || "its NODE file is corrupt; restore it from a backup".to_owned();
     let value = |key: &str| {
         text.lines()
             .find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
@@ -125,13 +125,11 @@ fn decode_identity(text: &str) -> Result<Identity, String> {
     };
     let format: u32 = value("isobar-data")?.parse().map_err(|_| damaged())?;
     if format > FORMAT {
-        return Err(format!(
-            "it has format {format}, this program reads up to {FORMAT}; use the newer program"
-        ));
+        return Err(format!("it has format {format}, this binary reads up to {FORMAT}; use a newer binary"));
     }
     if format < FORMAT {
         return Err(format!(
-            "it has format {format}, from before the first release; this program reads {FORMAT}"
+            "it has format {format}, from before the first release; this binary reads {FORMAT}"
         ));
     }
     let body = text.rfind("checksum ").map(|at| &text[..at]).ok_or_else(damaged)?;

@@ -24,7 +24,7 @@ pub(crate) fn security(
             let secret = rpc::Secret::own(file.clone())?;
             tracing::info!(
                 file = %file.display(),
-                "there are passwords for clients and no --cluster.secret-file: other nodes need the secret in this file to join"
+                "client passwords are configured without --cluster.secret-file: other nodes need the secret in this file to join"
             );
             secret
         }

@@ -21,8 +21,8 @@ use crate::shard::LocalShards;
 pub(super) fn removed(cluster: Option<&Cluster>, node: NodeId) -> Option<Response> {
     let (cluster, name) = cluster.and_then(|cluster| Some((cluster, cluster.removed.get(&node)?)))?;
     Some(Response::Removed(format!(
-        "this node, {name} ({node}), was removed from cluster {:?} for good, or another one took its place; to use it again, \
-         start it with an empty data folder",
+        "this node, {name} ({node}), was permanently removed from cluster {:?} or replaced; to use it again, start it with an \
+         empty data directory",
         cluster.name
     )))
 }
@@ -37,14 +37,16 @@ fn forgotten(membership: &Membership, hello: &Hello) -> Option<String> {
     membership.context.meta.load().as_ref()?.leading()?;
     let (name, cluster) = (&hello.from.name, &cluster.name);
     Some(format!(
-        "cluster {cluster:?} has forgotten this node, {name}, which was silent for too long, or another one took its place: it has \
-         to start again"
+        "cluster {cluster:?} has forgotten this node, {name}, which was unreachable for too long or was replaced: it must be \
+         restarted"
     ))
 }
 
 pub(crate) fn greeted(membership: &Membership, from: &PeerIdentity, hello: &Hello) -> Response {
     if hello.from.node != from.node || !hello.from.is_plain() {
-        return Response::Refused("a greeting in another node's name, or with control characters".to_owned());
+        return Response::Refused(
+            "hello message with another node's name or with control characters".to_owned(),
+        );
     }
     if let Some(removed) = removed(membership.context.cluster.load().as_deref(), from.node) {
         return removed;
@@ -80,7 +82,7 @@ pub(crate) async fn agree(
         Standing::Empty | Standing::Forming(_) => false,
     };
     if from.node != asked.initiator {
-        return Ok(Response::Refused("only the node that forms may ask for it".to_owned()));
+        return Ok(Response::Refused("only the bootstrapping node may request this".to_owned()));
     }
     if let Err(reason) = may_agree(context.node, context.config.bootstrap_expect, agreed, is_member, &asked) {
         return Ok(Response::Refused(reason));
@@ -125,7 +127,7 @@ pub(crate) async fn join(
             (Some(_), _) => match context.request_at(&candidate.address, &Request::Life, ANSWER).await {
                 // An earlier run of its process asked; the present one may be a member by now.
                 Ok(Response::Life(life)) if life != facts.life => {
-                    return Ok(Response::Refused("the node that asked was started again since".to_owned()));
+                    return Ok(Response::Refused("the requesting node has restarted since".to_owned()));
                 }
                 // Its folder is a copy from before it joined: it knows nothing of what it promised later.
                 Ok(_) => meta::take_over(&cluster, candidate.node, candidate, facts),
@@ -140,7 +142,7 @@ pub(crate) async fn join(
                 if let Err(reason) = allowed {
                     return Ok(Response::Refused(reason));
                 }
-                tracing::warn!(name = %candidate.name, before = %lost, now = %candidate.node, "a node takes the place of a lost one");
+                tracing::warn!(name = %candidate.name, before = %lost, now = %candidate.node, "a node is replacing a lost node");
                 meta::take_over(&cluster, *lost, candidate, facts)
             }
             (None, None) => Some(meta::join(&cluster, candidate, facts).0),
@@ -148,16 +150,16 @@ pub(crate) async fn join(
         if let Some(command) = command
             && context.command(&command).await?
         {
-            tracing::info!(name = %candidate.name, address = %candidate.address, "a node joins the cluster");
+            tracing::info!(name = %candidate.name, address = %candidate.address, "a node is joining the cluster");
         }
         // The state here may be a little behind what was committed.
         tokio::time::sleep(CHECK_INTERVAL / 6).await;
     }
-    Err(Failure::unavailable("the meta group did not take the node in just now", RETRY))
+    Err(Failure::unavailable("the meta group failed to admit the node", RETRY))
 }
 
 fn taken(member: &Member, how: &str) -> String {
-    format!("there is a node called {:?} at {} (--node.name){how}", member.name, member.address)
+    format!("a node named {:?} already exists at {} (--node.name){how}", member.name, member.address)
 }
 
 /// Why another node may not take the place of the member `lost`, if it may not; `asked` when that node's operator said that it
@@ -173,19 +175,19 @@ async fn may_replace(
     // Who stored nothing left nothing behind.
     if member.stores() && !asked && !cluster.lost.contains(&lost) {
         let how = format!(
-            "; if it is lost for good, start this one with --cluster.replace, or say `isobar cluster replace {name}`"
+            "; if it is permanently lost, start this node with --cluster.replace, or run `isobar cluster replace {name}`"
         );
         return Err(taken(member, &how));
     }
     if local.status_of(lost).await.is_some() {
         return Err(format!(
-            "node {name:?} answers at {address}: who takes its place would have two of it; stop it first"
+            "node {name:?} still responds at {address}: replacing it would create a duplicate; stop it first"
         ));
     }
     let only: Vec<String> = cluster.only_on(lost).iter().map(ToString::to_string).collect();
     if !only.is_empty() {
         return Err(format!(
-            "node {name:?} has the only copy of shards {}: bring its data folder back, or restore a snapshot",
+            "node {name:?} has the only replica of shards {}: restore its data directory or a snapshot",
             only.join(", ")
         ));
     }
@@ -226,7 +228,7 @@ pub(crate) async fn renew(
                 if let Some(command) = meta::take_over(&cluster, from.node, candidate, facts)
                     && context.command(&command).await?
                 {
-                    tracing::warn!(name = %candidate.name, "a node has lost data or has older data: its copies get new ids and are made anew");
+                    tracing::warn!(name = %candidate.name, "a node has lost data or has stale data; rebuilding its replicas with new IDs");
                 }
             }
             // The state here is behind what that node knows.
@@ -234,7 +236,7 @@ pub(crate) async fn renew(
         }
         tokio::time::sleep(CHECK_INTERVAL / 6).await;
     }
-    Err(Failure::unavailable("the meta group did not give the node new replicas just now", RETRY))
+    Err(Failure::unavailable("the meta group failed to assign new replicas to the node", RETRY))
 }
 
 /// Notes on an operator's word that another node may take the place of one that is lost.

@@ -55,7 +55,7 @@ async fn bring(
         for node in sources() {
             match bring_from(&membership.context, subject, replica, name, node).await {
                 Ok(()) => return,
-                Err(error) => tracing::info!(%error, "a copy that is made anew has no state yet"),
+                Err(error) => tracing::info!(%error, "a replica being rebuilt has no state yet"),
             }
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -73,7 +73,7 @@ async fn bring_from(
     let fetched =
         catch_up::fetch(context, subject, name, &context.folder.incoming_dir(replica.0), from).await;
     let at = install::place_of(&fetched.map_err(|error| failed(&error))?)?;
-    let at = at.ok_or_else(|| failed(&"what was fetched is empty"))?;
+    let at = at.ok_or_else(|| failed(&"the fetched state is empty"))?;
     // From here on the next start of the replica takes it over.
     let log = Arc::clone(&context.log);
     let begun =

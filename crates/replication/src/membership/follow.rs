@@ -28,14 +28,14 @@ impl Membership {
                 cluster.members.get(&self.context.node).filter(|_| cluster.id == agreement.cluster_id)
             else {
                 return Err(ReplicationError::Meta(format!(
-                    "this node agreed to form cluster {:016x} and was put into {:016x}",
+                    "this node agreed to bootstrap cluster {:016x} but was added to {:016x}",
                     agreement.cluster_id, cluster.id
                 )));
             };
             let meta_replica = member.meta_replica;
             self.context.folder.set_standing(Standing::Member { cluster_id: cluster.id, meta_replica })?;
             self.standing_changed.notify_waiters();
-            tracing::info!(cluster = %cluster.name, members = cluster.members.len(), "the cluster is formed");
+            tracing::info!(cluster = %cluster.name, members = cluster.members.len(), "cluster bootstrap completed");
         }
         self.context.know_cluster(cluster.id);
         let mut moved = self.moved.lock();
@@ -62,7 +62,7 @@ impl Membership {
         if self.context.config.stores
             && let Err(error) = self.context.folder.note_others(&heal::others(&cluster, self.context.node))
         {
-            tracing::warn!(%error, "what other nodes have is not noted");
+            tracing::warn!(%error, "failed to record the replicas of other nodes");
         }
         let (own, said) =
             (self.context.folder.identity().meta_replica(), cluster.members.get(&self.context.node));
@@ -74,9 +74,7 @@ impl Membership {
                 return Ok(());
             }
             said if said != own => {
-                self.wait_for(
-                    "waiting for the state of the cluster, which names the copies of this node".to_owned(),
-                );
+                self.wait_for("waiting for the cluster state, which lists this node's replicas".to_owned());
                 return Ok(());
             }
             _ => {
@@ -95,7 +93,7 @@ impl Membership {
         if self.out.swap(true, Ordering::Relaxed) {
             return;
         }
-        tracing::error!(%reason, "this node takes no part in its cluster any more");
+        tracing::error!(%reason, "this node no longer participates in its cluster");
         self.context.cluster.store(None);
         self.context.waits_for.lock().clone_from(&reason);
         for local in self.local.shards.write().values_mut() {
@@ -124,7 +122,7 @@ impl Membership {
                         return;
                     }
                     if !error.is_disk_full() {
-                        tracing::error!(shard = shard.0, %error, "a shard cannot start");
+                        tracing::error!(shard = shard.0, %error, "failed to start a shard");
                         membership.local.set(shard, ShardState::Failed(error.to_string()));
                         if error.is_damage() {
                             membership.local.damages.note(replica.0, shard, &error.to_string());
@@ -168,7 +166,7 @@ pub(super) async fn start_meta(
     let followed = Arc::clone(&meta);
     membership.context.raft.data.spawn(async move {
         if let Err(error) = follow(&following, &followed).await {
-            tracing::error!(%error, "the cluster's state cannot be followed");
+            tracing::error!(%error, "failed to apply the cluster state");
             *following.context.membership_failure.lock() = Some(error.to_string());
             following.local.note_change();
         }

@@ -82,18 +82,21 @@ impl Forming {
         }
         let view = self.view();
         if self.joins && self.expect == 1 || !self.me.stores() {
-            return Step::Wait("waiting for a member of the cluster to answer (--cluster.join)".to_owned());
+            return Step::Wait("waiting for a member of the cluster to respond (--cluster.join)".to_owned());
         }
         if view.len() > self.expect {
             return Step::Wait(format!(
-                "{} empty nodes see each other, but --cluster.bootstrap-expect is {}: stop those that are too many, or \
-                 start them later",
+                "{} empty nodes see each other, but --cluster.bootstrap-expect is {}: stop the extra nodes, or start them later",
                 view.len(),
                 self.expect
             ));
         }
         if view.len() < self.expect {
-            return Step::Wait(format!("{} of {} nodes to form a cluster are here", view.len(), self.expect));
+            return Step::Wait(format!(
+                "{} of {} nodes needed to bootstrap the cluster are present",
+                view.len(),
+                self.expect
+            ));
         }
         for seen in self.seen.values().filter(|seen| view.contains(&seen.hello.from.node)) {
             let Hello { from, expect, view: theirs, .. } = &seen.hello;
@@ -114,7 +117,7 @@ impl Forming {
             return Step::Wait("two nodes have the same name (--node.name)".to_owned());
         }
         if view.first() != Some(&self.me.node) {
-            return Step::Wait("waiting for the node with the lowest id to form the cluster".to_owned());
+            return Step::Wait("waiting for the node with the lowest ID to bootstrap the cluster".to_owned());
         }
         let mut founders = BTreeMap::new();
         for (node, meta_replica) in view.into_iter().zip(1..) {
@@ -140,7 +143,7 @@ pub(crate) fn may_agree(
         if agreed == asked {
             return Ok(());
         }
-        return Err(format!("it has agreed to form with node {} already", agreed.initiator));
+        return Err(format!("it has already agreed to bootstrap with node {}", agreed.initiator));
     }
     if asked.founders.len() != expect {
         return Err(format!(
@@ -149,7 +152,7 @@ pub(crate) fn may_agree(
         ));
     }
     if !asked.founders.contains_key(&me) || !asked.founders.contains_key(&asked.initiator) {
-        return Err("the set of nodes does not hold it, or not the one that asks".to_owned());
+        return Err("the proposed set of nodes does not include it or the requesting node".to_owned());
     }
     Ok(())
 }
@@ -195,7 +198,7 @@ mod tests {
         let mut two = Forming::new(candidate(2), 3, true);
         two.heard(hello(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
         two.heard(hello(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(two.step(), Step::Wait(why) if why.contains("lowest id")));
+        assert!(matches!(two.step(), Step::Wait(why) if why.contains("lowest ID")));
         one.heard(hello(4, Phase::Empty, 3, &[1, 4]), NOW);
         assert!(matches!(one.step(), Step::Wait(why) if why.contains("4 empty nodes")));
         one.heard(hello(3, Phase::Empty, 5, &[1, 2, 3]), NOW);

@@ -35,7 +35,7 @@ pub(super) async fn look_around(membership: &Arc<Membership>) -> Result<(), Repl
                 (None, None) => reason,
             }),
             Step::Initiate(_) if membership.replaces.load(Ordering::Relaxed) => membership.wait_for(
-                "waiting for a member of the cluster in which this node takes a lost one's place (--cluster.replace, --cluster.join)"
+                "waiting for a member of the cluster in which this node replaces a lost node (--cluster.replace, --cluster.join)"
                     .to_owned(),
             ),
             Step::Initiate(founders) => {
@@ -54,17 +54,17 @@ pub(super) async fn look_around(membership: &Arc<Membership>) -> Result<(), Repl
                         if membership.context.folder.identity().standing == Standing::Empty {
                             membership.context.introduce(&members);
                             tracing::info!(members = members.len(), "joined the cluster");
-                            membership.wait_for("waiting for the state of the cluster".to_owned());
+                            membership.wait_for("waiting for the cluster state".to_owned());
                             membership.set_standing(Standing::Member { cluster_id, meta_replica }).await?;
                         }
                     }
                     Ok(Response::Removed(reason)) => membership.shut_out(reason),
                     Ok(Response::Refused(reason)) => {
-                        membership.wait_for(format!("{} does not let this node in: {reason}", member.name))
+                        membership.wait_for(format!("{} rejects this node: {reason}", member.name))
                     }
-                    Ok(other) => tracing::warn!(?other, "an answer that does not fit a request to join"),
+                    Ok(other) => tracing::warn!(?other, "unexpected response to a join request"),
                     Err(failure) => {
-                        membership.wait_for(format!("{} did not let this node in: {failure}", member.name))
+                        membership.wait_for(format!("{} failed to admit this node: {failure}", member.name))
                     }
                 }
             }
@@ -103,26 +103,27 @@ pub(super) async fn form(
                     let _guard = membership.standing.lock().await;
                     membership.set_standing(Standing::Empty).await?;
                     let name = &agreement.founders[&node].name;
-                    membership.wait_for(format!("{name} does not agree to form a cluster: {reason}"));
+                    membership.wait_for(format!("{name} does not agree to bootstrap a cluster: {reason}"));
                     tokio::time::sleep(CHECK_INTERVAL * 4).await;
                     return Ok(());
                 }
-                Ok(other) => tracing::warn!(?other, "an answer that does not fit an agreement"),
-                Err(failure) => tracing::debug!(%failure, "a founder does not answer"),
+                Ok(other) => tracing::warn!(?other, "unexpected response to a bootstrap proposal"),
+                Err(failure) => tracing::debug!(%failure, "a bootstrap peer does not respond"),
             }
         }
         if !missing.is_empty() {
             let mut names: Vec<&str> =
                 missing.iter().map(|node| agreement.founders[node].name.as_str()).collect();
             names.sort_unstable();
-            membership.wait_for(format!("waiting for {} to agree to form the cluster", names.join(", ")));
+            membership
+                .wait_for(format!("waiting for {} to agree to bootstrap the cluster", names.join(", ")));
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         if context.stopping.load(Ordering::Relaxed) {
             return Ok(());
         }
     }
-    membership.wait_for("forming the cluster".to_owned());
+    membership.wait_for("bootstrapping the cluster".to_owned());
     context.know_cluster(agreement.cluster_id);
     let sites: Vec<_> = agreement
         .founders
@@ -156,7 +157,7 @@ pub(super) async fn form(
     });
     while meta::read(context.store.meta())?.is_none() && !context.stopping.load(Ordering::Relaxed) {
         if let Err(failure) = context.command(&command).await {
-            tracing::info!(%failure, "the cluster is not formed yet");
+            tracing::info!(%failure, "the cluster is not bootstrapped yet");
         }
     }
     wait_to_be_member(membership).await;
@@ -170,13 +171,13 @@ pub(super) async fn await_forming(
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
     let Some(initiator) = agreement.founders.get(&agreement.initiator) else {
-        return Err(ReplicationError::Meta("an agreement without the node that asked for it".to_owned()));
+        return Err(ReplicationError::Meta("the bootstrap agreement lacks its initiator".to_owned()));
     };
     context.introduce(&agreement.founders);
     context.know_cluster(agreement.cluster_id);
     let replica = agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
     let meta = start_meta(membership, replica, None).await?;
-    membership.wait_for(format!("waiting for {} to form the cluster that was agreed", initiator.name));
+    membership.wait_for(format!("waiting for {} to bootstrap the agreed cluster", initiator.name));
     loop {
         let changed = membership.standing_changed.notified();
         if matches!(context.folder.identity().standing, Standing::Member { .. })
@@ -204,7 +205,7 @@ pub(super) async fn await_forming(
     if meta::read(context.store.meta())?.is_some() {
         return Ok(());
     }
-    tracing::info!(initiator = %initiator.name, "the cluster that was agreed is not formed; looking for others again");
+    tracing::info!(initiator = %initiator.name, "the agreed cluster was not bootstrapped; looking for peers again");
     context.meta.store(None);
     context.groups.write().remove(&replica);
     meta.stop().await;

@@ -26,7 +26,7 @@ async fn join_addresses(join: &[String]) -> BTreeSet<String> {
         };
         match tokio::net::lookup_host(name).await {
             Ok(found) => addresses.extend(found.map(|address| address.to_string())),
-            Err(error) => tracing::warn!(%name, %error, "cannot look up a name of --cluster.join"),
+            Err(error) => tracing::warn!(%name, %error, "failed to resolve a name in --cluster.join"),
         }
     }
     addresses
@@ -71,7 +71,7 @@ impl Membership {
                 Ok(Response::Hello(hello)) => self.meet(hello, address),
                 Ok(Response::Refused(reason)) => refusals.push(reason),
                 Ok(Response::Removed(reason)) => self.hear_removed(reason),
-                Ok(other) => tracing::warn!(%address, ?other, "an answer that does not fit a greeting"),
+                Ok(other) => tracing::warn!(%address, ?other, "unexpected response to a hello message"),
                 Err(error @ PeerError::Refused { .. }) => unspoken.insert(0, error.to_string()),
                 Err(error) => unspoken.push(error.to_string()),
             }
@@ -101,7 +101,7 @@ impl Membership {
         }
         drop(known);
         self.note_address(&hello);
-        tracing::trace!(%address, name = %hello.from.name, "met a node");
+        tracing::trace!(%address, name = %hello.from.name, "discovered a node");
         self.forming.lock().heard(hello, self.context.clock.monotonic());
     }
 

@@ -45,12 +45,12 @@ fn needs(cluster: &Cluster, told: &Statuses, shard: ShardId, node: NodeId) -> Op
     };
     let others: Vec<_> = cluster.staying(shard).filter(|(_, placed)| placed.node != node).collect();
     if others.is_empty() {
-        let how = "`isobar tsdb salvage` keeps what is whole of a stopped node's folder";
-        return Some(format!("shard {shard} has no other copy; {how}, or restore a snapshot"));
+        let how = "`isobar tsdb salvage` recovers the intact data of a stopped node";
+        return Some(format!("shard {shard} has no other replica; {how}, or restore a snapshot"));
     }
     let well = others.iter().filter(|(replica, placed)| is_well(*replica, placed.node)).count();
     (well * 2 <= others.len() + 1)
-        .then(|| format!("of the other copies of shard {shard} too few are well: {well} of {}", others.len()))
+        .then(|| format!("too few other replicas of shard {shard} are healthy: {well} of {}", others.len()))
 }
 
 /// The same of all copies of a node, and of its vote in the meta group.
@@ -63,7 +63,7 @@ pub(super) async fn needs_any(local: &LocalShards, cluster: &Cluster, node: Node
     }
     let others = cluster.storing().filter(|(other, _)| *other != node);
     let answer = others.filter(|(other, _)| told.contains_key(other)).count();
-    (answer * 2 <= cluster.storing().count()).then(|| "too few other nodes answer".to_owned())
+    (answer * 2 <= cluster.storing().count()).then(|| "too few other nodes respond".to_owned())
 }
 
 /// What others have, for the next start of this node.
@@ -108,7 +108,7 @@ async fn look(membership: &Arc<Membership>) {
     for (replica, damaged) in damaged {
         match step_out(membership, &cluster, &told, ReplicaId(replica), damaged.shard).await {
             Ok(()) => {
-                tracing::warn!(shard = damaged.shard.0, replica, reason = %damaged.reason, "a damaged copy has stepped out; a new one is made from other nodes");
+                tracing::warn!(shard = damaged.shard.0, replica, reason = %damaged.reason, "removed a corrupt replica; rebuilding it from other nodes");
                 context.metrics.healed.inc();
                 return;
             }
@@ -154,9 +154,9 @@ async fn step_out(
             group.transfer(to, TRANSFER).await.map_err(|failure| failure.to_string())?;
         }
     }
-    let command = meta::renew_replica(cluster, shard, replica).ok_or("it leaves this node")?;
+    let command = meta::renew_replica(cluster, shard, replica).ok_or("it is leaving this node")?;
     if !context.command(&command).await.map_err(|failure| failure.to_string())? {
-        return Err("the cluster's state has just changed".to_owned());
+        return Err("the cluster state has just changed".to_owned());
     }
     // Before this node knows of the new copy, the damaged one would be started again.
     while !context.is_gone(replica) && !membership.is_over() {
@@ -205,7 +205,7 @@ pub(super) fn damage_of(context: &Context, meta_replica: u64) -> Result<Option<S
     match state {
         Err(error @ LogError::Damaged { .. }) => Ok(Some(error.to_string())),
         Ok(state) if state.last.map(|last| last.index) < durable.map(|durable| durable.index) => {
-            Ok(Some("the node log lacks entries that were stored".to_owned()))
+            Ok(Some("the WAL lacks entries that were stored".to_owned()))
         }
         _ => Ok(None),
     }
@@ -218,12 +218,12 @@ pub(super) async fn rejoin(
     why: String,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    tracing::error!(%why, "data of this node is damaged: its copies are made anew from other nodes, under new ids");
-    *membership.renewed.lock() = Some(format!("data of this node was damaged ({why})"));
+    tracing::error!(%why, "data of this node is corrupt; rebuilding its replicas from other nodes with new IDs");
+    *membership.renewed.lock() = Some(format!("data of this node was corrupt ({why})"));
     membership.known.lock().extend(context.folder.others().addresses);
     let (candidate, facts) = (context.candidate(), context.facts());
     let request = Request::Renew { candidate, facts, meta_replica, damaged: true };
-    let mut waits = "no other node has answered yet".to_owned();
+    let mut waits = "no other node has responded yet".to_owned();
     while !membership.is_over() {
         membership.greet().await;
         for node in context.peers.nodes().into_iter().filter(|node| *node != context.node) {
@@ -236,13 +236,13 @@ pub(super) async fn rejoin(
                 }
                 Ok(Response::Removed(reason)) => membership.shut_out(reason),
                 Ok(Response::Refused(reason)) => waits = reason,
-                Ok(other) => tracing::warn!(?other, "an answer that does not fit a request for new replicas"),
+                Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
                 Err(failure) => tracing::info!(%failure, "no new replicas for this node yet"),
             }
         }
         if !membership.is_over() {
             membership.wait_for(format!(
-                "data of this node is damaged ({why}), and others have to give it new copies: {waits}"
+                "data of this node is corrupt ({why}), and other nodes must assign it new replicas: {waits}"
             ));
             tokio::time::sleep(CHECK_INTERVAL * 3).await;
         }
@@ -256,7 +256,7 @@ pub(super) fn tidy(context: &Context) {
         return;
     }
     if let Err(error) = context.folder.remove_aside() {
-        tracing::warn!(%error, "what was damaged of the data folder is not deleted yet");
+        tracing::warn!(%error, "failed to delete the corrupt part of the data directory");
     }
 }
 
@@ -286,7 +286,7 @@ mod tests {
         assert!(others(&cluster, node).have_all && others(&cluster, node).addresses.len() == 2);
         let alone = cluster_of(3, 1);
         let owner = alone.replicas[&shard].values().next().unwrap().node;
-        assert!(needs(&alone, &well(&[100, 200, 300]), shard, owner).unwrap().contains("no other copy"));
+        assert!(needs(&alone, &well(&[100, 200, 300]), shard, owner).unwrap().contains("no other replica"));
         assert!(!others(&alone, owner).have_all);
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn look(membership: &Arc<Membership>) {
         let membership = Arc::clone(membership);
         context.raft.data.spawn(async move {
             if let Err(failure) = close(&membership, shard, replica).await {
-                tracing::warn!(shard = shard.0, %failure, "a copy that left this node is not deleted yet");
+                tracing::warn!(shard = shard.0, %failure, "failed to delete a replica that left this node");
             }
             membership.leaving.lock().remove(&shard);
             if let Some(cluster) = membership.context.cluster.load_full() {
@@ -58,7 +58,7 @@ async fn close(membership: &Arc<Membership>, shard: ShardId, replica: ReplicaId)
     let (store, name) = (Arc::clone(&context.store), context.me.name.clone());
     let removed = context.raft.pool.run_blocking(move || {
         store.meta().flush()?;
-        store.remove(shard, replica, &format!("shard {shard} has left node {name}: ask again"))
+        store.remove(shard, replica, &format!("shard {shard} has left node {name}: retry the request"))
     });
     removed.await??;
     context
@@ -68,7 +68,7 @@ async fn close(membership: &Arc<Membership>, shard: ShardId, replica: ReplicaId)
     let incoming = context.folder.incoming_dir(replica.0);
     match std::fs::remove_dir_all(&incoming) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(Failure::internal(format!("cannot remove {}: {error}", incoming.display())));
+            return Err(Failure::internal(format!("failed to remove {}: {error}", incoming.display())));
         }
         _ => {}
     }
@@ -79,10 +79,6 @@ async fn close(membership: &Arc<Membership>, shard: ShardId, replica: ReplicaId)
     context.metrics.terms.remove(&label);
     context.metrics.left.inc();
     local.note_change();
-    tracing::info!(
-        shard = shard.0,
-        replica = replica.0,
-        "a copy has left this node, and its data is deleted"
-    );
+    tracing::info!(shard = shard.0, replica = replica.0, "a replica has left this node; deleted its data");
     Ok(())
 }

@@ -160,7 +160,7 @@ pub(crate) fn start(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
     membership.context.raft.data.clone().spawn(async move {
         if let Err(error) = run(&membership).await {
-            tracing::error!(%error, "this node cannot belong to a cluster");
+            tracing::error!(%error, "this node cannot join a cluster");
             *membership.context.membership_failure.lock() = Some(error.to_string());
             membership.local.note_change();
         }
@@ -224,7 +224,7 @@ async fn announce(membership: &Arc<Membership>) {
             aged = now;
             let past = context.folder.past();
             if let Err(error) = context.folder.set_past(Past { age: past.age + 1, ..past }) {
-                tracing::warn!(%error, "the age of the data folder was not noted");
+                tracing::warn!(%error, "failed to record the age of the data directory");
             }
         }
         notes::warn_daily(context, &mut warned);
@@ -243,7 +243,7 @@ async fn announce(membership: &Arc<Membership>) {
         if behind {
             // Others may look for this node at its old address, and this one for them.
             for reason in membership.greet().await.0 {
-                tracing::error!(%reason, "a member refuses this node");
+                tracing::error!(%reason, "a member rejects this node");
                 *context.membership_failure.lock() = Some(reason);
                 membership.local.note_change();
             }
@@ -251,7 +251,7 @@ async fn announce(membership: &Arc<Membership>) {
         if let Some(command) = command
             && let Err(failure) = context.command(&command).await
         {
-            tracing::info!(%failure, "this node's record is not brought up to date yet");
+            tracing::info!(%failure, "this node's member record is not updated yet");
         }
         let pause = if behind { CHECK_INTERVAL * 3 } else { CHECK_INTERVAL * 30 };
         let _ = tokio::time::timeout(pause, again).await;

@@ -18,10 +18,10 @@ const DAY: Duration = Duration::from_secs(86_400);
 fn runs_out(until_s: i64, now_s: i64) -> String {
     let day: String = format_rfc3339(until_s.saturating_mul(1000)).chars().take(10).collect();
     match until_s - now_s {
-        left if left < 0 => format!("has run out on {day}: other nodes refuse it"),
-        left @ 172_800.. => format!("runs out on {day}, in {} days", left / 86_400),
-        left @ 7_200.. => format!("runs out on {day}, in {} hours", left / 3_600),
-        left => format!("runs out on {day}, in {} minutes", left / 60),
+        left if left < 0 => format!("expired on {day}: other nodes reject it"),
+        left @ 172_800.. => format!("expires on {day}, in {} days", left / 86_400),
+        left @ 7_200.. => format!("expires on {day}, in {} hours", left / 3_600),
+        left => format!("expires on {day}, in {} minutes", left / 60),
     }
 }
 
@@ -30,28 +30,27 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
     let context = &membership.context;
     let mut notes: Vec<String> = context.membership_failure.lock().clone().into_iter().collect();
     if let Some(why) = &*membership.renewed.lock() {
-        notes.push(format!("{why}; its copies are made anew from other nodes"));
+        notes.push(format!("{why}; its replicas are being rebuilt from other nodes"));
     }
     notes.extend(membership.local.damages.told());
     let Some(cluster) = context.cluster.load_full() else { return notes };
     for member in cluster.lost.iter().filter_map(|node| cluster.members.get(node)) {
         notes.push(format!(
-            "node {0} counts as lost: its copies are made anew where there are enough other nodes, and one that joins with an empty \
-             data folder and --node.name={0} takes its place",
+            "node {0} is considered lost: its replicas are rebuilt if there are enough other nodes, and a node that joins with \
+             an empty data directory and --node.name={0} replaces it",
             member.name
         ));
     }
     let until = cluster.settings.maintenance_until();
     if until > context.clock.now_ms() {
         notes.push(format!(
-            "until {} copies move only when somebody says so, and those of silent nodes are not made anew (isobar cluster \
-             maintenance off)",
+            "automatic rebalancing and repair are paused until {} (isobar cluster maintenance off)",
             format_rfc3339(until)
         ));
     }
     for (a, b) in membership.local.connectivity.broken_for(BROKEN) {
         notes.push(format!(
-            "nodes {} and {} do not reach each other, or not by new connections: look at the network and the certificates \
+            "nodes {} and {} cannot reach each other, or cannot open new connections: check the network and the certificates \
              between them",
             context.name_of(a),
             context.name_of(b)
@@ -68,12 +67,8 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
     let soon = certificates.iter().take_while(|(until, _)| until - now_s < MONTH_S).count();
     // All that need somebody, or the first one.
     for (until, name) in certificates.iter().take(soon.max(1)) {
-        let what =
-            if soon == 0 { "; no other does before" } else { ": put new files in the place of the old ones" };
-        notes.push(format!(
-            "the certificate of node {name} for other nodes {}{what}",
-            runs_out(*until, now_s)
-        ));
+        let what = if soon == 0 { "; it is the first to expire" } else { ": replace the certificate files" };
+        notes.push(format!("the peer certificate of node {name} {}{what}", runs_out(*until, now_s)));
     }
     notes
 }
@@ -90,7 +85,7 @@ pub(super) fn warn_daily(context: &Context, said: &mut Option<Duration>) {
     let now_s = context.clock.now_ms() / 1000;
     if until - now_s < MONTH_S {
         tracing::warn!(
-            "the certificate of this node for other nodes {} (--cluster.tls.cert-file): put new files in the place of the old ones",
+            "the peer certificate of this node {} (--cluster.tls.cert-file): replace the certificate files",
             runs_out(until, now_s)
         );
     }
@@ -104,10 +99,10 @@ mod tests {
     fn days_are_named() {
         assert_eq!(
             runs_out(1_700_000_000, 1_700_000_000 - 86_400 * 12 - 5),
-            "runs out on 2023-11-14, in 12 days"
+            "expires on 2023-11-14, in 12 days"
         );
         assert!(runs_out(1_700_000_000, 1_700_000_000 - 100_000).ends_with("in 27 hours"));
         assert!(runs_out(1_700_000_000, 1_700_000_000 - 599).ends_with("in 9 minutes"));
-        assert!(runs_out(1_700_000_000, 1_700_000_001).starts_with("has run out on 2023-11-14"));
+        assert!(runs_out(1_700_000_000, 1_700_000_001).starts_with("expired on 2023-11-14"));
     }
 }

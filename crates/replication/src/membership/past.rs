@@ -195,12 +195,12 @@ pub(super) async fn settle(
         let names = silent.join(", ");
         membership.wait_for(if past.copied {
             format!(
-                "this data folder is a copy: all other nodes have to say whether it is the latest, and {names} did not yet; if \
-                 that is lost, replace it first (isobar cluster replace), or start this node with an empty folder and \
-                 --cluster.replace"
+                "this data directory was copied: all other nodes must confirm that it is the latest, and {names} did not yet; \
+                 if that node is lost, replace it first (isobar cluster replace), or start this node with an empty directory \
+                 and --cluster.replace"
             )
         } else {
-            format!("waiting for an answer from {names}: another node has to say whether this data folder is the latest")
+            format!("waiting for a response from {names}: another node must confirm that this data directory is the latest")
         });
         // They may have moved, and look for this one at its old address.
         membership.greet().await;
@@ -209,10 +209,10 @@ pub(super) async fn settle(
     if past.copied && !membership.is_over() {
         let sure = told.values().filter(|known| !known.doubts).count();
         if !own.is_confirmed(&told.values()) && sure > members.len() / 2 {
-            let why = "it is a copy, and nobody remembers enough to say that it is the latest".to_owned();
+            let why = "it was copied, and no node can confirm that it is the latest".to_owned();
             return renew(membership, &own, meta_replica, &members, &told, why).await;
         }
-        tracing::info!("this data folder is a copy; nobody knows of a later one");
+        tracing::info!("this data directory was copied; no node knows of a newer one");
         membership.context.folder.set_past(Past { copied: false, ..past })?;
     }
     Ok(())
@@ -255,11 +255,11 @@ async fn ask_members(
             // It was let in, or forms, only now.
             Ok(Response::Refused(reason)) => {
                 let name = members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone());
-                tracing::info!(node = %name, %reason, "a node knows nothing of this one");
+                tracing::info!(node = %name, %reason, "a node has no record of this node");
                 told.insert(node, PeerRecord { doubts: true, ..PeerRecord::default() });
             }
-            Ok(other) => tracing::warn!(?other, "an answer that does not fit a question about this node"),
-            Err(failure) => tracing::debug!(%failure, "a member does not say what it knows of this node"),
+            Ok(other) => tracing::warn!(?other, "unexpected response to a request for this node's record"),
+            Err(failure) => tracing::debug!(%failure, "failed to get this node's record from a member"),
         }
     }
     newest
@@ -277,15 +277,15 @@ async fn renew(
     let context = &membership.context;
     let past = context.folder.past();
     if own.decides_alone {
-        tracing::error!(%why, "this data folder is an older one, and no other node can decide without it: what was written since is lost");
+        tracing::error!(%why, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
         return context.folder.set_past(Past { copied: false, ..past });
     }
     tracing::error!(
         %why,
-        "this data folder is an older state of this node: it neither votes nor counts for what it has forgotten; its copies are \
-         made anew from other nodes"
+        "this data directory is a stale state of this node: it does not vote or count towards a quorum; rebuilding its replicas \
+         from other nodes"
     );
-    *membership.renewed.lock() = Some(format!("the data folder of this node was an older one: {why}"));
+    *membership.renewed.lock() = Some(format!("the data directory of this node was stale: {why}"));
     membership.renewals.fetch_add(1, Ordering::Relaxed);
     // Older than any that was ever seen, so that the one that is put back next is known too.
     let seen = told.values().map(|known| known.age).max().unwrap_or(0);
@@ -305,14 +305,14 @@ async fn renew(
                     return context.folder.set_past(Past { copied: false, ..context.folder.past() });
                 }
                 Ok(Response::Removed(reason)) => membership.shut_out(reason),
-                Ok(other) => tracing::warn!(?other, "an answer that does not fit a request for new replicas"),
+                Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
                 Err(failure) => tracing::info!(%failure, "no new replicas for this node yet"),
             }
         }
         if !membership.is_over() {
             membership.wait_for(
-                "this data folder is an older state of this node: waiting for the other nodes to give it new replicas, which \
-                 takes a majority without it"
+                "this data directory is a stale state of this node: waiting for the other nodes to assign it new replicas, \
+                 which requires a quorum without it"
                     .to_owned(),
             );
             tokio::time::sleep(CHECK_INTERVAL * 3).await;
@@ -336,7 +336,7 @@ pub(crate) fn tell(context: &Context, from: NodeId, replicas: &[u64]) -> Result<
         None => None,
     };
     let Some(cluster) = cluster else {
-        return Ok(Response::Refused("this node does not know the cluster's state yet".to_owned()));
+        return Ok(Response::Refused("this node does not know the cluster state yet".to_owned()));
     };
     let remember = |replica: &u64| {
         let mut memory = ReplicaRecord { replica: *replica, ..ReplicaRecord::default() };
@@ -385,7 +385,7 @@ pub(super) fn tidy(membership: &Membership, cluster: &Cluster) {
     }
     super::heal::tidy(context);
     if membership.renewed.lock().take().is_some() {
-        tracing::info!("the copies of this node are made anew");
+        tracing::info!("rebuilding the replicas of this node");
     }
 }
 

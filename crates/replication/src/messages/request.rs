@@ -153,11 +153,11 @@ impl Request {
             Some(known) if VERSIONS.contains(&known) => known,
             Some(other) => {
                 return Err(format!(
-                    "cluster messages of version {other} are not known, this node knows up to {}",
+                    "unknown cluster message version {other}, this node supports up to {}",
                     VERSIONS.end()
                 ));
             }
-            None => return Err("an empty cluster message".to_owned()),
+            None => return Err("empty cluster message".to_owned()),
         };
         let mut read = || {
             let request = match input.byte()? {
@@ -248,6 +248,6 @@ impl Request {
             input.end()?;
             Some(request)
         };
-        read().ok_or_else(|| "a cluster message that does not decode".to_owned())
+        read().ok_or_else(|| "failed to decode a cluster message".to_owned())
     }
 }

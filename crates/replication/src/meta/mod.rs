@@ -251,7 +251,7 @@ fn parse(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, Replicat
         from.take_while(move |(key, _)| key.starts_with(prefix.as_bytes()))
     };
     let damaged =
-        |key: &[u8]| ReplicationError::Meta(format!("record {:?} is damaged", String::from_utf8_lossy(key)));
+        |key: &[u8]| ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)));
     let Some(cluster) = pairs.get(CLUSTER) else { return Ok(None) };
     let cluster = std::str::from_utf8(cluster).map_err(|_| damaged(CLUSTER))?;
     let (id, name) = cluster.split_once(' ').ok_or_else(|| damaged(CLUSTER))?;

@@ -42,11 +42,12 @@ pub const KEYS: [(&str, bool); 6] = [
 pub enum SettingError {
     /// No such key.
     #[error(
-        "there is no setting {0:?}; there are: maintenance-until, replication-factor, retention, retention-delay, retention-size, shards"
+        "unknown setting {0:?}; valid settings: maintenance-until, replication-factor, retention, retention-delay, \
+         retention-size, shards"
     )]
     Unknown(String),
     /// It cannot change any more.
-    #[error("setting {0} is fixed when the cluster is formed")]
+    #[error("setting {0} is fixed when the cluster is bootstrapped")]
     Fixed(String),
     /// The value has no meaning.
     #[error("setting {key}: {value:?} is not {expected}")]
@@ -60,8 +61,8 @@ pub enum SettingError {
     },
     /// There are too few nodes for so many copies.
     #[error(
-        "setting replication-factor: {factor} copies of each shard need {factor} nodes, and the cluster has {members}; \
-         let more nodes join first (--cluster.join)"
+        "setting replication-factor: {factor} replicas of each shard need {factor} nodes, and the cluster has {members}; add \
+         nodes first (--cluster.join)"
     )]
     Nodes {
         /// The copies asked for.
@@ -176,10 +177,10 @@ impl ClusterSettings {
             // Written as flags are told, so that the same value is no drift.
             let value = match key.as_str() {
                 "replication-factor" => {
-                    let factor: usize = value.parse().map_err(|_| bad("a number of copies"))?;
+                    let factor: usize = value.parse().map_err(|_| bad("a number of replicas"))?;
                     if !matches!(factor, 1 | 3 | 5) {
                         return Err(bad(
-                            "1, 3 or 5: an even number of copies survives no more than one fewer",
+                            "1, 3 or 5: an even number of replicas tolerates no more failures than one fewer",
                         ));
                     }
                     factor.to_string()
@@ -199,8 +200,9 @@ impl ClusterSettings {
                     time::format_duration(ms)
                 }
                 "retention-size" => {
-                    let limit: SizeLimit =
-                        value.parse().map_err(|()| bad("a size such as 10GiB, a share such as 80%, or 0"))?;
+                    let limit: SizeLimit = value
+                        .parse()
+                        .map_err(|()| bad("a size such as 10GiB, a percentage such as 80%, or 0"))?;
                     limit.to_string()
                 }
                 _ => value.clone(),
@@ -238,7 +240,7 @@ impl ClusterSettings {
 
     /// Reads the document; fails when it is damaged.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, ReplicationError> {
-        let damaged = || ReplicationError::Meta("the settings document does not decode".to_owned());
+        let damaged = || ReplicationError::Meta("failed to decode the settings document".to_owned());
         let text = std::str::from_utf8(bytes).map_err(|_| damaged())?;
         let mut settings = Self::default();
         for line in text.lines() {

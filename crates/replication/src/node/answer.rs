@@ -52,7 +52,7 @@ async fn answer_member(
     Ok(match request {
         Request::Command(command) => {
             if Command::decode(&command).is_none() {
-                return Err(Failure::invalid("a command for the meta group that does not decode"));
+                return Err(Failure::invalid("failed to decode a command for the meta group"));
             }
             match local.context.lead_command(command).await {
                 Ok(held) => Response::Held(held),
@@ -77,6 +77,6 @@ async fn answer_member(
             Response::Done
         }
         Request::Hibernate(groups) => Response::Hibernate(hibernate::agree(&local.context, from, &groups)),
-        _ => return Err(Failure::internal("a question that is answered before")),
+        _ => return Err(Failure::internal("unexpected request type")),
     })
 }

@@ -131,10 +131,10 @@ impl Context {
             tracing::warn!(
                 group = %group.name,
                 to = %node,
-                "a leadership is handed over: that node reaches members which this one does not"
+                "transferring leadership to a node that reaches members which this node cannot"
             );
             if let Err(failure) = group.transfer(to, TRANSFER).await {
-                tracing::warn!(%failure, "a leadership was not handed over");
+                tracing::warn!(%failure, "failed to transfer leadership");
             }
         }
     }

@@ -444,7 +444,7 @@ fn runtime(name: &'static str, threads: usize) -> Result<Runtime, ReplicationErr
         .on_thread_start(ask_for_short_slices)
         .enable_all()
         .build()
-        .map_err(ReplicationError::io(name, "start the runtime of"))
+        .map_err(ReplicationError::io(name, "start runtime"))
 }
 
 /// Replicas of this node by group id, for messages.

@@ -111,7 +111,8 @@ impl Mover {
         tracing::warn!(
             node = member.name,
             after = ?context.config.repair_after,
-            "a node was silent for too long and counts as lost: its copies are made anew on others, where there are enough"
+            "a node was unreachable for too long and is considered lost; rebuilding its replicas on other nodes, if there are \
+             enough"
         );
         context.command(&meta::mark_lost(node, member)).await.map(|_| ())
     }
@@ -251,7 +252,7 @@ async fn begin(context: &Context, cluster: &Cluster, changes: &[Change]) -> Resu
     let Some(command) = meta::rearrange(cluster, changes) else { return Ok(false) };
     let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| cluster.called(node));
     for Change { shard, from, to } in changes {
-        tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "a copy moves");
+        tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "moving a replica");
     }
     let begun = context.command(&command).await?;
     context.meta_changed(cluster).await;
@@ -259,7 +260,7 @@ async fn begin(context: &Context, cluster: &Cluster, changes: &[Change]) -> Resu
 }
 
 fn late() -> Failure {
-    Failure::unavailable("the cluster's state is being changed by others; try again", RETRY)
+    Failure::unavailable("the cluster state is being changed concurrently; try again", RETRY)
 }
 
 /// The state, if all nodes know of moves.
@@ -268,7 +269,7 @@ fn movable(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
     let old = cluster.members.values().find(|member| !member.knows_moves());
     match old {
         Some(member) => Err(Failure::invalid(format!(
-            "copies move once all nodes run this version, and node {} does not yet",
+            "replicas can move only once all nodes run this version, and node {} does not yet",
             member.name
         ))),
         None => Ok(cluster),
@@ -289,26 +290,28 @@ pub(crate) async fn move_copy(
         let copies = layout.shards.get(&shard);
         let copies = copies.ok_or_else(|| Failure::invalid(format!("there is no shard {shard}")))?;
         if !copies.on.contains(&nodes.0) {
-            return Err(Failure::invalid(format!("node {from} has no copy of shard {shard} that stays")));
+            return Err(Failure::invalid(format!(
+                "node {from} has no replica of shard {shard}, or it is already leaving"
+            )));
         }
         if copies.on.contains(&nodes.1) {
-            return Err(Failure::invalid(format!("node {to} has a copy of shard {shard}")));
+            return Err(Failure::invalid(format!("node {to} already has a replica of shard {shard}")));
         }
         match layout.nodes.get(&nodes.1).map(|(_, room)| room) {
             Some(Room::Open) => {}
             Some(Room::Closed) => {
-                let reason = format!("node {to} does not answer, or its disk is full");
+                let reason = format!("node {to} is unreachable, or its disk is full");
                 return Err(Failure::unavailable(reason, RETRY));
             }
             Some(Room::Drained) => {
-                let reason = format!("node {to} is drained: isobar cluster undrain {to} takes it back");
+                let reason = format!("node {to} is drained: run isobar cluster undrain {to} to use it again");
                 return Err(Failure::invalid(reason));
             }
-            Some(Room::Lost) => return Err(Failure::invalid(format!("node {to} counts as lost"))),
-            None => return Err(Failure::invalid(format!("node {to} stores nothing (--role)"))),
+            Some(Room::Lost) => return Err(Failure::invalid(format!("node {to} is considered lost"))),
+            None => return Err(Failure::invalid(format!("node {to} stores no data (--role)"))),
         }
         if copies.stuck {
-            return Err(Failure::unavailable(format!("shard {shard} has no leader just now"), RETRY));
+            return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY));
         }
         let change = Change { shard, from: Some(nodes.0), to: Some(nodes.1) };
         if begin(&local.context, &cluster, &[change]).await? {
@@ -334,7 +337,7 @@ pub(crate) async fn drain(
         }
         let refused = drained.then(|| layout(&cluster).cannot_drain(id, fewer_zones)).flatten();
         if let Some(reason) = refused {
-            return Err(Failure::invalid(format!("node {node} cannot be emptied: {reason}")));
+            return Err(Failure::invalid(format!("node {node} cannot be drained: {reason}")));
         }
         let done = context.command(&meta::set_drained(id, &cluster.members[&id], drained)).await?;
         context.meta_changed(&cluster).await;

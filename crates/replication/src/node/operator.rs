@@ -38,7 +38,7 @@ impl Operator {
                 Err(Failure::unavailable(format!("node {node} still has {unsent}; {advice}"), RETRY))
             }
             Err(error) => {
-                tracing::warn!(%node, %error, "cannot tell whether the node's remote write queue is empty");
+                tracing::warn!(%node, %error, "failed to check whether the node's remote write queue is empty");
                 Ok(())
             }
         }
@@ -59,7 +59,7 @@ impl Operator {
             // The state here may be a little behind what was committed.
             tokio::time::sleep(pause).await;
         }
-        Err(Failure::unavailable("the settings are being changed by others; try again", RETRY))
+        Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY))
     }
 }
 
@@ -78,7 +78,7 @@ impl ClusterView for Operator {
 
     fn remove_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            self.check_queue(&node, "try again when they are sent, or stop the node first to give them up")
+            self.check_queue(&node, "try again when they are sent, or stop the node first to discard them")
                 .await?;
             self.0.remove_node(node).await
         })

@@ -166,7 +166,7 @@ impl PeerService for Answerer {
                 return answer;
             }
             // A node that has just started, or is stopping: another replica may answer.
-            let waits = || Failure::unavailable("this node evaluates no parts of queries just now", RETRY);
+            let waits = || Failure::unavailable("this node currently evaluates no query fragments", RETRY);
             runner.ok_or_else(waits)?.run(fragment.into()).await
         })
     }

@@ -54,7 +54,7 @@ pub(crate) fn start(local: &Arc<LocalShards>) {
             let Some(cluster) = local.context.cluster.load_full() else { continue };
             silent = count_silent(&local.context, &cluster, &silent);
             if let Err(failure) = look(&local, &cluster, &silent, &mut mover).await {
-                tracing::info!(%failure, "a group is not as the cluster's state says yet");
+                tracing::info!(%failure, "a Raft group does not match the cluster state yet");
             }
             let now = local.context.clock.monotonic();
             if now.saturating_sub(balanced) >= BALANCE {
@@ -62,7 +62,7 @@ pub(crate) fn start(local: &Arc<LocalShards>) {
                 if !local.context.guard.is_full()
                     && let Err(failure) = balance(&local).await
                 {
-                    tracing::info!(%failure, "a leadership was not handed over");
+                    tracing::info!(%failure, "failed to transfer leadership");
                 }
             }
         }
@@ -112,7 +112,7 @@ async fn look(
             }
             tracing::info!(
                 node = member.name,
-                "a node that stores nothing was silent for too long and is forgotten"
+                "removing a node without storage that was unreachable for too long"
             );
             context.command(&meta::remove_member(*node, member)).await?;
         }
@@ -174,7 +174,7 @@ async fn reconcile(
     let known: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
     let missing = members.iter().filter(|(id, _)| !known.contains(id));
     for (replica, peer) in missing {
-        tracing::info!(group = %group.name, replica, node = cluster.called(NodeId(peer.node)), "a replica is added");
+        tracing::info!(group = %group.name, replica, node = cluster.called(NodeId(peer.node)), "adding a replica");
         group.add_learner(*replica, *peer).await?;
     }
     if members.keys().any(|id| !known.contains(id)) {
@@ -188,14 +188,14 @@ async fn reconcile(
             return step_down(local, group, &now, voters).await;
         }
         if is_current {
-            tracing::info!(group = %group.name, nodes = named(voters), "the voters change");
+            tracing::info!(group = %group.name, nodes = named(voters), "changing the voters");
             group.change_voters(voters.clone()).await?;
         }
         return Ok(());
     }
     let gone: BTreeSet<u64> = known.into_iter().filter(|id| !members.contains_key(id)).collect();
     if !gone.is_empty() {
-        tracing::info!(group = %group.name, nodes = named(&gone), "replicas are taken out");
+        tracing::info!(group = %group.name, nodes = named(&gone), "removing replicas");
         group.remove_learners(gone).await?;
     }
     Ok(())
@@ -259,7 +259,7 @@ async fn balance(local: &LocalShards) -> Result<(), Failure> {
         nodes.retain(|node| able.contains(&(*shard, *node)));
     }
     let Some((shard, to)) = next_transfer(context.node, &led, &load) else { return Ok(()) };
-    tracing::info!(shard = shard.0, to = context.name_of(to), "handing a leadership over for balance");
+    tracing::info!(shard = shard.0, to = context.name_of(to), "transferring leadership for balance");
     match transfer_led(local, shard, to).await? {
         Response::Refused(reason) => Err(Failure::unavailable(reason, RETRY)),
         _ => Ok(()),
@@ -283,12 +283,12 @@ async fn hand_over(context: &Context, may: impl Fn(u64) -> bool) {
     let led = groups.iter().filter_map(|group| Some((group, group.successor(&may)?)));
     let handed = led.map(|(group, to)| async move {
         if let Err(failure) = group.transfer(to, TRANSFER).await {
-            tracing::warn!(%failure, "a leadership was not handed over");
+            tracing::warn!(%failure, "failed to transfer leadership");
         }
     });
     let count = join_all(handed.collect::<Vec<_>>()).await.len();
     if count > 0 {
-        tracing::info!(groups = count, "leaderships handed over");
+        tracing::info!(groups = count, "leadership transfers completed");
     }
 }
 

@@ -48,11 +48,10 @@ impl Replication {
         let pool = ApplyPool::start(1)?;
         let meta = Target::Meta(Arc::clone(&store));
         replay(&log, &pool, &meta, meta_replica, "the meta group")?;
-        let cluster = meta::read(store.meta())?.ok_or_else(|| {
-            refused("it holds no state of its cluster: this node had joined a moment before")
-        })?;
+        let cluster = meta::read(store.meta())?
+            .ok_or_else(|| refused("it holds no cluster state: this node had only just joined"))?;
         if cluster.members.len() == 1 && !folder.is_recovering()? {
-            return Err(refused("its node is the only one of its cluster already: start it"));
+            return Err(refused("its node is already the only member of its cluster: start it"));
         }
         folder.set_recovering(true)?;
         let (mut told, groups) = groups(&folder, &identity, &cluster, &store, &log, &pool, meta_replica)?;
@@ -70,15 +69,15 @@ impl Replication {
         told.insert(
             0,
             format!(
-                "node {own} is a cluster of its own now, with one copy of each shard; start it as before"
+                "node {own} is now a single-node cluster, with one replica of each shard; start it as before"
             ),
         );
         if !others.is_empty() {
             told.push(format!(
-                "what only {others} had is missing: the newest samples that this node had not got when it last ran"
+                "data that only {others} had is missing: the newest samples, which this node had not received when it last ran"
             ));
             told.push(format!(
-                "{others} can never come back with what they have: to grow the cluster again, start nodes with empty data folders"
+                "{others} can never rejoin with their data: to grow the cluster again, start nodes with empty data directories"
             ));
         }
         Ok(told)
@@ -105,7 +104,7 @@ fn groups(
     let own = cluster.members.get(&identity.node).map(|member| member.meta_replica);
     if own != Some(meta_replica) {
         return Err(folder.refused(
-            "its copies were being made anew, since it was an older state of the node: recover another node, or restore a snapshot",
+            "its replicas were being rebuilt because its data was stale: recover another node, or restore a snapshot",
         ));
     }
     let here: BTreeMap<ShardId, ReplicaId> =
@@ -121,12 +120,14 @@ fn groups(
             }
             if open > 0 {
                 told.push(format!(
-                    "shard {shard}: the last {open} log entries may have been confirmed to nobody; they are kept"
+                    "shard {shard}: the last {open} log entries may never have been acknowledged; they are kept"
                 ));
             }
         }
         if survivor.replica.is_none() {
-            told.push(format!("shard {shard}: this node had NO COPY of it: everything that it held is missing, it begins empty"));
+            told.push(format!(
+                "shard {shard}: this node had NO REPLICA of it: all its data is missing, and it starts empty"
+            ));
         }
         survivors.push(survivor);
     }
@@ -143,7 +144,7 @@ fn replay(
 ) -> Result<u64, ReplicationError> {
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(name, reason);
     let state = log.state(GroupId(replica)).map_err(|error| {
-        failed(&format!("{error}; `isobar tsdb salvage` makes the folder usable, then try again"))
+        failed(&format!("{error}; run `isobar tsdb salvage` on the directory, then try again"))
     })?;
     let last = state.last.map_or(0, |last| last.index);
     let known = state.committed.map_or(0, |committed| committed.index);

@@ -51,7 +51,7 @@ pub(crate) fn start(membership: &Arc<Membership>) {
 
 /// Ends the replicas of a node whose database takes nothing more; others lead by then, where there are any.
 async fn retire(local: &Arc<LocalShards>, reason: &str) {
-    tracing::error!(%reason, "the database has failed: the replicas of this node stop until it is started again");
+    tracing::error!(%reason, "the database has failed: the replicas of this node are stopped until it is restarted");
     crate::node::reconcile::hand_over_all(local).await;
     let groups: Vec<Arc<Group>> = local.context.groups.read().values().cloned().collect();
     futures::future::join_all(groups.iter().map(|group| group.stop())).await;
@@ -70,9 +70,8 @@ fn look(membership: &Arc<Membership>) {
                 now,
             ) =>
             {
-                let reason = format!(
-                    "as the leader it got nothing committed for {STUCK:?} although a majority answers"
-                );
+                let reason =
+                    format!("as leader it committed nothing for {STUCK:?} although a quorum responds");
                 (reason, true)
             }
             None => continue,
@@ -115,8 +114,8 @@ async fn restart(
         // One that comes back sooner takes up the leadership that its saved vote tells of.
         wait = wait.max(context.raft.times.heartbeat * STANDS_BACK);
     }
-    tracing::error!(group = %name, %reason, again_in = ?wait, "a replica has stopped; others lead, and it starts again by itself");
-    let told = format!("the replica of {name} here has stopped: {reason}");
+    tracing::error!(group = %name, %reason, again_in = ?wait, "a replica has stopped; other replicas lead, and it restarts automatically");
+    let told = format!("the local replica of {name} has stopped: {reason}");
     let shard = match group.target() {
         Target::Shard(shard) => Some(shard.id()),
         Target::Meta(_) => None,
@@ -139,19 +138,19 @@ async fn restart(
         match start_again(membership, group, stands_back).await {
             Ok(()) => break,
             Err(error) if error.is_damage() && shard.is_some() => {
-                tracing::error!(group = %name, %error, "a replica that has stopped cannot start again");
+                tracing::error!(group = %name, %error, "a stopped replica cannot be restarted");
                 let Some(shard) = shard else { return };
                 membership.local.set(shard, ShardState::Failed(error.to_string()));
                 return membership.local.damages.note(group.id.0, shard, &error.to_string());
             }
             Err(error) => {
                 wait = (wait * 2).min(PAUSES.1);
-                tracing::error!(group = %name, %error, again_in = ?wait, "a replica that has stopped did not start again");
+                tracing::error!(group = %name, %error, again_in = ?wait, "failed to restart a stopped replica");
             }
         }
     }
     context.metrics.restarted.inc();
-    tracing::info!(group = %name, "a replica that had stopped runs again");
+    tracing::info!(group = %name, "restarted a stopped replica");
 }
 
 async fn start_again(
@@ -217,7 +216,7 @@ async fn follow(membership: &Arc<Membership>, meta: &Arc<Group>) {
         if meta.has_ended() {
             return;
         }
-        tracing::error!(%error, again_in = ?pause(tries), "the cluster's state cannot be followed");
+        tracing::error!(%error, again_in = ?pause(tries), "failed to apply the cluster state");
         tokio::time::sleep(pause(tries)).await;
         tries += 1;
     }

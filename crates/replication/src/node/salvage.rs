@@ -44,10 +44,14 @@ fn salvage_store(folder: &DataFolder) -> Result<Vec<SalvageLine>, ReplicationErr
         return Ok(Vec::new());
     }
     let found = storage::salvage::salvage(&dir, true)?;
-    let unreadable = found.unreadable.iter().map(|what| format!("cannot be read and is given up: {what}"));
+    let unreadable = found.unreadable.iter().map(|what| format!("unreadable and discarded: {what}"));
     let damaged = found.damaged.iter().map(|record| {
-        let fate = if record.moved { "moved aside" } else { "stays, and the shard goes on refusing to open" };
-        format!("{} is damaged ({}): {fate}", record.name, record.reason)
+        let fate = if record.moved {
+            "moved to quarantine"
+        } else {
+            "left in place, and the shard still cannot be opened"
+        };
+        format!("{} is corrupt ({}): {fate}", record.name, record.reason)
     });
     let kept = found.kept.iter().map(|kept| format!("the old database is kept in {}", kept.display()));
     let texts = unreadable.chain(damaged).chain(kept);
@@ -58,8 +62,7 @@ pub(crate) fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, Re
     let dir = &config.data_dir;
     // Opening would make one.
     if !dir.join("NODE").is_file() {
-        let reason =
-            "there is no data of a node in it; name the folder that --storage.tsdb.path names".to_owned();
+        let reason = "it holds no node data; specify the directory given as --storage.tsdb.path".to_owned();
         return Err(ReplicationError::Refused { dir: dir.display().to_string(), reason });
     }
     let folder = DataFolder::open(&config.data_dir, config.cluster_name.as_deref())?;
@@ -82,10 +85,13 @@ pub(crate) fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, Re
         let kept = group.kept_last.map_or("none".to_owned(), |id| format!("up to {}", id.index));
         let text = match (group.lost_from, group.known_last) {
             (Some(from), Some(last)) if last.index >= from => {
-                format!("{}; entries {from} to {} are given up, entries kept: {kept}", group.what, last.index)
+                format!(
+                    "{}; entries {from} to {} are discarded, entries kept: {kept}",
+                    group.what, last.index
+                )
             }
             (Some(from), _) => {
-                format!("{}; entries from {from} on are given up, entries kept: {kept}", group.what)
+                format!("{}; entries from {from} on are discarded, entries kept: {kept}", group.what)
             }
             (None, _) => format!("{}; no entry is lost, entries kept: {kept}", group.what),
         };

@@ -48,7 +48,7 @@ enum Found {
 pub(super) async fn take(parts: &Parts) -> Result<String, Failure> {
     let Parts { context, local, .. } = parts;
     let Ok(_one) = parts.snapshotting.try_lock() else {
-        return Err(Failure::unavailable("another snapshot is being made", RETRY * 10));
+        return Err(Failure::unavailable("another snapshot is in progress", RETRY * 10));
     };
     let cluster = context.cluster()?;
     let shards = cluster.map.all_shards();
@@ -61,7 +61,7 @@ pub(super) async fn take(parts: &Parts) -> Result<String, Failure> {
         }
     }
     if !missing.is_empty() {
-        let reason = format!("no snapshot without all shards: {}", missing.join("; "));
+        let reason = format!("a snapshot requires all shards: {}", missing.join("; "));
         return Err(Failure::unavailable(reason, RETRY * 2));
     }
     // As upstream names them: a time and a number that no other has.
@@ -73,7 +73,7 @@ pub(super) async fn take(parts: &Parts) -> Result<String, Failure> {
     let made = make(local, cluster, points, &part).await.and_then(|()| {
         std::fs::rename(&part, &whole)
             .and_then(|()| File::open(&all)?.sync_all())
-            .map_err(ReplicationError::io(whole.display().to_string(), "name the snapshot"))?;
+            .map_err(ReplicationError::io(whole.display().to_string(), "rename snapshot"))?;
         Ok(())
     });
     if let Err(failure) = made {
@@ -154,8 +154,7 @@ async fn fetch(
     index: LogIndex,
     dir: &Path,
 ) -> Result<Incoming, Failure> {
-    let mut last =
-        Failure::unavailable(format!("shard {shard} has no replica that this node knows of"), RETRY);
+    let mut last = Failure::unavailable(format!("shard {shard} has no replica known to this node"), RETRY);
     for node in local.others(shard) {
         let fetched =
             catch_up::fetch(&local.context, Subject::Shard(shard), &format!("shard {shard}"), dir, node)
@@ -189,7 +188,7 @@ fn copy(
         let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
         found_anew(context, cluster, &store, found, node, cluster_id)?
     };
-    let files = DiskFiles::new(&dir.join("log")).map_err(failed("create the log of"))?;
+    let files = DiskFiles::new(&dir.join("log")).map_err(failed("create WAL"))?;
     let config = LogConfig { segment_bytes: SEGMENT_BYTES, ..LogConfig::default() };
     let log = NodeLog::open(Arc::new(files), config, Arc::clone(&context.clock), &mut Registry::default())?;
     for (replica, at) in &begun {
@@ -204,7 +203,7 @@ fn copy(
     write_identity(dir, &Identity { node, standing, ..context.folder.identity() })?;
     let incoming = dir.join("incoming");
     if incoming.is_dir() {
-        std::fs::remove_dir_all(&incoming).map_err(failed("tidy up"))?;
+        std::fs::remove_dir_all(&incoming).map_err(failed("clean up"))?;
     }
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
 }
@@ -259,7 +258,7 @@ impl Replication {
     pub(super) async fn take_snapshot(&self) -> Result<String, Failure> {
         if !self.parts.context.config.stores {
             return Err(Failure::invalid(
-                "this node stores nothing (--role): ask one that does for a snapshot",
+                "this node stores no data (--role): request the snapshot from a node that does",
             ));
         }
         let parts = Arc::clone(&self.parts);

@@ -46,7 +46,7 @@ impl ClusterView for Replication {
                     return Ok(());
                 }
             }
-            Err(Failure::unavailable("the settings are being changed by others; try again", RETRY))
+            Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY))
         })
     }
 
@@ -69,8 +69,8 @@ impl ClusterView for Replication {
                 if replicas > 0 {
                     let name = &cluster.members[&node].name;
                     let reason = format!(
-                        "node {name} has {replicas} copies of shards: isobar cluster drain {name} moves them to others first. If it is \
-                         lost, let another one take its place: isobar cluster replace {name}"
+                        "node {name} has {replicas} shard replicas: move them first with isobar cluster drain {name}. If it is \
+                         lost, replace it: isobar cluster replace {name}"
                     );
                     return Err(Failure::invalid(reason));
                 }
@@ -81,7 +81,7 @@ impl ClusterView for Replication {
                     return Ok(());
                 }
             }
-            Err(Failure::unavailable("the node's record is being changed by others; try again", RETRY))
+            Err(Failure::unavailable("the node's record is being changed concurrently; try again", RETRY))
         })
     }
 
@@ -100,7 +100,7 @@ impl ClusterView for Replication {
     fn notes(&self) -> Vec<String> {
         let found = self.parts.context.findings.lock().notes.clone();
         let quorum = self.has_lost_quorum().then(|| {
-            "Quorum lost: this node reaches no majority of the replicas of the meta group or of a shard."
+            "Quorum lost: this node cannot reach a quorum of the replicas of the meta group or of a shard."
                 .to_owned()
         });
         quorum.into_iter().chain(found).chain(membership::notes(&self.parts.membership)).collect()

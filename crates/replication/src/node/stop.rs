@@ -45,8 +45,8 @@ impl Replication {
                 // Whoever is last to let go of it would wait for what hangs.
                 std::mem::forget(Arc::clone(&self.parts));
                 let reason = format!(
-                    "{} did not end within {limit:.0?} in all and is given up; what was acknowledged is in the log, and the \
-                     next start takes a little longer for it",
+                    "{} did not finish within the total limit of {limit:.0?} and was abandoned; acknowledged writes are in the \
+                     WAL, so the next start takes a little longer",
                     step.lock()
                 );
                 Err(Failure::unavailable(reason, RETRY))
@@ -55,10 +55,10 @@ impl Replication {
     }
 
     async fn stop_in_order(&self, patience: Duration, step: impl Fn(&'static str)) -> Result<(), Failure> {
-        step("answering writes");
+        step("completing writes");
         // Writes that are stuck are told by the stop of their group.
         let _ = timeout(patience, self.parts.local.waiting.drained()).await;
-        step("handing leaderships over");
+        step("transferring leadership");
         // Where nobody can take them, others elect once this node is silent.
         let _ = timeout(patience, hand_over_all(&self.parts.local)).await;
         if !self.parts.context.config.stores {
@@ -68,14 +68,14 @@ impl Replication {
         }
         step("a Raft group");
         self.end_groups().await;
-        step("a thread of upkeep");
+        step("a maintenance thread");
         // What it proposed has been answered by the end of the groups.
         self.stop_upkeep().await;
         step("flushing to the database");
         let flushed = self.flush().await;
-        step("a task or thread of the groups");
+        step("a task or thread of the Raft groups");
         self.end_threads().await;
-        step("closing the log");
+        step("closing the WAL");
         let log = Arc::clone(&self.parts.context.log);
         let closed = spawn_blocking(move || log.close()).await;
         let closed = closed.map_err(|error| Failure::internal(error.to_string()))?;
@@ -121,7 +121,7 @@ impl Replication {
                 data.shutdown_timeout(TASKS);
             });
             if ended.await.is_err() {
-                tracing::error!("ending the runtimes of the groups panicked");
+                tracing::error!("panic while stopping the runtimes of the Raft groups");
             }
         }
     }

@@ -56,7 +56,7 @@ impl ApplyPool {
             let thread = std::thread::Builder::new()
                 .name(format!("apply-{number}"))
                 .spawn(move || run(&receiver))
-                .map_err(ReplicationError::io("apply", "start a thread to"))?;
+                .map_err(ReplicationError::io("apply", "start thread"))?;
             senders.push(sender);
             handles.push(thread);
         }

@@ -96,7 +96,7 @@ pub(crate) fn apply(
         });
     }
     let command = Command::decode(entry).ok_or_else(|| {
-        StorageError::corrupt("meta command", format!("does not decode at log index {index}"))
+        StorageError::corrupt("meta command", format!("failed to decode at log index {index}"))
     })?;
     let mut holds = true;
     for (key, value) in &command.expect {

@@ -54,8 +54,8 @@ pub(crate) enum LeadError {
 impl From<LeadError> for Failure {
     fn from(error: LeadError) -> Self {
         match error {
-            LeadError::NotLeader(Some(_)) => Self::unavailable("another node leads", RETRY),
-            LeadError::NotLeader(None) => Self::unavailable("there is no leader just now", RETRY),
+            LeadError::NotLeader(Some(_)) => Self::unavailable("another node is the leader", RETRY),
+            LeadError::NotLeader(None) => Self::unavailable("there is currently no leader", RETRY),
             LeadError::Failed(failure) => failure,
         }
     }
@@ -325,7 +325,7 @@ impl Group {
             applied.is_some_and(|applied| applied >= index.0).then_some(())
         };
         let late = |_| {
-            let reason = format!("{} has not applied entry {index} here within {limit:?}", self.name);
+            let reason = format!("{} has not applied entry {index} on this node within {limit:?}", self.name);
             Err(Failure::unavailable(reason, RETRY))
         };
         tokio::time::timeout(limit, self.wait_until(look)).await.unwrap_or_else(late)
@@ -412,8 +412,8 @@ fn check_log(log: &NodeLog, id: GroupId, target: &Target, name: &str) -> Result<
     let last = state.last.map_or(0, |last| last.index);
     if state.last.is_none() || last < durable.index() {
         let reason = format!(
-            "the node log ends at entry {last}, but entry {} was already stored: part of the log was lost or put back \
-             from a copy; `isobar tsdb salvage` goes on from what is stored",
+            "the WAL ends at entry {last}, but entry {} was already stored: part of the WAL was lost or restored from a backup; \
+             `isobar tsdb salvage` continues from the stored state",
             durable.index()
         );
         return Err(ReplicationError::Damaged { group: name.to_owned(), reason });

@@ -55,7 +55,7 @@ impl Group {
     async fn try_propose(&self, entry: Bytes, term: u64) -> Result<Proposed, LeadError> {
         if entry.len() > MAX_ENTRY_BYTES {
             let reason = format!(
-                "{}: what was asked for makes a log entry of {} bytes, the limit is {MAX_ENTRY_BYTES}; ask for less at a time",
+                "{}: the request makes a log entry of {} bytes, the limit is {MAX_ENTRY_BYTES}; split it into smaller requests",
                 self.name,
                 entry.len()
             );
@@ -214,7 +214,7 @@ impl Group {
         self.raft.trigger().transfer_leader(replica).await.map_err(|_| self.stopped())?;
         let follows = || (!self.raft.is_leader()).then_some(());
         let late = |_| {
-            let reason = format!("{}: leadership was not taken over within {limit:?}", self.name);
+            let reason = format!("{}: leadership was not transferred within {limit:?}", self.name);
             Err(Failure::unavailable(reason, RETRY))
         };
         tokio::time::timeout(limit, self.wait_until(follows)).await.unwrap_or_else(late)
@@ -269,9 +269,10 @@ pub(super) async fn answer_reads(
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
                 Err(LeadError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
             }
-            Err(error) => {
-                Err(LeadError::Failed(Failure::unavailable(format!("no linearizable read: {error}"), RETRY)))
-            }
+            Err(error) => Err(LeadError::Failed(Failure::unavailable(
+                format!("linearizable read failed: {error}"),
+                RETRY,
+            ))),
         };
         for reader in waiting.drain(..) {
             // A reader that went away does not matter.

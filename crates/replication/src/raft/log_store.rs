@@ -85,13 +85,13 @@ pub(crate) fn from_stored(entry: LogEntry) -> io::Result<RaftEntry> {
         DATA => EntryPayload::Normal(Proposal(entry.bytes)),
         MEMBERSHIP => {
             let membership = decode_membership(&entry.bytes).ok_or_else(|| {
-                io::Error::other(format!("the membership in log entry {} does not decode", entry.id.index))
+                io::Error::other(format!("failed to decode the membership in log entry {}", entry.id.index))
             })?;
             EntryPayload::Membership(membership)
         }
         tag => {
             return Err(io::Error::other(format!(
-                "log entry {} is of kind {tag}, which this version does not know: run the newer one here too",
+                "log entry {} has kind {tag}, which this version does not support: upgrade this node",
                 entry.id.index
             )));
         }

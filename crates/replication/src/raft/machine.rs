@@ -132,7 +132,7 @@ impl RaftStateMachine<Types> for Machine {
             return Ok(());
         }
         let Some(mut fetched) = data.0 else {
-            let what = format!("group {}: a snapshot without state was to be installed", self.key);
+            let what = format!("group {}: cannot install a snapshot without state", self.key);
             return Err(io::Error::other(what));
         };
         // Reading and writing of files and database, on a thread for that.

@@ -106,7 +106,7 @@ impl Connection {
     }
 
     fn unexpected(&self) -> RPCError<Types> {
-        self.unreachable(&"it answered something else")
+        self.unreachable(&"unexpected response type")
     }
 
     /// Whether a heartbeat now is one that the clock asked for.
@@ -177,7 +177,9 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let (at_beginning, has_entries) = (request.prev_log_id.is_none(), !request.entries.is_empty());
         if has_entries && self.network.cuts.forbid(request.prev_log_id.as_ref().map_or(0, RaftLogId::index)) {
-            return Err(self.unreachable(&"it lacks entries that the log gives up: it is sent state"));
+            return Err(self.unreachable(
+                &"it lacks entries that are being purged from the Raft log: sending a snapshot",
+            ));
         }
         let first = request.prev_log_id.as_ref().map_or(0, |previous| previous.index() + 1);
         let (entries, bytes) = (request.entries.len(), request.entries.iter().map(wire::size).sum::<usize>());
@@ -204,7 +206,7 @@ impl RaftNetworkV2<Types> for Connection {
             }
             Answer::NoSpace => {
                 self.network.full_disks.note(self.to);
-                Err(self.unreachable(&"its disk is full, its log takes no entries"))
+                Err(self.unreachable(&"its disk is full, its WAL accepts no entries"))
             }
             _ => Err(self.unexpected()),
         }

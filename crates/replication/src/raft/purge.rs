@@ -59,7 +59,7 @@ impl Group {
             let snapshot = data.borrow_watched().snapshot.as_ref().map(RaftLogId::index);
             snapshot.is_some_and(|snapshot| snapshot >= upto).then_some(())
         };
-        let late = |_| Err(Failure::unavailable(format!("{}: no snapshot was noted", self.name), RETRY));
+        let late = |_| Err(Failure::unavailable(format!("{}: no snapshot was recorded", self.name), RETRY));
         tokio::time::timeout(NOTED, self.wait_until(covered)).await.unwrap_or_else(late)?;
         if self.least_matched().is_some_and(|matched| matched < upto) {
             self.cuts.below(upto);

@@ -68,6 +68,6 @@ impl Target {
 
 fn decode(index: LogIndex, bytes: &[u8]) -> Result<Mark, StorageError> {
     Mark::decode(bytes).ok_or_else(|| {
-        StorageError::corrupt("replication's mark", format!("does not decode at log index {index}"))
+        StorageError::corrupt("replication's mark", format!("failed to decode at log index {index}"))
     })
 }

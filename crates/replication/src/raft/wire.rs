@@ -61,7 +61,7 @@ pub(crate) enum Answer {
 
 /// Bytes that are no message or answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a malformed Raft message: {0}")]
+#[error("malformed Raft message: {0}")]
 pub(crate) struct Malformed(&'static str);
 
 type Result<T> = std::result::Result<T, Malformed>;
@@ -116,13 +116,13 @@ struct Reader(Bytes);
 
 impl Reader {
     fn byte(&mut self) -> Result<u8> {
-        let byte = *self.0.first().ok_or(Malformed("cut off"))?;
+        let byte = *self.0.first().ok_or(Malformed("truncated"))?;
         let _ = self.0.split_to(1);
         Ok(byte)
     }
 
     fn number(&mut self) -> Result<u64> {
-        let number = u64::from_le_bytes(*self.0.first_chunk().ok_or(Malformed("cut off"))?);
+        let number = u64::from_le_bytes(*self.0.first_chunk().ok_or(Malformed("truncated"))?);
         let _ = self.0.split_to(8);
         Ok(number)
     }
@@ -130,7 +130,7 @@ impl Reader {
     fn bytes(&mut self) -> Result<Bytes> {
         let len = self.number()?;
         if len > self.0.len() as u64 {
-            return Err(Malformed("cut off"));
+            return Err(Malformed("truncated"));
         }
         let len = len as usize;
         let bytes = self.0.split_to(len);
@@ -160,7 +160,7 @@ impl Reader {
     fn entry(&mut self) -> Result<RaftEntry> {
         let id = storage::log::LogId { term: self.number()?, index: self.number()? };
         let entry = storage::log::LogEntry { id, tag: self.byte()?, bytes: self.bytes()? };
-        from_stored(entry).map_err(|_| Malformed("an entry does not decode"))
+        from_stored(entry).map_err(|_| Malformed("failed to decode an entry"))
     }
 
     fn head(bytes: Bytes) -> Result<(u8, Self)> {
@@ -172,7 +172,7 @@ impl Reader {
     }
 
     fn end(&self) -> Result<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("bytes are left over")) }
+        if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
     }
 }
 
@@ -223,7 +223,7 @@ impl Message {
                 let count = bytes.number()?;
                 // An entry takes 25 bytes at least.
                 if count > bytes.0.len() as u64 / 25 {
-                    return Err(Malformed("it announces more entries than it has"));
+                    return Err(Malformed("it declares more entries than it has"));
                 }
                 let mut entries: Vec<RaftEntry> = Vec::with_capacity(count as usize);
                 for _ in 0..count {
@@ -232,7 +232,7 @@ impl Message {
                     if before.is_some_and(|before| {
                         before.index().checked_add(1) != Some(place(&entry.log_id()).index)
                     }) {
-                        return Err(Malformed("its entries do not follow each other"));
+                        return Err(Malformed("its entries are not consecutive"));
                     }
                     entries.push(entry);
                 }
@@ -250,7 +250,7 @@ impl Message {
                 let vote = bytes.vote()?;
                 let (last_log_id, at) = (bytes.id()?, bytes.id()?);
                 let membership = decode_membership(&bytes.bytes()?);
-                let membership = membership.ok_or(Malformed("a membership does not decode"))?;
+                let membership = membership.ok_or(Malformed("failed to decode a membership"))?;
                 let last_membership = StoredMembership::new(at, membership);
                 Self::Snapshot { vote, meta: SnapshotMeta { last_log_id, last_membership } }
             }
@@ -340,7 +340,7 @@ impl Answer {
                 1 => AppendEntriesResponse::PartialSuccess(bytes.id()?),
                 2 => AppendEntriesResponse::Conflict,
                 3 => AppendEntriesResponse::HigherVote(bytes.vote()?),
-                _ => return Err(Malformed("an unknown answer to entries")),
+                _ => return Err(Malformed("unknown response to an append")),
             }),
             VOTE => {
                 let (vote, granted) = (bytes.vote()?, bytes.flag()?);
@@ -350,11 +350,11 @@ impl Answer {
                 0 => Ok(()),
                 1 => Err(TransferLeaderError::VoteChanged { expected: bytes.vote()?, actual: bytes.vote()? }),
                 2 => Err(TransferLeaderError::LogNotFlushed { expected: bytes.id()?, actual: bytes.id()? }),
-                _ => return Err(Malformed("an unknown answer to a transfer")),
+                _ => return Err(Malformed("unknown response to a transfer")),
             }),
             NO_SPACE => Self::NoSpace,
             SNAPSHOT => Self::Snapshot(SnapshotResponse::new(bytes.vote()?)),
-            _ => return Err(Malformed("an unknown kind of answer")),
+            _ => return Err(Malformed("unknown response type")),
         };
         bytes.end()?;
         Ok(answer)

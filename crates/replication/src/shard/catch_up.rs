@@ -43,7 +43,7 @@ pub(crate) fn finish(
     replica: ReplicaId,
 ) -> Result<(), ReplicationError> {
     let dir = context.folder.incoming_dir(replica.0);
-    if !dir.try_exists().map_err(ReplicationError::io(dir.display().to_string(), "look for"))? {
+    if !dir.try_exists().map_err(ReplicationError::io(dir.display().to_string(), "check existence"))? {
         return Ok(());
     }
     let incoming = Incoming::open(&dir, subject)?;
@@ -53,7 +53,7 @@ pub(crate) fn finish(
     if !begun || new.is_none() {
         return Ok(());
     }
-    tracing::info!(replica = replica.0, "the installation of fetched state is ended");
+    tracing::info!(replica = replica.0, "completing the installation of fetched state");
     let (store, log) = (Arc::clone(&context.store), Arc::clone(&context.log));
     Fetched { store, log, subject, replica, incoming }.install()
 }
@@ -87,7 +87,7 @@ fn asked_for(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
 /// What gives the pieces of the state that `what` names, for a peer; it blocks.
 pub(crate) fn pieces(local: &LocalShards, what: &[u8]) -> Result<rpc::SnapshotParts, Failure> {
     let (subject, known) =
-        asked_for(what).ok_or_else(|| Failure::invalid("a request for state that does not decode"))?;
+        asked_for(what).ok_or_else(|| Failure::invalid("failed to decode a state request"))?;
     let group = local.context.group_of(subject)?;
     if let Some(reason) = local.quarantine.reason(group.id.0) {
         return Err(Failure::unavailable(reason, RETRY));
@@ -98,7 +98,7 @@ pub(crate) fn pieces(local: &LocalShards, what: &[u8]) -> Result<rpc::SnapshotPa
             Target::Meta(store) => store.meta().export(&known, give),
         };
         exported.map_err(|error| {
-            tracing::error!(group = %group.name, %error, "state cannot be given to another node");
+            tracing::error!(group = %group.name, %error, "failed to send state to another node");
             Failure::from(error)
         })
     }))
@@ -115,7 +115,7 @@ pub(crate) async fn receive(
     let _one = group.catching_up().lock().await;
     if !local.context.groups.read().get(&group.id.0).is_some_and(|now| Arc::ptr_eq(now, group)) {
         // It was started anew meanwhile, and with it the folder has another user.
-        return Err(Failure::unavailable(format!("{} is being started", group.name), RETRY));
+        return Err(Failure::unavailable(format!("{} is starting", group.name), RETRY));
     }
     let subject = group.target().subject();
     let replica = ReplicaId(group.id.0);
@@ -179,9 +179,9 @@ async fn fetch_all(
     while !incoming.is_complete() {
         let next = tokio::time::timeout(PIECE, parts.next()).await;
         let late =
-            |_| Failure::unavailable(format!("{name}: no piece of state came within {PIECE:?}"), RETRY);
+            |_| Failure::unavailable(format!("{name}: no state chunk arrived within {PIECE:?}"), RETRY);
         let Some(piece) = next.map_err(late)?.transpose()? else {
-            let reason = format!("{name}: the state ended before its last piece");
+            let reason = format!("{name}: the state ended before its last chunk");
             return Err(Failure::unavailable(reason, RETRY));
         };
         context.guard.check()?;

@@ -122,7 +122,7 @@ async fn compare(local: &Arc<LocalShards>) {
     let tell = judged.into_iter().map(|(node, judged)| async move {
         // Who does not hear it now is told the next time.
         if let Err(failure) = context.request(node, &Request::Judge(judged), ANSWER).await {
-            tracing::info!(%failure, "a node was not told how its replicas stand");
+            tracing::info!(%failure, "failed to send replica comparison results to a node");
         }
     });
     join_all(tell).await;
@@ -200,7 +200,7 @@ pub(crate) async fn is_right(context: &Context, group: &Group) -> Result<bool, F
         Verdict::Alike if agreeing * 2 > voters.len() => Ok(true),
         Verdict::Majority { hash, .. } => Ok(hash == own),
         Verdict::Alike | Verdict::Undecided => {
-            let reason = format!("{}: no majority tells whether the state here is right", group.name);
+            let reason = format!("{}: no quorum confirms whether the local state is correct", group.name);
             Err(Failure::unavailable(reason, ANSWER))
         }
     }

@@ -162,7 +162,7 @@ pub(crate) async fn compare(local: &Arc<LocalShards>) {
                     shard = shard.0,
                     day = date(day),
                     ?hashes,
-                    "copies hold different samples, and no majority says which are right"
+                    "replicas hold different samples, and no quorum agrees on which are correct"
                 );
             }
             Verdict::Majority { hash, healthy } => {
@@ -172,7 +172,7 @@ pub(crate) async fn compare(local: &Arc<LocalShards>) {
                         shard = shard.0,
                         day = date(day),
                         node = context.name_of(node),
-                        "a copy holds other samples than a majority"
+                        "a replica's samples differ from the quorum's"
                     );
                     tell(local, node, *replica, day, hash, digests[replica].from).await;
                 }
@@ -188,7 +188,7 @@ async fn tell(local: &Arc<LocalShards>, node: NodeId, replica: u64, day: i64, ha
     let request = Request::Differs { replica, day, hash, from: from.0 };
     // Who does not hear it now is told the next time.
     if let Err(failure) = local.context.request(node, &request, ANSWER).await {
-        tracing::info!(%failure, "a node was not told that a copy there differs");
+        tracing::info!(%failure, "failed to notify a node that its replica differs");
     }
 }
 
@@ -204,14 +204,14 @@ pub(crate) fn hear(local: &Arc<LocalShards>, replica: u64, day: i64, hash: u64, 
             Ok(Some(digest)) if digest.hash != hash && digest.from == from => {}
             Ok(digest) => return local.digests.set(shard, day, digest),
             // What cannot be read is damage that was noted as it was met.
-            Err(failure) => return tracing::warn!(shard = shard.0, %failure, "a day that differs cannot be read"),
+            Err(failure) => return tracing::warn!(shard = shard.0, %failure, "failed to read a day that differs"),
         }
-        let reason = format!("its samples of {} are not those of a majority", date(day));
+        let reason = format!("its samples of {} differ from the quorum's", date(day));
         if !local.damages.note_differed(shard) {
-            tracing::error!(shard = shard.0, %reason, "a copy that was made anew differs again: a defect to report; it stays");
+            tracing::error!(shard = shard.0, %reason, "a rebuilt replica differs again; keeping it. Please report this bug");
             return;
         }
-        handle.shard.withhold(Some(format!("the copy of shard {shard} here is wrong: {reason}")));
+        handle.shard.withhold(Some(format!("the local replica of shard {shard} has diverged: {reason}")));
         local.set(shard, ShardState::Failed(reason.clone()));
         local.damages.note(replica, shard, &reason);
     });

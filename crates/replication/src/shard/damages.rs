@@ -30,7 +30,7 @@ impl Damages {
     /// Takes note of a damaged copy; of what is wrong with it the first stays.
     pub(crate) fn note(&self, replica: u64, shard: ShardId, reason: &str) {
         self.copies.lock().entry(replica).or_insert_with(|| {
-            tracing::error!(shard = shard.0, replica, %reason, "a copy of a shard here is damaged");
+            tracing::error!(shard = shard.0, replica, %reason, "a local shard replica is corrupt");
             Damaged { shard, reason: reason.to_owned(), waits: String::new() }
         });
     }
@@ -44,7 +44,7 @@ impl Damages {
             None => Some(&mut file.get_or_insert_with(|| (reason.to_owned(), String::new())).1),
         };
         if let Some(waits) = waits.filter(|waits| **waits != why) {
-            tracing::warn!(%reason, %why, "damaged data stays as it is for now");
+            tracing::warn!(%reason, %why, "corrupt data cannot be repaired yet");
             *waits = why;
         }
     }
@@ -66,14 +66,14 @@ impl Damages {
     /// What an operator is told.
     pub(crate) fn told(&self) -> Vec<String> {
         let tell = |what: String, reason: &str, waits: &str| {
-            let waits = if waits.is_empty() { "it is about to be made anew from other nodes" } else { waits };
-            format!("{what} is damaged ({reason}): {waits}")
+            let waits = if waits.is_empty() { "it is about to be rebuilt from other nodes" } else { waits };
+            format!("{what} is corrupt ({reason}): {waits}")
         };
         let file = self.file.lock();
         let file = file.iter().map(|(reason, waits)| tell("the database of this node".into(), reason, waits));
         let copies = self.copies.lock();
         let copies = copies.values().map(|damaged| {
-            tell(format!("the copy of shard {} here", damaged.shard), &damaged.reason, &damaged.waits)
+            tell(format!("the local replica of shard {}", damaged.shard), &damaged.reason, &damaged.waits)
         });
         file.chain(copies).collect()
     }
@@ -90,11 +90,11 @@ mod tests {
         damages.note(7, ShardId(3), "another page");
         assert_eq!(
             damages.told(),
-            ["the copy of shard 3 here is damaged (a page): it is about to be made anew from other nodes"]
+            ["the local replica of shard 3 is corrupt (a page): it is about to be rebuilt from other nodes"]
         );
         damages.wait(Some(7), "a page", "it is the only one".into());
         damages.wait(None, "a file", "others are away".into());
-        assert!(damages.told()[0].ends_with("is damaged (a file): others are away"));
+        assert!(damages.told()[0].ends_with("is corrupt (a file): others are away"));
         assert!(damages.told()[1].ends_with("(a page): it is the only one"));
         damages.retain(|replica| replica != 7);
         assert_eq!((damages.all().len(), damages.told().len()), (0, 1));

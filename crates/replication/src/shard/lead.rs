@@ -40,7 +40,7 @@ pub(crate) async fn transfer_led(
         return Err(LeadError::Failed(Failure::invalid(reason)));
     };
     if !group.is_current(target) || !group.answers(target) {
-        let reason = format!("the replica of shard {shard} on node {name} is behind or does not answer");
+        let reason = format!("the replica of shard {shard} on node {name} is behind or unreachable");
         return Err(LeadError::Failed(Failure::unavailable(reason, RETRY)));
     }
     if let Some(status) = local.status_of(to).await {
@@ -48,7 +48,7 @@ pub(crate) async fn transfer_led(
             return Ok(Response::Refused(format!("the disk of node {name} is full")));
         }
         if status.replicas.get(&target).is_some_and(|view| view.failed) {
-            let reason = format!("the replica of shard {shard} on node {name} cannot be relied on");
+            let reason = format!("the replica of shard {shard} on node {name} is not healthy");
             return Ok(Response::Refused(reason));
         }
     }
@@ -99,7 +99,7 @@ pub(crate) async fn carry_out_led(local: &LocalShards, request: &Request) -> Res
         Request::Transfer { shard, to } => transfer_led(local, *shard, *to).await,
         Request::Delete { shard, what } => delete_led(local, *shard, what).await.map(|()| Response::Done),
         Request::Fence { shard, fence } => fence_led(local, *shard, fence).await.map(|()| Response::Done),
-        _ => return Err(Failure::internal("a question that is not for a shard's leader")),
+        _ => return Err(Failure::internal("unexpected request type for a shard leader")),
     };
     match done {
         Ok(response) => Ok(response),
@@ -130,7 +130,7 @@ pub(crate) async fn ask_leader(
             Ok(Response::NotLeader(leader)) => Tried::Elsewhere(leader, no_leader(shard)),
             Ok(Response::Refused(reason)) => Tried::Done(Err(Failure::unavailable(reason, RETRY))),
             Ok(_) => {
-                let reason = format!("node {} answered something else", context.name_of(node));
+                let reason = format!("node {} returned an unexpected response", context.name_of(node));
                 Tried::Done(Err(Failure::internal(reason)))
             }
             Err(failure) if failure.code == Code::Invalid => Tried::Done(Err(failure)),

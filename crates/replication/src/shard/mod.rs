@@ -75,7 +75,7 @@ impl std::fmt::Display for Progress {
         let Self { groups, ready, entries_left, .. } = self;
         write!(
             f,
-            "starting: {ready} of {groups} replicas are ready, {entries_left} entries of the log are left"
+            "starting: {ready} of {groups} replicas are ready, {entries_left} log entries are left to replay"
         )?;
         self.failed.iter().try_for_each(|(group, reason)| write!(f, "; {group} cannot start: {reason}"))
     }

@@ -63,8 +63,8 @@ impl Note {
     /// What people are told.
     fn reason(&self) -> String {
         format!(
-            "the replica of shard {} here is in quarantine: at log entry {} its state {:016x} differed from the \
-             majority's, {:016x}; it is fetched again from another node",
+            "the local replica of shard {} is in quarantine: at log entry {} its state {:016x} differed from the quorum's, \
+             {:016x}; it is being fetched again from another node",
             self.shard, self.index, self.here, self.right
         )
     }
@@ -115,8 +115,8 @@ impl Quarantine {
         for name in names(&dir).map_err(failed("list"))?.into_iter().filter(|name| name.starts_with("note-"))
         {
             let path = dir.join(&name);
-            let text = std::fs::read_to_string(&path).map_err(failed("read a note of"))?;
-            let damaged = || ReplicationError::Meta(format!("{} is damaged; remove it", path.display()));
+            let text = std::fs::read_to_string(&path).map_err(failed("read quarantine record"))?;
+            let damaged = || ReplicationError::Meta(format!("{} is corrupt; remove it", path.display()));
             let note = Note::decode(&text).ok_or_else(damaged)?;
             notes.insert(note.replica, note);
         }
@@ -203,19 +203,19 @@ pub(crate) async fn begin(local: &Arc<LocalShards>, group: &Arc<Group>, shard: &
     shard.withhold(Some(reason.clone()));
     local.context.metrics.quarantines.inc();
     compare::note_metrics(local);
-    tracing::error!(shard = id.0, replica, index = note.index, %reason, "a replica goes into quarantine");
+    tracing::error!(shard = id.0, replica, index = note.index, %reason, "quarantining a replica");
     let (noted, noting) = (note.clone(), Arc::clone(local));
     let written = local.context.raft.pool.run_blocking(move || noting.quarantine.write(&noted)).await;
     if let Err(error) = written.and_then(|done| done.map_err(|e| Failure::internal(e.to_string()))) {
         // Until the next start it is in quarantine all the same; then it will be found again.
-        tracing::error!(shard = id.0, %error, "the quarantine of a replica could not be noted");
+        tracing::error!(shard = id.0, %error, "failed to record the quarantine of a replica");
     }
     group.raft().runtime_config().elect(false);
     if let Some(to) = group.successor(|replica| note.healthy.contains(&replica))
         && let Err(failure) = group.transfer(to, TRANSFER).await
     {
         // It ends when the replica is started again.
-        tracing::warn!(shard = id.0, %failure, "the leadership of a replica in quarantine was not handed over");
+        tracing::warn!(shard = id.0, %failure, "failed to transfer the leadership of a quarantined replica");
     }
     local.set(id, ShardState::Failed(reason));
     let local = Arc::clone(local);
@@ -263,7 +263,7 @@ async fn attempt_cure(
     };
     if !is_right(&local.context, &group).await? {
         set_fetched(local, replica, false).await?;
-        return Err(failed(&"the state that was fetched differs from the majority's too"));
+        return Err(failed(&"the fetched state also differs from the quorum's"));
     }
     let (path, dir) = (local.quarantine.note_path(replica.0), local.quarantine.dir.clone());
     let removed = local.context.raft.pool.run_blocking(move || match std::fs::remove_file(path) {
@@ -275,7 +275,7 @@ async fn attempt_cure(
     compare::note_metrics(local);
     shard.withhold(None);
     group.raft().runtime_config().elect(true);
-    tracing::info!(shard = id.0, "a replica is as the majority again and leaves quarantine");
+    tracing::info!(shard = id.0, "a replica matches the quorum again and leaves quarantine");
     serve(local, id, group, shard).await
 }
 
@@ -292,7 +292,7 @@ async fn replace(
     let _one = group.catching_up().lock().await;
     let fetched = catch_up::fetch(&local.context, Subject::Shard(id), &group.name, &dir, from).await;
     let at = install::place_of(&fetched.map_err(|error| failed(&error))?)?;
-    let at = at.ok_or_else(|| failed(&"what was fetched is empty"))?;
+    let at = at.ok_or_else(|| failed(&"the fetched state is empty"))?;
     if local.context.stopping.load(Ordering::Relaxed) {
         return Err(failed(&"the node is stopping"));
     }
@@ -338,7 +338,7 @@ fn source(group: &Group, others: &BTreeMap<u64, NodeId>, note: &Note, attempt: u
 /// Gives up the log up to the place of the state that follows. Fails when the log begins above it. Blocks.
 fn give_up_below(log: &storage::log::NodeLog, group: GroupId, at: LogId) -> Result<(), ReplicationError> {
     if log.state(group)?.purged.is_some_and(|purged| purged.index > at.index) {
-        return Err(ReplicationError::group("the log", "it begins above the state that was fetched"));
+        return Err(ReplicationError::group("the log", "it begins after the fetched state"));
     }
     install::give_up_below(log, group, at)
 }
@@ -367,7 +367,7 @@ async fn keep(local: &Arc<LocalShards>, shard: &Arc<Shard>, note: &Note) {
             std::fs::remove_dir_all(&dir).map_err(io)?;
             return Err(failure);
         }
-        tracing::info!(shard = note.shard.0, dir = %dir.display(), "the state of a replica in quarantine is kept");
+        tracing::info!(shard = note.shard.0, dir = %dir.display(), "saved the state of a quarantined replica");
         let all = names(&quarantine.dir).map_err(io)?;
         let mut states: Vec<_> = all.into_iter().filter(|name| name.starts_with("state-")).collect();
         states.retain(|name| quarantine.dir.join(name) != dir);
@@ -377,7 +377,7 @@ async fn keep(local: &Arc<LocalShards>, shard: &Arc<Shard>, note: &Note) {
         Ok::<_, Failure>(())
     });
     if let Err(failure) = kept.await.and_then(|kept| kept) {
-        tracing::warn!(%failure, "the state of a replica in quarantine is not kept");
+        tracing::warn!(%failure, "failed to save the state of a quarantined replica");
     }
 }
 
@@ -408,6 +408,6 @@ mod tests {
         again.set_fetched(9, true).unwrap();
         assert!(Quarantine::open(dir.clone()).unwrap().notes.lock()[&9].fetched);
         std::fs::write(quarantine.note_path(9), "3 9").unwrap();
-        assert!(Quarantine::open(dir).unwrap_err().to_string().contains("is damaged"));
+        assert!(Quarantine::open(dir).unwrap_err().to_string().contains("is corrupt"));
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn unready(local: &LocalShards) -> Option<String> {
     let stopped =
         |group: &std::sync::Arc<crate::raft::group::Group>| Some((group.name.clone(), group.broken()?));
     if let Some((name, reason)) = context.groups.read().values().find_map(stopped) {
-        return Some(format!("the replica of {name} here has stopped: {reason}"));
+        return Some(format!("the local replica of {name} has stopped: {reason}"));
     }
     if let Some(reason) = local.restarts.any() {
         return Some(reason);
@@ -65,7 +65,7 @@ pub(crate) fn unready(local: &LocalShards) -> Option<String> {
     let group = local.behind.first(context.clock.monotonic())?;
     let name =
         context.groups.read().get(&group).map_or_else(|| group.to_string(), |group| group.name.clone());
-    Some(format!("the replica of {name} here is behind its leader"))
+    Some(format!("the local replica of {name} is behind its leader"))
 }
 
 #[cfg(test)]

@@ -387,14 +387,14 @@ impl LocalShards {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 let reason = format!(
-                    "{failure}; no leader of shard {shard} answered within {limit:?}, the longest that a request waits for one"
+                    "{failure}; no leader of shard {shard} responded within the timeout of {limit:?}"
                 );
                 return Err(Failure::unavailable(reason, RETRY));
             }
             let Some(node) = named.take().or_else(|| self.probable_leader(shard, round)) else {
                 // One that was removed is told so.
                 self.context.cluster()?;
-                let reason = format!("shard {shard} has no replica that this node knows of");
+                let reason = format!("shard {shard} has no replica known to this node");
                 return Err(Failure::unavailable(reason, RETRY));
             };
             // Without a replica here nobody says when another node leads: then a silent one is left sooner.
@@ -505,7 +505,8 @@ impl LocalShards {
             return Ok(());
         }
         let stale = || {
-            let reason = format!("the replica of shard {shard} here has not heard its leader within {age:?}");
+            let reason =
+                format!("the local replica of shard {shard} has not heard from its leader within {age:?}");
             Failure::unavailable(reason, RETRY)
         };
         let (heard, committed) = self.context.last_contact.last(handle.group.id.0).ok_or_else(stale)?;
@@ -515,5 +516,5 @@ impl LocalShards {
 }
 
 pub(super) fn no_leader(shard: ShardId) -> Failure {
-    Failure::unavailable(format!("shard {shard} has no leader just now"), RETRY)
+    Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY)
 }

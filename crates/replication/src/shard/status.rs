@@ -141,7 +141,7 @@ impl LocalShards {
             Ok(Response::Status(bytes)) => OwnStatus::decode(&bytes),
             Ok(_) => None,
             Err(failure) => {
-                tracing::debug!(node = self.context.name_of(node), %failure, "a node does not tell its status");
+                tracing::debug!(node = self.context.name_of(node), %failure, "failed to get the status of a node");
                 None
             }
         };

@@ -36,7 +36,7 @@ impl Responder for StatusResponder {
             let mut reader = Reader(&question);
             let shard = reader.number().and_then(|number| u32::try_from(number).ok()).map(ShardId);
             let tenant = reader.text().and_then(|name| TenantId::new(&name).ok());
-            let invalid = || Failure::invalid("a request for the TSDB status that does not decode");
+            let invalid = || Failure::invalid("failed to decode a TSDB status request");
             let (shard, tenant) = shard.zip(tenant).ok_or_else(invalid)?;
             let not_ready = || Failure::unavailable("its replica is not ready", RETRY);
             let handle = local.ready_replica(shard).ok_or_else(not_ready)?;
@@ -70,7 +70,7 @@ pub(crate) async fn gather(
                 }
                 sum = blocking(move || Ok(sum.add(&status).map(|()| sum)?)).await?;
             }
-            Err(reason) => warnings.push(format!("shard {shard} is missing from these figures: {reason}")),
+            Err(reason) => warnings.push(format!("shard {shard} is missing from these statistics: {reason}")),
         }
     }
     blocking(move || Ok(StorageStatus { warnings, ..sum.finish(limit) })).await

@@ -63,7 +63,10 @@ impl Waiting {
         if used > 0 && used + bytes > self.limit {
             self.metrics.refused_overload.inc();
             return Err(Failure::unavailable(
-                format!("overloaded: {used} bytes of samples wait to be stored, the limit is {}", self.limit),
+                format!(
+                    "overloaded: {used} bytes of samples are waiting to be stored, the limit is {}",
+                    self.limit
+                ),
                 RETRY,
             ));
         }
@@ -403,7 +406,7 @@ impl Proposer {
             let mut reports = match result {
                 Ok(Applied::Reports(reports)) => Ok(reports.into_iter().map(Some).collect::<Vec<_>>()),
                 Ok(other) => {
-                    let what = format!("applying a shard's entry gave {other:?}");
+                    let what = format!("applying a shard's entry returned {other:?}");
                     Err(ShardWriteError::Failed(Failure::internal(what)))
                 }
                 Err(error) => Err(error.into()),

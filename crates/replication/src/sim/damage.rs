@@ -93,7 +93,7 @@ impl World {
         self.nodes[0].flip_records(Family::Pages);
         self.wait("it is said", |world| {
             let told = world.nodes[0].parts().map(|parts| parts.local.damages.told()).unwrap_or_default();
-            told.iter().any(|line| line.contains("no other copy"))
+            told.iter().any(|line| line.contains("no other replica"))
         })?;
         for _ in 0..20 {
             self.let_pass(500)?;

@@ -42,7 +42,7 @@ impl World {
         });
         self.wait("it is answered", |_| told.lock().is_some())?;
         let told = told.lock().take();
-        told.ok_or_else(|| "no answer".to_owned())
+        told.ok_or_else(|| "no response".to_owned())
     }
 
     /// Upgrades three nodes of which two begin with the version before. Fails unless all serve all the time.
@@ -69,7 +69,7 @@ impl World {
             clusters.into_iter().all(|cluster| cluster.knows_moves())
         })?;
         let told = self.try_what_is_new()?;
-        if !told.contains("has a copy") || !self.has_new_entries() {
+        if !told.contains("has a replica") || !self.has_new_entries() {
             return Err(format!("what all know is not written: {told}"));
         }
         self.settle()

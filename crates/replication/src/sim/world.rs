@@ -415,7 +415,7 @@ impl World {
             self.heal()?;
         }
         let members = 0..self.options.expect;
-        self.wait("the cluster is formed", |world| members.clone().all(|at| world.is_ready(at)))?;
+        self.wait("cluster bootstrap completed", |world| members.clone().all(|at| world.is_ready(at)))?;
         let ids: Vec<_> = members
             .filter_map(|at| Some(self.nodes[at].parts()?.context.identity.load().cluster_id))
             .collect();

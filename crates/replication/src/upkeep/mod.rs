@@ -87,7 +87,7 @@ impl Upkeep {
             let (local, stop, data) = (Arc::clone(local), Arc::clone(&stop), data.clone());
             let thread =
                 std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&local, &stop, &data));
-            threads.push(thread.map_err(ReplicationError::io(name, "start the thread of"))?);
+            threads.push(thread.map_err(ReplicationError::io(name, "start thread"))?);
             Ok(())
         };
         spawn("disk-guard", watch_disk)?;
@@ -104,7 +104,7 @@ impl Upkeep {
         for thread in self.threads.lock().drain(..) {
             thread.thread().unpark();
             if thread.join().is_err() {
-                tracing::error!("a thread of upkeep panicked");
+                tracing::error!("a maintenance thread panicked");
             }
         }
     }
@@ -225,7 +225,7 @@ impl Flushes {
             self.meta = None;
             if let Err(error) = context.store.meta().flush() {
                 context.metrics.flush_failures.inc();
-                tracing::error!(%error, "cannot flush the meta group");
+                tracing::error!(%error, "failed to flush the meta group");
             }
         }
         // Also what needed no flush: a member may have caught up since, or the log may have become too long.
@@ -247,7 +247,7 @@ fn flush_shard(context: &Context, group: &Arc<Group>, too_long: bool, data: &Han
         }
         Err(error) => {
             context.metrics.flush_failures.inc();
-            tracing::error!(group = %group.name, %error, "cannot flush; trying again later");
+            tracing::error!(group = %group.name, %error, "failed to flush; will retry");
         }
     }
 }
@@ -257,7 +257,7 @@ fn purge(group: &Arc<Group>, too_long: bool, data: &Handle) {
     let group = Arc::clone(group);
     data.spawn(async move {
         if let Err(error) = group.purge_durable(too_long).await {
-            tracing::debug!(group = %group.name, %error, "cannot purge the log");
+            tracing::debug!(group = %group.name, %error, "failed to purge the WAL");
         }
     });
 }
@@ -322,7 +322,7 @@ fn background(local: &LocalShards, stop: &Stop, data: &Handle) {
             match handle.shard.merge_step(STEP_BYTES) {
                 Ok(progress) => more |= progress.more,
                 Err(error) => {
-                    tracing::error!(shard = id.0, %error, "background work failed; trying again later")
+                    tracing::error!(shard = id.0, %error, "background work failed; will retry")
                 }
             }
             if clean {
@@ -332,12 +332,12 @@ fn background(local: &LocalShards, stop: &Stop, data: &Handle) {
                             shard = id.0,
                             pages = done.pages,
                             bytes = done.freed_bytes,
-                            "deleted samples are off the disk"
+                            "removed deleted samples from disk"
                         );
                     }
                     Ok(_) => {}
                     Err(error) => {
-                        tracing::error!(shard = id.0, %error, "cannot take deleted samples off the disk; trying again later");
+                        tracing::error!(shard = id.0, %error, "failed to remove deleted samples from disk; will retry");
                     }
                 }
             }
@@ -368,7 +368,7 @@ async fn evict(local: &LocalShards, now_ms: i64, settled: bool) {
                 break;
             }
             if let Err(failure) = handle.propose(term, entry).await {
-                tracing::warn!(shard = id.0, %failure, "cannot propose housekeeping; trying again later");
+                tracing::warn!(shard = id.0, %failure, "failed to propose housekeeping; will retry");
                 break;
             }
             tokio::time::sleep(EVICT_PAUSE).await;

@@ -44,11 +44,11 @@ impl Keeper {
     pub(super) async fn look(&mut self, local: &LocalShards) {
         let Some(cluster) = local.context.cluster.load_full() else { return };
         if let Err(failure) = self.decide(local, &cluster).await {
-            tracing::debug!(%failure, "what retention deletes is not decided just now; nothing more is deleted meanwhile");
+            tracing::debug!(%failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
         }
         let Some((stored, kept)) = stored(&local.context) else { return };
         if let Err(failure) = make_room(local, stored, &kept).await {
-            tracing::warn!(%failure, "cannot make room as retention-size says; trying again");
+            tracing::warn!(%failure, "failed to free space for retention-size; will retry");
         }
         self.move_floors(local, &kept).await;
         self.tell(waiting(local, &cluster.settings, &kept));
@@ -66,13 +66,13 @@ impl Keeper {
         let mut clocks = agreed_time::others(context, cluster).await;
         clocks.push(context.clock.now_ms());
         let Some(time) = kept::majority(clocks, cluster.storing().count()) else {
-            return Err(Failure::unavailable("too few members say what time it is", ANSWER));
+            return Err(Failure::unavailable("too few members report their time", ANSWER));
         };
         let newest = data_days(local).last().copied();
         let before = match &stored {
             None => None,
             Some(bytes) => Some(Kept::decode(bytes).ok_or_else(|| {
-                Failure::internal("the record of retention is damaged, or of a newer version")
+                Failure::internal("the retention record is corrupt or from a newer version")
             })?),
         };
         let limit = cluster.settings.size_limit();
@@ -135,12 +135,12 @@ impl Keeper {
             }
             if floor < now {
                 let (from, to) = (time::format_rfc3339(now), time::format_rfc3339(floor));
-                tracing::warn!(shard = id.0, %from, %to, "the retention floor was ahead of the cluster's time and settings: it is lowered");
+                tracing::warn!(shard = id.0, %from, %to, "the retention floor was ahead of the cluster's time and settings; lowering it");
             }
             let entry = handle.shard.plan_retention(floor, local.context.clock.now_ms());
             if let Err(failure) = handle.propose(term, entry).await {
                 self.searched.remove(&id);
-                tracing::warn!(shard = id.0, %failure, "cannot move the retention floor; trying again");
+                tracing::warn!(shard = id.0, %failure, "failed to advance the retention floor; will retry");
             }
         }
     }
@@ -153,7 +153,7 @@ impl Keeper {
         }
         match waiting {
             Some(waiting) => tracing::warn!("{}", waiting.text()),
-            None => tracing::info!("retention: no deletion waits any more"),
+            None => tracing::info!("retention: no deletion is pending any more"),
         }
         self.told = what;
     }
@@ -239,7 +239,7 @@ async fn make_room(local: &LocalShards, stored: Vec<u8>, kept: &Kept) -> Result<
     // Where it is another record by now, the next look decides anew.
     if store(&local.context, Some(stored), new.encode()).await? {
         let (used, most, until) = (size::format(used), size::format(most), date(until));
-        tracing::info!(%used, %most, %until, "this node's data is larger than retention-size allows: the oldest days go");
+        tracing::info!(%used, %most, %until, "this node's data exceeds retention-size; deleting the oldest days");
     }
     Ok(())
 }
@@ -308,7 +308,7 @@ pub(crate) fn waiting(local: &LocalShards, settings: &ClusterSettings, kept: &Ke
                  deletes {goes}"
             ),
             left: LEAP_MS - kept.waited,
-            undo: "clocks that are set right before then, or a longer `isobar cluster settings retention=…`, keep them"
+            undo: "correcting the clocks before then, or a longer `isobar cluster settings retention=…`, keeps them"
                 .to_owned(),
         });
     }

@@ -82,8 +82,8 @@ pub(crate) fn progress(local: &LocalShards) -> String {
         model::time::format_duration(every),
         context.metrics.scrubbed.get().div_ceil(1 << 20),
         match local.damages.all().len() {
-            0 => "nothing is damaged".to_owned(),
-            count => format!("{count} copies are damaged"),
+            0 => "no corruption found".to_owned(),
+            count => format!("{count} replicas are corrupt"),
         }
     )
 }
@@ -106,7 +106,7 @@ pub(crate) fn start(local: &Arc<LocalShards>) {
             last = last.clamp(now.saturating_sub(every), now);
             for part in parts(&local).into_iter().filter(|part| part.is_due(every, last, now)) {
                 if let Err(failure) = read(&local, part).await {
-                    tracing::warn!(?part, %failure, "a part of what is stored cannot be read through");
+                    tracing::warn!(?part, %failure, "failed to scrub part of the stored data");
                 }
             }
             last = now;
@@ -126,7 +126,7 @@ impl Note {
     fn write(&self, last: i64) {
         // Where that is lost a little is read again.
         if let Err(error) = std::fs::write(&self.0, format!("{last}\n")) {
-            tracing::debug!(%error, "how far the data was read through is not noted");
+            tracing::debug!(%error, "failed to record scrub progress");
         }
     }
 }
@@ -175,7 +175,7 @@ async fn read_log(local: &Arc<LocalShards>) -> Result<(), Failure> {
     context.raft.pool.run_blocking(move || store.meta().scan(b"").map(drop)).await??;
     for (group, state, _) in context.log.groups() {
         if let Err(error) = read_group(context, group, state.first).await? {
-            tracing::error!(%error, "the node log is damaged: what is applied is stored, and the log up to there given up");
+            tracing::error!(%error, "the WAL is corrupt; flushing the applied state and discarding the WAL up to that point");
             give_up(local, group).await?;
             let Err(error) = read_group(context, group, 0).await? else { continue };
             let shard = context.groups.read().get(&group.0).and_then(|found| match found.target() {

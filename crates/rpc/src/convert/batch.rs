@@ -144,7 +144,7 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
         batch.scrape = Some(ScrapeMark { target: bytes.fixed()?, timestamp: bytes.zigzag()? });
     }
     if flags & TOKEN != 0 {
-        let bucket = u16::try_from(bytes.varint()?).map_err(|_| Malformed("not a bucket of targets"))?;
+        let bucket = u16::try_from(bytes.varint()?).map_err(|_| Malformed("invalid target bucket"))?;
         batch.token = Some(FencingToken { bucket, epoch: bytes.varint()?, due: bytes.zigzag()? });
     }
     series(&mut bytes, &mut batch)?;
@@ -153,7 +153,7 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
         batch.untracked = bytes.take(batch.series.len())?.iter().map(|&byte| byte != 0).collect();
     }
     if bytes.0.len() < floats * 2 + histograms * 2 {
-        return Err(Malformed("a batch announces more samples than it has"));
+        return Err(Malformed("a batch declares more samples than it has"));
     }
     batch.samples.reserve_exact(floats);
     let (mut time, mut at) = (0_i64, 0);
@@ -232,7 +232,7 @@ fn ends(bytes: &mut In<'_>, batch: &mut ShardBatch) -> Result<(usize, usize), Ma
 }
 
 pub(crate) fn tenant(name: &str) -> Result<TenantId, Malformed> {
-    TenantId::new(name).map_err(|_| Malformed("not a tenant's name"))
+    TenantId::new(name).map_err(|_| Malformed("invalid tenant name"))
 }
 
 pub(crate) fn labels(bytes: &[u8]) -> Result<Labels, Malformed> {

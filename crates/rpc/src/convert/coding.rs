@@ -64,7 +64,7 @@ impl<'a> In<'a> {
     }
 
     pub(crate) fn byte(&mut self) -> Result<u8> {
-        let (&byte, rest) = self.0.split_first().ok_or(Malformed("cut off"))?;
+        let (&byte, rest) = self.0.split_first().ok_or(Malformed("truncated"))?;
         self.0 = rest;
         Ok(byte)
     }
@@ -73,7 +73,7 @@ impl<'a> In<'a> {
     pub(crate) fn varint(&mut self) -> Result<u64> {
         let (number, len) = varint::read(self.0).map_err(|error| {
             Malformed(match error {
-                VarintError::Cut => "a number is cut off",
+                VarintError::Cut => "a number is truncated",
                 VarintError::Long => "a number has more than 64 bits",
             })
         })?;
@@ -91,13 +91,13 @@ impl<'a> In<'a> {
     }
 
     pub(crate) fn fixed(&mut self) -> Result<u64> {
-        let (bytes, rest) = self.0.split_first_chunk().ok_or(Malformed("cut off"))?;
+        let (bytes, rest) = self.0.split_first_chunk().ok_or(Malformed("truncated"))?;
         self.0 = rest;
         Ok(u64::from_le_bytes(*bytes))
     }
 
     pub(crate) fn take(&mut self, len: usize) -> Result<&'a [u8]> {
-        let (bytes, rest) = self.0.split_at_checked(len).ok_or(Malformed("cut off"))?;
+        let (bytes, rest) = self.0.split_at_checked(len).ok_or(Malformed("truncated"))?;
         self.0 = rest;
         Ok(bytes)
     }
@@ -108,14 +108,14 @@ impl<'a> In<'a> {
     }
 
     pub(crate) fn text(&mut self) -> Result<&'a str> {
-        std::str::from_utf8(self.bytes()?).map_err(|_| Malformed("a text is not UTF-8"))
+        std::str::from_utf8(self.bytes()?).map_err(|_| Malformed("a string is not UTF-8"))
     }
 
     /// How many things follow, each of at least `least` bytes: as many bytes are there.
     pub(crate) fn count(&mut self, least: usize) -> Result<usize> {
         let count = self.varint()?;
         if count > (self.0.len() / least.max(1)) as u64 {
-            return Err(Malformed("a count is larger than what follows"));
+            return Err(Malformed("a count exceeds the remaining bytes"));
         }
         Ok(count as usize)
     }
@@ -128,20 +128,20 @@ impl<'a> In<'a> {
         }
         let (lead, len) = (usize::from(head >> 4), usize::from(head & 15));
         if len == 0 || lead + len > 8 {
-            return Err(Malformed("a float has an impossible length"));
+            return Err(Malformed("a float has an invalid length"));
         }
-        let bytes = varint::read_sized(self.0, len).ok_or(Malformed("cut off"))?;
+        let bytes = varint::read_sized(self.0, len).ok_or(Malformed("truncated"))?;
         self.0 = &self.0[len..];
         Ok(before ^ bytes.swap_bytes() >> (8 * lead))
     }
 
     /// Fails when bytes are left over.
     pub(crate) fn end(&self) -> Result<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("bytes are left over")) }
+        if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
     }
 
     pub(crate) fn version(&mut self, expected: u8) -> Result<()> {
-        if self.byte()? == expected { Ok(()) } else { Err(Malformed("an unknown version of a coding")) }
+        if self.byte()? == expected { Ok(()) } else { Err(Malformed("unknown encoding version")) }
     }
 }
 

@@ -84,7 +84,7 @@ impl In<'_> {
         let mut spans = Vec::with_capacity(count);
         for _ in 0..count {
             let offset =
-                i32::try_from(self.zigzag()?).map_err(|_| Malformed("a span begins too far away"))?;
+                i32::try_from(self.zigzag()?).map_err(|_| Malformed("a span offset is out of range"))?;
             spans.push(Span { offset, length: self.small()? });
         }
         Ok(spans)

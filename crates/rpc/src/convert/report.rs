@@ -72,7 +72,7 @@ pub fn decode(bytes: &[u8]) -> Result<WriteAnswer, Malformed> {
         UNKNOWN_REFS => Err(ShardWriteError::UnknownRefs),
         WRONG_OWNER => Err(ShardWriteError::WrongOwner { epoch: Epoch(bytes.varint()?) }),
         FAILED => Err(ShardWriteError::Failed(status::decode(bytes.bytes()?)?)),
-        _ => return Err(Malformed("an unknown answer to a batch")),
+        _ => return Err(Malformed("unknown response to a batch")),
     };
     bytes.end()?;
     Ok(answer)
@@ -133,7 +133,7 @@ fn number_of(reason: RejectReason) -> u8 {
 }
 
 fn reason_of(number: u8) -> Result<RejectReason, Malformed> {
-    REASONS.get(usize::from(number)).copied().ok_or(Malformed("an unknown reason of a rejection"))
+    REASONS.get(usize::from(number)).copied().ok_or(Malformed("unknown rejection reason"))
 }
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ pub fn decode(part: &mut &[u8], within: bool, data: &mut SeriesData) -> Result<b
     while !bytes.is_empty() {
         let flags = bytes.byte()?;
         if flags & !(BEGINS | ENDS | STARTS | HISTOGRAMS) != 0 || (flags & BEGINS != 0) == within {
-            return Err(Malformed("a record of a series is out of place"));
+            return Err(Malformed("a series record is out of order"));
         }
         if flags & BEGINS != 0 {
             data.clear();
@@ -129,7 +129,7 @@ fn record(bytes: &mut In<'_>, flags: u8, data: &mut SeriesData) -> Result<(), Ma
         for _ in 0..bytes.count(2)? {
             let at = bytes.varint()?;
             if at < least || at >= count as u64 {
-                return Err(Malformed("a histogram stands where no sample is"));
+                return Err(Malformed("a histogram has no matching sample"));
             }
             least = at + 1;
             let at = u32::try_from(from as u64 + at).map_err(|_| Malformed("a series is too long"))?;

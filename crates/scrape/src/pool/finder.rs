@@ -189,11 +189,11 @@ impl Pool {
     }
 
     async fn ask(&self, board: &dyn Board, node: NodeId, wanted: &Wanted) -> Result<Reply, Failure> {
-        let late = || Failure::unavailable("the node that finds the targets does not answer", SOON);
+        let late = || Failure::unavailable("the node that discovers the targets does not respond", SOON);
         let limit = ANSWER + Duration::from_millis(wanted.patience);
         let answer = tokio::time::timeout(limit, board.ask(node, Question::Found.with(wanted))).await;
         decode(VERSION, &answer.map_err(|_| late())??)
-            .ok_or_else(|| Failure::invalid("an answer of another version"))
+            .ok_or_else(|| Failure::invalid("the response has an unsupported version"))
     }
 
     /// Answers another node, at once or as soon as there is something to say.
@@ -221,7 +221,7 @@ impl Pool {
         if self.state.lock().finds == Some(self.fingerprint()) {
             return;
         }
-        tracing::info!(job = %job.job_name, "this node finds the targets of the job");
+        tracing::info!(job = %job.job_name, "this node discovers the targets of the job");
         // It reads files.
         let (context, runtime) = (self.shared.discovery.clone(), tokio::runtime::Handle::current());
         let sources = tokio::task::spawn_blocking(move || {
@@ -238,7 +238,7 @@ impl Pool {
     fn rest(&self, finder: NodeId) {
         let mut state = self.state.lock();
         if state.finds.take().is_some() {
-            tracing::info!(job = %self.common.name, %finder, "another node finds the targets of the job");
+            tracing::info!(job = %self.common.name, %finder, "another node discovers the targets of the job");
             state.discovery.cancel();
             state.groups.clear();
             state.conditions.clear();

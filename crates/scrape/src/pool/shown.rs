@@ -49,10 +49,10 @@ impl Pool {
                 None => return None,
             };
             let why = match (bucket, others) {
-                (None, _) => "on its own loopback: each node scrapes that itself".to_owned(),
-                (Some(bucket), None) => format!("has bucket {bucket}"),
+                (None, _) => "loopback address: each node scrapes its own".to_owned(),
+                (Some(bucket), None) => format!("owns bucket {bucket}"),
                 (Some(bucket), Some(n)) => {
-                    format!("bucket {bucket} is its own among the {n} nodes that have the job")
+                    format!("owns bucket {bucket} among the {n} nodes that have the job")
                 }
             };
             Some(TargetStatus { why, ..status })

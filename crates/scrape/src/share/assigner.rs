@@ -42,7 +42,7 @@ pub(crate) async fn divide(shared: Arc<Shared>, board: Arc<dyn Board>) {
             Ok(true) => looked = None,
             Ok(false) => {}
             Err(error) => {
-                tracing::info!(%error, "the scrape targets could not be divided anew; that is tried again");
+                tracing::info!(%error, "failed to reassign scrape targets; will retry");
             }
         }
         tokio::time::sleep(GATHER).await;
@@ -73,7 +73,7 @@ pub(super) async fn publish(shared: &Shared, board: &dyn Board, loads: &[u64]) -
     if !board.publish(TABLE.to_owned(), known, next.encode()).await? {
         return Ok(false);
     }
-    tracing::info!(nodes = jobs.len(), "the scrape targets are divided anew");
+    tracing::info!(nodes = jobs.len(), "reassigned scrape targets");
     Ok(true)
 }
 

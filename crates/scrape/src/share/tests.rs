@@ -222,7 +222,7 @@ async fn targets_are_shared_and_move_when_nodes_go_and_come() {
     for node in &check.nodes[..2] {
         let all = node.everywhere().await;
         assert_eq!((all.active.len(), all.pools.len(), all.notes.len()), (TARGETS, 1, 1), "{:?}", all.notes);
-        assert!(all.notes[0].contains("node c does not answer"));
+        assert!(all.notes[0].contains("node c is unreachable"));
         assert!(
             all.active.iter().all(|target| ["a", "b"].contains(&target.node.as_str())),
             "{:?}",

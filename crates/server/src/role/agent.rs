@@ -50,7 +50,7 @@ impl Agent {
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
             Err(error) => {
-                tracing::error!(%error, "the configuration was not loaded; the one before stays in force");
+                tracing::error!(%error, "failed to reload the configuration; keeping the previous one");
             }
         }
         outcome
@@ -212,11 +212,9 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     notify::tell("READY=1");
     let shown = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
     tracing::info!(retention = model::time::format_duration(agent.flags.queue_age.0), "retention policy");
-    tracing::info!(address = %shown.first().map_or("", String::as_str), all = %shown.join(","), "ready to serve: it scrapes and sends on");
+    tracing::info!(address = %shown.first().map_or("", String::as_str), all = %shown.join(","), "ready to serve in agent mode");
     agent.follow(signals, &stop, first_seen).await;
-    tracing::info!(
-        "stopping: no new scrapes and requests; what is not sent yet is sent after the next start"
-    );
+    tracing::info!("stopping: no new scrapes and requests; unsent samples are sent after the next start");
     readiness.set(ReadyState::Stopping);
     notify::tell("STOPPING=1");
     agent.notifications.set(STOPPING, true, clock.now_ms());
@@ -241,13 +239,16 @@ fn from<T>(
 /// Keeps the agent's folder from other processes for as long as the file is open.
 fn lock(flags: &ServeFlags) -> Result<File> {
     let dir = &flags.agent_dir;
-    let at = || format!("the folder {} (--storage.agent.path)", dir.display());
+    let at = || format!("directory {} (--storage.agent.path)", dir.display());
     std::fs::create_dir_all(dir).with_context(at)?;
     let file = File::create(dir.join("lock")).with_context(at)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
-            anyhow::bail!("{}: another process uses it; stop that one, or give each its own", at())
+            anyhow::bail!(
+                "{}: another process uses it; stop that process, or give each its own directory",
+                at()
+            )
         }
         Err(std::fs::TryLockError::Error(error)) => Err(error).with_context(at),
     }

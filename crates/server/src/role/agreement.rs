@@ -170,7 +170,7 @@ impl Agreement {
         let asked = others.iter().map(|other| async {
             let response = timeout(START_TIMEOUT, self.duties.ask_node(other.node, NAME, request.clone())).await;
             if !matches!(response, Ok(Ok(_))) {
-                tracing::warn!(node = %other.name, "a node with other tenancy settings did not confirm that it knows this one's");
+                tracing::warn!(node = %other.name, "a node with different tenancy settings did not acknowledge this node's settings");
             }
         });
         join_all(asked).await;
@@ -282,7 +282,7 @@ impl Agreement {
         let verdict = compare(me, &members, is_complete);
         let now = self.clock.now_ms();
         for gone in last.0.banners.difference(&verdict.banners) {
-            tracing::info!("no longer so: {gone}");
+            tracing::info!("resolved: {gone}");
             self.notifications.set(gone, false, now);
         }
         for new in verdict.banners.difference(&last.0.banners) {

@@ -106,7 +106,7 @@ impl Alerting {
             config::alertmanager::read(loaded.isobar.alertmanager_file.as_deref(), &loaded.alerting_parts)?;
         let config = config.with(loaded.isobar.alerting.clone())?;
         for what in &config.not_active {
-            tracing::warn!(setting = %what, "not active yet in the alertmanager file");
+            tracing::warn!(setting = %what, "setting in the Alertmanager configuration is not active yet");
         }
         let callers = self.senders.read(&config)?;
         let digest = super::agreement::alertmanager_digest(loaded, &config.templates);

@@ -29,8 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const BANNER_AFTER: u32 = 4;
 
 /// Shown at the top of pages. `banner.js` knows it by its beginning.
-const QUORUM_LOST: &str = "Quorum lost: this node reaches no majority of the replicas. Writes, queries and rule evaluations fail, \
-                           and alerts are shown as they were before. See the Cluster page.";
+const QUORUM_LOST: &str = "Quorum lost: this node cannot reach a quorum of the replicas. Writes, queries and rule evaluations fail, and alerts are \
+     shown in their last known state. See the Cluster page.";
 
 /// When one node saw ingestion available: first and last time of each span, ms, oldest first.
 #[derive(Debug, Default)]

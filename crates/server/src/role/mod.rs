@@ -48,7 +48,7 @@ fn has_bug(name: &str) -> bool {
 fn seeded_bug() -> Option<replication::SeededBug> {
     let name = named_bug()?;
     let bug = replication::SeededBug::named(&name);
-    tracing::warn!(%name, ?bug, "this program has seeded bugs: it is for tests of tests");
+    tracing::warn!(%name, ?bug, "this binary contains seeded bugs and is only for validating tests");
     bug
 }
 

@@ -82,7 +82,7 @@ impl Configuration {
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
             Err(error) => {
-                tracing::error!(%error, "the configuration was not loaded; the one before stays in force")
+                tracing::error!(%error, "failed to reload the configuration; keeping the previous one")
             }
         }
         outcome
@@ -138,7 +138,7 @@ impl Configuration {
             {
                 let _applying = self.applying.lock().await;
                 if let Err(error) = self.apply_jobs(&self.current.load_full()).await {
-                    tracing::error!(%error, "cannot apply the scrape jobs");
+                    tracing::error!(%error, "failed to apply the scrape jobs");
                 }
                 self.rules.apply_again().await;
             }
@@ -290,7 +290,7 @@ async fn serve(
     let drained = CancellationToken::new();
     let server = start::serve(listeners, state, metrics, flags, web, &drained);
     let first = flags.listen.first().map_or(String::new(), SocketAddr::to_string);
-    tracing::info!(address = %first, "answering HTTP; not ready yet");
+    tracing::info!(address = %first, "serving HTTP; not ready yet");
     // Not later: a node of several waits for the others, and who starts it must not.
     super::notify::tell("READY=1");
     let started = async {
@@ -302,7 +302,9 @@ async fn serve(
         // The file was read well above; what can still fail is what it names (certificates, say).
         configuration.reload().await.map_err(anyhow::Error::msg)?;
         if tokio::time::timeout(retention::PATIENCE, ages_are_known).await.is_err() {
-            tracing::warn!("too few members say what time it is: samples of any age are taken until they do");
+            tracing::warn!(
+                "too few members report their time; samples of any age are accepted until they do"
+            );
         }
         retention::log(&retention::asked(flags, &configuration.current.load()), replication);
         readiness.set(ReadyState::Ready);
@@ -313,7 +315,7 @@ async fn serve(
     let outcome = tokio::select! {
         stopped = wait_for_stop(signals, configuration, &stop) => stopped.map(|()| Ended::Stopped),
         reason = replication.starts_again() => {
-            tracing::error!(%reason, "the database is damaged, and other nodes have all of it: this node starts again without");
+            tracing::error!(%reason, "the database is corrupt, and other nodes have all its data; restarting this node without it");
             Ok(Ended::StartsAgain)
         }
         reason = replication.forgotten() => Err(anyhow::Error::msg(reason)),
@@ -324,7 +326,7 @@ async fn serve(
     let again = matches!(outcome, Ok(Ended::StartsAgain));
     match configuration.shut_down(server, &drained, again).await {
         // What is damaged cannot be flushed, and is not needed.
-        Err(error) if again => tracing::warn!(error = %format!("{error:#}"), "not everything ended in order"),
+        Err(error) if again => tracing::warn!(error = %format!("{error:#}"), "shutdown was not clean"),
         ended => ended?,
     }
     outcome
@@ -337,7 +339,7 @@ async fn wait_until_caught_up(replication: &Replication) {
         let progress = replication.progress();
         if progress.waits_for.is_empty() && progress.ready + progress.failed.len() >= progress.groups {
             for (group, reason) in &progress.failed {
-                tracing::error!(%group, %reason, "a group cannot start; its data is not served");
+                tracing::error!(%group, %reason, "failed to start a Raft group; its data is not served");
             }
             return;
         }
@@ -495,9 +497,9 @@ fn replication_config(
     loaded: &Loaded,
 ) -> Result<replication::ReplicationConfig> {
     let dir = &flags.data_dir;
-    if !roles.store && dir.join("NODE").try_exists().context("looking at the data folder")? {
+    if !roles.store && dir.join("NODE").try_exists().context("checking the data directory")? {
         anyhow::bail!(
-            "--role={}: {} holds the data of a node that stores; start it with `store` among its roles, or give another \
+            "--role={}: {} holds the data of a storage node; start it with `store` among its roles, or use another \
              --storage.tsdb.path",
             flags.role,
             dir.display()

@@ -61,7 +61,7 @@ impl Operator {
         let figures = Family::default();
         registry.register(
             "isobar_operator_objects",
-            "Objects of the Prometheus Operator that are part of the configuration, and those left out since something is wrong",
+            "Prometheus Operator objects that are part of the configuration, and those skipped as invalid",
             figures.clone(),
         );
         let scraper = Arc::clone(scraper);
@@ -103,7 +103,7 @@ impl Operator {
         let mut before = self.refused.lock();
         for (object, reason) in refused.iter().filter(|(object, reason)| before.get(*object) != Some(*reason))
         {
-            tracing::warn!(%object, %reason, "an object of the Prometheus Operator is left out");
+            tracing::warn!(%object, %reason, "skipping a Prometheus Operator object");
         }
         for (state, count) in [("used", count - refused.len()), ("refused", refused.len())] {
             self.figures.get_or_create(&State { state }).set(i64::try_from(count).unwrap_or(i64::MAX));
@@ -171,9 +171,7 @@ impl Operator {
             match begun {
                 Ok(watch) => {
                     if objects.is_none() && watch.kinds().is_empty() {
-                        tracing::warn!(
-                            "the Kubernetes cluster has no objects of the Prometheus Operator yet"
-                        );
+                        tracing::warn!("the Kubernetes cluster has no Prometheus Operator objects yet");
                     }
                     let all = self.make(objects.insert(watch), config, texts).await;
                     if all != *self.all.lock() {
@@ -181,7 +179,7 @@ impl Operator {
                     }
                 }
                 Err(error) => {
-                    tracing::error!(%error, "cannot read the objects of the Prometheus Operator; what was known of them stays");
+                    tracing::error!(%error, "failed to read Prometheus Operator objects; keeping their last known state");
                     tokio::time::sleep(RETRY).await;
                 }
             }

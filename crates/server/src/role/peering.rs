@@ -17,7 +17,7 @@ pub(super) async fn bind(flags: &ServeFlags) -> Result<Peering> {
     let advertise = match &cluster.advertise {
         Some(address) => address.clone(),
         None if bound.ip().is_unspecified() && !cluster.join.is_empty() => bail!(
-            "--cluster.listen-address={} says nothing about where other nodes reach this one: give \
+            "--cluster.listen-address={} is not an address at which other nodes can reach this node: set \
              --cluster.advertise-address",
             cluster.peer_listen
         ),
@@ -55,15 +55,15 @@ fn check(cluster: &ClusterFlags) -> Result<()> {
     }
     if cluster.secret_file.is_none() {
         bail!(
-            "--cluster.listen-address={} is reachable from other machines: give --cluster.secret-file, a file with a secret \
-             that all nodes of the cluster share",
+            "--cluster.listen-address={} is reachable from other machines: set --cluster.secret-file, a file with a secret that \
+             all nodes of the cluster share",
             cluster.peer_listen
         );
     }
     if cluster.tls_cert.is_none() && !cluster.insecure {
         bail!(
-            "--cluster.listen-address={} is reachable from other machines: give --cluster.tls.cert-file, \
-             --cluster.tls.key-file and --cluster.tls.ca-file, or --cluster.insecure for plain text",
+            "--cluster.listen-address={} is reachable from other machines: set --cluster.tls.cert-file, --cluster.tls.key-file \
+             and --cluster.tls.ca-file, or --cluster.insecure for plain text",
             cluster.peer_listen
         );
     }

@@ -25,12 +25,12 @@ pub(super) fn give_memory_back() {
     // SAFETY: it may be called at any time, by any thread.
     let is_set = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE_BLOCK) } == 1;
     if !is_set {
-        tracing::warn!("memory that the database has freed may stay with the program");
+        tracing::warn!("memory freed by the database may not be returned to the system");
     }
     // The allocator frees large buffers at once only where it met one before its background threads run.
     drop(std::hint::black_box(Vec::<u8>::with_capacity(LARGE)));
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
-        tracing::warn!(%error, "memory that was freed goes back to the system only while more is asked for");
+        tracing::warn!(%error, "freed memory is returned to the system only during further allocations");
     }
 }
 
@@ -136,27 +136,31 @@ impl Collector for ProcessMetrics {
             ("process_resident_memory_bytes", "Resident memory", figures.resident_bytes as f64),
             (
                 "isobar_memory_allocated_bytes",
-                "Memory that the program has in use, without the database's",
+                "Memory allocated by the process, excluding the database",
                 figures.allocated_bytes as f64,
             ),
             ("process_virtual_memory_bytes", "Virtual memory", figures.virtual_bytes as f64),
             ("process_threads", "Threads", figures.threads as f64),
             ("process_open_fds", "Open file descriptors", figures.open_files as f64),
-            ("process_max_fds", "Most open file descriptors", figures.max_files as f64),
-            ("process_start_time_seconds", "Start of the process, Unix time", self.start_ms as f64 / 1e3),
+            ("process_max_fds", "Maximum number of open file descriptors", figures.max_files as f64),
+            (
+                "process_start_time_seconds",
+                "Start time of the process, as a Unix timestamp",
+                self.start_ms as f64 / 1e3,
+            ),
             (
                 "prometheus_config_last_reload_successful",
-                "Whether the last load of the configuration went well",
+                "Whether the last configuration reload attempt was successful",
                 f64::from(u8::from(successful)),
             ),
             (
                 "prometheus_config_last_reload_success_timestamp_seconds",
-                "When the configuration was last loaded well, Unix time",
+                "Timestamp of the last successful configuration reload",
                 last_ms as f64 / 1e3,
             ),
             (
                 "isobar_config_not_active",
-                "Settings of the configuration that this version does not act on",
+                "Configuration settings that have no effect in this version",
                 (self.not_active)() as f64,
             ),
         ];

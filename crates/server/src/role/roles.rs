@@ -32,7 +32,7 @@ impl Roles {
                 "query" => {}
                 other => {
                     return Err(format!(
-                        "--role={}: {other:?} is none of all, store, scrape, query, rule and alert",
+                        "--role={}: {other:?} is not one of all, store, scrape, query, rule and alert",
                         flags.role
                     ));
                 }
@@ -40,13 +40,13 @@ impl Roles {
         }
         roles.agent |= flags.role == "scrape" && !joins;
         if roles.agent && joins {
-            return Err("--cluster.join: an agent belongs to no cluster: it sends to one by remote_write; to scrape for a \
-                        cluster, give --role=scrape instead of --agent"
+            return Err("--cluster.join: an agent belongs to no cluster and sends samples with remote_write; to scrape for a cluster, \
+                 use --role=scrape instead of --agent"
                 .to_owned());
         }
         if !roles.agent && !roles.store && !joins {
             return Err(format!(
-                "--role={}: a node that stores nothing needs others that do: --cluster.join",
+                "--role={}: a node that stores no data must join storage nodes: set --cluster.join",
                 flags.role
             ));
         }
@@ -79,8 +79,8 @@ mod tests {
         assert!(roles(&["--role=scrape"]).unwrap().agent && roles(&["--agent"]).unwrap().agent);
         for (args, part) in [
             (&["--agent", join][..], "instead of --agent"),
-            (&["--role=query"], "needs others"),
-            (&["--role=store,ruler"], "\"ruler\" is none of"),
+            (&["--role=query"], "must join storage nodes"),
+            (&["--role=store,ruler"], "\"ruler\" is not one of"),
         ] {
             let error = roles(args).unwrap_err();
             assert!(error.contains(part), "{error}");

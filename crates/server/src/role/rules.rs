@@ -113,7 +113,7 @@ impl Running {
         };
         let mut groups: Vec<Group> = files.groups.iter().map(of_file).collect();
         let stored = self.stored.groups(files.defaults).unwrap_or_else(|error| {
-            tracing::error!(%error, "rule groups that were stored over HTTP cannot be read");
+            tracing::error!(%error, "failed to read the rule groups stored through the API");
             Vec::new()
         });
         {
@@ -144,7 +144,7 @@ impl Running {
         for _ in 0..tries {
             match Spellings::record(&self.duties, &files.files).await {
                 Ok(recorded) => (spellings, files.is_recorded) = recorded,
-                Err(error) => tracing::error!(%error, "cannot read the identities of rule files"),
+                Err(error) => tracing::error!(%error, "failed to read the identities of rule files"),
             }
             if files.is_recorded || tokio::time::Instant::now() >= deadline {
                 break;

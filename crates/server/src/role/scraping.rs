@@ -90,7 +90,7 @@ impl scrape::Board for Scraping {
             let key = key(&name);
             let before = self.duties.get(&key)?;
             let done = self.duties.change(vec![(key.clone(), before)], vec![(key, Some(value))]).await?;
-            let ahead = || Failure::unavailable(format!("{name} has changed meanwhile"), AGAIN);
+            let ahead = || Failure::unavailable(format!("{name} was changed concurrently"), AGAIN);
             done.then_some(()).ok_or_else(ahead)
         })
     }
@@ -121,7 +121,7 @@ impl scrape::Board for Scraping {
             if self.lease.get().is_some()
                 && let Err(error) = self.duties.withdraw(SCRAPE).await
             {
-                tracing::info!(%error, "other nodes take the scrape targets over once they miss this one");
+                tracing::info!(%error, "failed to hand over scrape targets; other nodes take them over once this node is unreachable");
             }
         })
     }

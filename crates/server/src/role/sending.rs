@@ -87,10 +87,7 @@ impl Sending {
             transport: Arc::clone(way) as _,
         };
         let destinations = ways.iter().map(to).collect();
-        self.remote
-            .apply(destinations)
-            .await
-            .map_err(|error| format!("the queue for remote_write: {error}"))?;
+        self.remote.apply(destinations).await.map_err(|error| format!("remote write queue: {error}"))?;
         *self.ways.lock() = ways;
         Ok(())
     }
@@ -117,7 +114,7 @@ impl Way {
         let caller = Caller::new(&to.http, http_client::USER_AGENT, Arc::clone(clock));
         // A store goes on without its receivers: what is for them waits.
         if let Err(error) = caller.check() {
-            tracing::error!(url = %to.settings.url, %error, "nothing gets to this receiver until that is mended");
+            tracing::error!(url = %to.settings.url, %error, "nothing is sent to this endpoint until this is fixed");
         }
         let mut redactor = Redactor::new([to.url.expose()], &to.http);
         to.headers.iter().for_each(|(_, value)| redactor.add(value.expose()));
@@ -158,9 +155,9 @@ impl Way {
 }
 
 fn secret_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), String> {
-    let bad = |_| format!("header {name:?} has characters that no header may have");
-    let header =
-        HeaderName::from_bytes(name.as_bytes()).map_err(|_| format!("{name:?} is no name of a header"))?;
+    let bad = |_| format!("header {name:?} contains invalid characters");
+    let header = HeaderName::from_bytes(name.as_bytes())
+        .map_err(|_| format!("{name:?} is not a valid header name"))?;
     let mut value = HeaderValue::from_str(value).map_err(bad)?;
     value.set_sensitive(true);
     Ok((header, value))

@@ -13,7 +13,7 @@ pub(super) struct Storeless;
 
 fn refused<T: Send + 'static>() -> BoxFuture<'static, Result<T, Failure>> {
     let message =
-        "this is an agent: it sends samples on and stores none, so ask where it sends them (remote_write)";
+        "this is an agent: it forwards samples and stores none; query its remote_write endpoints instead";
     Box::pin(std::future::ready(Err(Failure::new(Code::Execution, message))))
 }
 

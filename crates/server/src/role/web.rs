@@ -24,7 +24,7 @@ pub(super) fn load(file: Option<&Path>) -> Result<WebSource> {
         && web.settings().users.is_empty()
         && web.tls().is_none()
     {
-        tracing::warn!(file = %file.display(), "the web configuration states neither users nor TLS: everybody may ask");
+        tracing::warn!(file = %file.display(), "the web configuration has neither users nor TLS: access is unrestricted");
     }
     Ok(Arc::new(ArcSwap::from_pointee(web)))
 }
@@ -68,7 +68,7 @@ pub(super) async fn watch(file: PathBuf, web: WebSource, stop: CancellationToken
                 match reload(Some(&path), &source) {
                     Ok(_) => tracing::info!(file = %path.display(), "web configuration loaded"),
                     Err(error) => {
-                        tracing::error!(%error, "the web configuration was not loaded; the one before stays in force");
+                        tracing::error!(%error, "failed to reload the web configuration; keeping the previous one");
                     }
                 }
             }

@@ -472,7 +472,7 @@ impl<'a> WriteReader<'a> {
     pub(crate) fn finish(mut self, check: u64) -> Result<(), DecodeError> {
         let found = self.reader.u64()?;
         if found != fold(check, self.records.check()) {
-            return Err(self.reader.invalid("check hash: the values decode to something else"));
+            return Err(self.reader.invalid("check hash: the decoded values differ"));
         }
         if !self.reader.is_empty() {
             return Err(self.reader.invalid("trailing bytes"));

@@ -43,10 +43,10 @@ use roaring::RoaringBitmap;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// Written by a newer version, or not an index.
-    #[error("index has format version {0}, this program knows {known}", known = seal::VERSION)]
+    #[error("index has format version {0}, this binary supports {known}", known = seal::VERSION)]
     Version(u8),
     /// The checksum does not fit the bytes.
-    #[error("index checksum is {found:08x}, its bytes give {expected:08x}")]
+    #[error("index checksum is {found:08x}, computed {expected:08x}")]
     Checksum {
         /// What stands in the block.
         found: u32,
@@ -54,7 +54,7 @@ pub enum IndexError {
         expected: u32,
     },
     /// The bytes do not decode, though the checksum fits.
-    #[error("index holds an impossible {0}")]
+    #[error("index has an invalid {0}")]
     Format(&'static str),
     /// The block would be larger than 4 GiB.
     #[error("index is too large to be sealed")]

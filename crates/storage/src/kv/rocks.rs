@@ -119,7 +119,7 @@ impl RocksKv {
         left_out: impl Fn(&str) -> bool,
     ) -> Result<Self, StorageError> {
         let failed = |e: std::io::Error| StorageError::Io {
-            what: format!("make {}", dir.display()),
+            what: format!("create {}", dir.display()),
             message: e.to_string(),
             full: e.kind() == std::io::ErrorKind::StorageFull,
         };
@@ -142,7 +142,7 @@ impl RocksKv {
     fn expect_room(&self, what: &str, bytes: u64) -> Result<(), StorageError> {
         let stat = rustix::fs::statvfs(self.db.path()).map_err(|e| StorageError::Io {
             what: format!("database: {what}"),
-            message: format!("cannot tell the free space: {e}"),
+            message: format!("failed to get free space: {e}"),
             full: false,
         })?;
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
@@ -172,8 +172,8 @@ impl RocksKv {
             if self.failure.set(message).is_ok() {
                 tracing::error!(
                     error = %failure, path = %self.db.path().display(),
-                    "the database has stopped and takes nothing more; its folder must be repaired (isobar tsdb salvage) or \
-                     its data fetched from other nodes"
+                    "the database has stopped and accepts no more writes; repair its directory (isobar tsdb salvage) or fetch \
+                     its data from other nodes"
                 );
             }
         }
@@ -233,11 +233,11 @@ fn start_compaction_thread() {
         Ok(())
     };
     STARTED.call_once(|| {
-        let panicked = |_| std::io::Error::other("its start ended in a panic");
+        let panicked = |_| std::io::Error::other("panic at startup");
         let started =
             std::thread::Builder::new().spawn(start).and_then(|thread| thread.join().map_err(panicked)?);
         if let Err(error) = started {
-            tracing::debug!(%error, "compactions have the priority of writes");
+            tracing::debug!(%error, "failed to lower the priority of compactions; they compete with writes");
         }
     });
 }
@@ -317,7 +317,7 @@ impl Kv for RocksKv {
             let file = std::fs::File::open(self.db.path().join(name.trim_start_matches('/')));
             // A compaction may have replaced it meanwhile.
             if let Err(error) = file.and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?)) {
-                tracing::debug!(%error, %name, "a file stays in the cache of the system");
+                tracing::debug!(%error, %name, "failed to evict a file from the OS page cache");
             }
         }
         // No read can be told to pass RocksDB's cache by, and no range can be taken out of it.

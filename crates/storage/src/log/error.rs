@@ -9,7 +9,7 @@ use super::GroupId;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// A file could not be created, opened, read or listed.
-    #[error("node log {place}: {action}: {source}")]
+    #[error("WAL {place}: {action}: {source}")]
     Io {
         /// Folder or file.
         place: String,
@@ -20,7 +20,7 @@ pub enum LogError {
     },
     /// A write or fsync failed before: nothing is accepted any more until the process is restarted, because
     /// after a failed fsync nobody knows what is on the disk.
-    #[error("node log {place}: stopped for good, since {reason}; repair the disk and restart")]
+    #[error("WAL {place}: permanently stopped because {reason}; repair the disk and restart")]
     Failed {
         /// Folder.
         place: String,
@@ -28,7 +28,7 @@ pub enum LogError {
         reason: Arc<str>,
     },
     /// A record that had been fsynced does not pass its checksum or is missing. Only this group is affected.
-    #[error("node log: group {group} is damaged at {at}: {what}; `isobar tsdb salvage` keeps what is whole")]
+    #[error("WAL: group {group} is corrupt at {at}: {what}; `isobar tsdb salvage` recovers the intact data")]
     Damaged {
         /// The group.
         group: GroupId,
@@ -39,7 +39,7 @@ pub enum LogError {
     },
     /// A segment file is not there though others prove that it was.
     #[error(
-        "node log {place}: segment {name} is missing; put the file back, or `isobar tsdb salvage` keeps what is whole"
+        "WAL {place}: segment {name} is missing; restore the file, or recover the intact data with `isobar tsdb salvage`"
     )]
     SegmentMissing {
         /// Folder.
@@ -49,7 +49,7 @@ pub enum LogError {
     },
     /// A segment was written by a newer version of the program.
     #[error(
-        "node log {place}: {name} has format version {version}, this program reads up to {known}; use the newer program"
+        "WAL {place}: {name} has format version {version}, this binary reads up to {known}; use a newer binary"
     )]
     NewerFormat {
         /// Folder.
@@ -62,7 +62,7 @@ pub enum LogError {
         known: u8,
     },
     /// An append would leave a hole.
-    #[error("node log: group {group}: append of index {index} would leave a hole after {last:?}")]
+    #[error("WAL: group {group}: append of index {index} would leave a hole after {last:?}")]
     Hole {
         /// The group.
         group: GroupId,
@@ -72,7 +72,7 @@ pub enum LogError {
         last: Option<u64>,
     },
     /// An entry is longer than a record may be.
-    #[error("node log: group {group}: entry {index} has {bytes} bytes, the limit is {limit}")]
+    #[error("WAL: group {group}: entry {index} has {bytes} bytes, the limit is {limit}")]
     TooLong {
         /// The group.
         group: GroupId,
@@ -84,7 +84,7 @@ pub enum LogError {
         limit: usize,
     },
     /// The entries asked for were purged or never written.
-    #[error("node log: group {group} does not hold entry {index}")]
+    #[error("WAL: group {group} does not hold entry {index}")]
     NotThere {
         /// The group.
         group: GroupId,
@@ -92,7 +92,7 @@ pub enum LogError {
         index: u64,
     },
     /// The log is closed.
-    #[error("node log: closed")]
+    #[error("WAL: closed")]
     Closed,
 }
 

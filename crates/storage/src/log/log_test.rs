@@ -197,7 +197,10 @@ fn a_failed_fsync_is_final() {
     fill(&log, G1, 0..3, 10);
     files.plan(Fault::Sync(0));
     let error = log.append_wait(G1, vec![entry(1, 3, 10)]).expect_err("must fail");
-    assert!(error.to_string().contains("stopped for good") && error.to_string().contains("fsync"), "{error}");
+    assert!(
+        error.to_string().contains("permanently stopped") && error.to_string().contains("fsync"),
+        "{error}"
+    );
     assert_eq!(files.happened().0, 1, "the fault happened");
     assert!(matches!(log.append_wait(G2, vec![entry(1, 0, 10)]), Err(LogError::Failed { .. })));
     assert!(matches!(log.save_vote_wait(G1, Vote::default()), Err(LogError::Failed { .. })));
@@ -357,7 +360,7 @@ fn a_newer_format_is_refused() {
         bytes[28..32].copy_from_slice(&crc.to_le_bytes());
     });
     let error = open_with(&files, small()).expect_err("refuses").to_string();
-    assert!(error.contains("format version 9, this program reads up to 1"), "{error}");
+    assert!(error.contains("format version 9, this binary reads up to 1"), "{error}");
 }
 
 #[test]

@@ -34,44 +34,37 @@ impl LogMetrics {
             failed: Gauge::default(),
         };
         let registry = registry.sub_registry_with_prefix("isobar_log");
-        registry.register(
-            "flushes",
-            "Writes of the node log, each with one fdatasync",
-            metrics.flushes.clone(),
+        registry.register("flushes", "WAL writes, each with one fdatasync", metrics.flushes.clone());
+        registry.register("records", "Records written to the WAL", metrics.records.clone());
+        registry.register_with_unit(
+            "written",
+            "Bytes written to the WAL",
+            Unit::Bytes,
+            metrics.bytes.clone(),
         );
-        registry.register("records", "Records written to the node log", metrics.records.clone());
-        registry.register_with_unit("written", "Written to the node log", Unit::Bytes, metrics.bytes.clone());
         registry.register_with_unit(
             "flush_duration",
-            "Time of one write and fdatasync of the node log",
+            "Duration of one WAL write and fdatasync",
             Unit::Seconds,
             metrics.flush_seconds.clone(),
         );
-        registry.register("segments", "Segment files of the node log", metrics.segments.clone());
+        registry.register("segments", "WAL segment files", metrics.segments.clone());
         registry.register_with_unit(
             "disk",
-            "Size of the node log's segments, reserved space included",
+            "Size of the WAL segments, including reserved space",
             Unit::Bytes,
             metrics.disk_bytes.clone(),
         );
-        registry.register(
-            "cache_hits",
-            "Entries of the node log read from memory",
-            metrics.cache_hits.clone(),
-        );
-        registry.register(
-            "cache_misses",
-            "Entries of the node log read from disk",
-            metrics.cache_misses.clone(),
-        );
+        registry.register("cache_hits", "WAL entries read from memory", metrics.cache_hits.clone());
+        registry.register("cache_misses", "WAL entries read from disk", metrics.cache_misses.clone());
         registry.register(
             "damaged_records",
-            "Records of the node log whose checksum was wrong",
+            "WAL records with a checksum mismatch",
             metrics.damaged_records.clone(),
         );
         registry.register(
             "failed",
-            "1 after a failed write or fsync of the node log, which stops it for good",
+            "1 after a failed WAL write or fsync, which stops the WAL permanently",
             metrics.failed.clone(),
         );
         metrics

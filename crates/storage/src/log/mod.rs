@@ -234,7 +234,7 @@ impl NodeLog {
                 crate::scheduling::ask_for_short_slices();
                 writer.run(&shared_for_thread);
             })
-            .map_err(LogError::io(shared.files.place(), "start the flusher of"))?;
+            .map_err(LogError::io(shared.files.place(), "start flusher"))?;
         Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Thread(flusher)) }))
     }
 

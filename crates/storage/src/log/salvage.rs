@@ -62,7 +62,7 @@ pub(crate) fn salvage(
         return Ok(report);
     }
     for &seq in &old {
-        files.quarantine(&segment_name(seq)).map_err(LogError::io(&place, "copy to the quarantine of"))?;
+        files.quarantine(&segment_name(seq)).map_err(LogError::io(&place, "copy to quarantine"))?;
     }
 
     // Write everything kept into a new segment: its table stands first, the entries follow.
@@ -114,7 +114,7 @@ pub(crate) fn salvage(
         }
     }
     for seq in old {
-        files.remove(&segment_name(seq)).map_err(LogError::io(&place, "remove a salvaged segment of"))?;
+        files.remove(&segment_name(seq)).map_err(LogError::io(&place, "remove salvaged segment"))?;
     }
     files.sync_dir().map_err(LogError::io(&place, "fsync"))?;
     Ok(report)

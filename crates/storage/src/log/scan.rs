@@ -266,7 +266,7 @@ impl Found {
             }
         }
         if is_first && tables == 0 && !pieces.is_empty() {
-            let what: Arc<str> = format!("{}: the table of groups is damaged", segment_name(seq)).into();
+            let what: Arc<str> = format!("{}: the group table is corrupt", segment_name(seq)).into();
             self.suspect_all(&what);
         }
         if is_last {
@@ -286,7 +286,7 @@ impl Found {
                 header = Header::repair(&bytes[at..]).filter(|header| header.lsn == lsn + 1);
                 if header.is_some() {
                     self.repaired += 1;
-                    tracing::warn!(segment = %segment_name(seq), offset = at, "turned back a flipped bit in a log record");
+                    tracing::warn!(segment = %segment_name(seq), offset = at, "corrected a flipped bit in a WAL record");
                 }
             }
             let Some(header) = header else {
@@ -361,7 +361,7 @@ impl Found {
         let Some(rows) = rows else {
             // Its checksum was right, so a writer made it wrong.
             let what: Arc<str> =
-                format!("{} at {at}: the table of groups does not decode", segment_name(seq)).into();
+                format!("{} at {at}: failed to decode the group table", segment_name(seq)).into();
             self.suspect_all(&what);
             return;
         };
@@ -390,7 +390,7 @@ impl Found {
         self.note_damage(seq);
         let what: Arc<str> =
             format!("{} at {at}: the checksum of record {} is wrong", segment_name(seq), header.lsn).into();
-        tracing::error!(group = header.group.0, index = header.index, %what, "damaged log record");
+        tracing::error!(group = header.group.0, index = header.index, %what, "corrupt WAL record");
         if header.kind == Kind::Entry {
             let group = self.group(header.group);
             let slot = Slot {
@@ -410,8 +410,8 @@ impl Found {
     fn bad_span(&mut self, seq: u64, from: usize, to: usize, next: Option<&Piece>) {
         self.note_damage(seq);
         let what: Arc<str> =
-            format!("{} at {from}: {} bytes are no record", segment_name(seq), to - from).into();
-        tracing::error!(%what, "damaged log record");
+            format!("{} at {from}: {} bytes are not a valid record", segment_name(seq), to - from).into();
+        tracing::error!(%what, "corrupt WAL record");
         let victim = match next {
             Some(Piece::Good { header, .. } | Piece::BadBody { header, .. })
                 if header.lsn == self.next_lsn + 1 =>

@@ -279,7 +279,9 @@ impl Shared {
         });
         if !right {
             self.metrics.damaged_records.inc();
-            let what = format!("{name} at {}: the record is not what was written there", place.offset).into();
+            let what =
+                format!("{name} at {}: the record differs from the one that was written", place.offset)
+                    .into();
             return Err(LogError::Damaged { group, at: format!("entry {}", id.index), what });
         }
         Ok(Bytes::from(record).slice(RECORD_HEADER..RECORD_HEADER + len as usize))

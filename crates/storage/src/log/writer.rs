@@ -62,10 +62,10 @@ pub(crate) fn open_found(
     }
     let place = files.place();
     if found.torn_bytes > 0 {
-        tracing::info!(bytes = found.torn_bytes, "cut the unfinished end of the node log");
+        tracing::info!(bytes = found.torn_bytes, "truncated the incomplete end of the WAL");
     }
     for &seq in &found.leftovers {
-        files.remove(&segment_name(seq)).map_err(LogError::io(&place, "remove an unused segment of"))?;
+        files.remove(&segment_name(seq)).map_err(LogError::io(&place, "remove unused segment"))?;
     }
     let rows = found.groups.iter().map(|(id, group)| (*id, group.row())).collect();
     let state = State {
@@ -85,7 +85,7 @@ pub(crate) fn open_found(
                 return Err(LogError::SegmentMissing { place, name });
             };
             let at_tail =
-                || LogError::io(format!("{place}/{}", segment_name(tail.segment)), "settle the end of");
+                || LogError::io(format!("{place}/{}", segment_name(tail.segment)), "finalize last segment");
             settle(&*file, &tail).map_err(at_tail())?;
             Writer {
                 seq: tail.segment,
@@ -222,7 +222,7 @@ impl Writer {
 
     /// Latches the failure and tells everybody who waits.
     fn fail(&mut self, shared: &Shared, batch: Vec<Op>, error: &LogError) {
-        tracing::error!(%error, "the node log failed: nothing more is written until the process is restarted");
+        tracing::error!(%error, "the WAL failed: nothing more is written until the process is restarted");
         let place = shared.files.place();
         let failed = LogError::Failed { place, reason: error.to_string().into() };
         let (rest, barriers) = {
@@ -440,7 +440,7 @@ impl Writer {
         }
         match create(shared, self.seq + 1) {
             Ok(file) => self.spare = Some((self.seq + 1, file)),
-            Err(error) => tracing::warn!(%error, "cannot make the next log segment ahead of time"),
+            Err(error) => tracing::warn!(%error, "failed to preallocate the next WAL segment"),
         }
     }
 
@@ -469,7 +469,7 @@ impl Writer {
         };
         for &seq in &old {
             if let Err(error) = shared.files.remove(&segment_name(seq)) {
-                tracing::warn!(%error, segment = %segment_name(seq), "cannot remove an old log segment; trying again later");
+                tracing::warn!(%error, segment = %segment_name(seq), "failed to remove an old WAL segment; will retry");
                 break;
             }
             shared.state.lock().segments.remove(&seq);
@@ -477,7 +477,7 @@ impl Writer {
         if !old.is_empty()
             && let Err(error) = shared.files.sync_dir()
         {
-            tracing::warn!(%error, "cannot fsync the log folder after removing segments");
+            tracing::warn!(%error, "failed to fsync the WAL directory after removing segments");
         }
     }
 }

@@ -48,10 +48,10 @@ pub const MAX_ROWS: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
     /// Written by a newer version, or not a page.
-    #[error("page has format version {0}, this program knows {known}", known = format::VERSION)]
+    #[error("page has format version {0}, this binary supports {known}", known = format::VERSION)]
     Version(u8),
     /// The checksum does not fit the bytes.
-    #[error("page checksum is {found:08x}, its bytes give {expected:08x}")]
+    #[error("page checksum is {found:08x}, computed {expected:08x}")]
     Checksum {
         /// What stands in the page.
         found: u32,
@@ -59,7 +59,7 @@ pub enum PageError {
         expected: u32,
     },
     /// Header or tables do not decode, though the checksum fits.
-    #[error("page holds an impossible {0}")]
+    #[error("page has an invalid {0}")]
     Format(&'static str),
     /// A column of a series does not decode, though the checksum fits.
     #[error("page series of slot {slot}: {error}")]

@@ -320,7 +320,7 @@ fn row_slots(source: &Source, row: &RowHead, slots: &mut Vec<u32>) -> Result<(),
         && revision != source.revision
     {
         return Err(ApplyError::Misfit(format!(
-            "row of source {} is coded against revision {revision}, the source is at {}",
+            "row of source {} is encoded against revision {revision}, the source is at {}",
             row.source, source.revision
         )));
     }
@@ -350,7 +350,7 @@ fn row_bases(
         Base::Absolute => bases.resize(work.slots.len(), 0),
         Base::Applied { .. } => bases.extend(work.slots.iter().map(|slot| source.slots[*slot as usize].bits)),
         Base::Previous if previous_source != row.source => {
-            return Err(ApplyError::Misfit("row is coded against a row of another source".into()));
+            return Err(ApplyError::Misfit("row is encoded against a row of another source".into()));
         }
         Base::Previous => previous_bases(&work.slots, &work.previous.0, &work.previous.1, bases),
     }

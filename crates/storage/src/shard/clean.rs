@@ -75,7 +75,7 @@ impl Shard {
                 Ok(page) => page,
                 Err(error) => {
                     let error = self.damaged(&key.name(), error.to_string());
-                    tracing::error!(shard = %self.id, %error, "damaged page, what was deleted from it stays");
+                    tracing::error!(shard = %self.id, %error, "corrupt page; its deleted samples stay on disk");
                     done.left += 1;
                     continue;
                 }

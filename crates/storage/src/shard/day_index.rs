@@ -82,8 +82,8 @@ impl Shard {
             Ok(found)
         };
         let Some(bytes) = part(PART_INDEX)? else { return Ok(None) };
-        let places =
-            part(PART_PLACES)?.ok_or_else(|| self.damaged(&name, "its places are missing".into()))?;
+        let places = part(PART_PLACES)?
+            .ok_or_else(|| self.damaged(&name, "its series locations are missing".into()))?;
         let places = read_places(&places).map_err(|e| self.damaged(&name, e.to_string()))?;
         let index = SealedIndex::open(bytes).map_err(|e| self.damaged(&name, e.to_string()))?;
         let found = Arc::new(DayIndex { index, places });

@@ -167,9 +167,10 @@ pub(crate) fn describe_state(key: &[u8]) -> (String, RecordName) {
         k if k == StateKind::Metadata as u8 => {
             (format!("metadata {rest:02x?} of shard {shard}"), RecordName::Other)
         }
-        k if k == StateKind::Tombstone as u8 => {
-            (format!("deletion {rest:02x?} of shard {shard} (what it deleted comes back)"), RecordName::Other)
-        }
+        k if k == StateKind::Tombstone as u8 => (
+            format!("deletion {rest:02x?} of shard {shard} (the deleted samples reappear)"),
+            RecordName::Other,
+        ),
         k if k == StateKind::Exemplar as u8 => {
             (format!("exemplar {rest:02x?} of shard {shard}"), RecordName::Other)
         }

@@ -232,7 +232,7 @@ pub(crate) fn load(
         let tenant = number32(key).filter(|t| (*t as usize) < head.tenants.len());
         let family = key.get(9..).and_then(|f| std::str::from_utf8(f).ok());
         let (Some(tenant), Some(family)) = (tenant, family) else {
-            return Err(StorageError::corrupt(place(what), "its key does not decode"));
+            return Err(StorageError::corrupt(place(what), "failed to decode its key"));
         };
         let body = open(what, value)?;
         let mut reader = Reader::new(&body);
@@ -263,7 +263,7 @@ pub(crate) fn load(
     scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Exemplar), |key, value| {
         let what = "exemplar";
         let tenant = number32(key).filter(|t| (*t as usize) < head.tenants.len());
-        let tenant = tenant.ok_or_else(|| StorageError::corrupt(place(what), "its key does not decode"))?;
+        let tenant = tenant.ok_or_else(|| StorageError::corrupt(place(what), "failed to decode its key"))?;
         let numbered = read_exemplar(&open(what, value)?).map_err(bad(what))?;
         if key.len() == OLD_EXEMPLAR_KEY {
             // The next flush writes it to its new place.
@@ -328,7 +328,7 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
             if !head.targets.load_slot(slot.target, id) {
                 return Err(StorageError::corrupt(
                     format!("{what} of shard {shard}"),
-                    format!("a slot of source {id} names target {}, which is not there", slot.target),
+                    format!("a slot of source {id} refers to target {}, which does not exist", slot.target),
                 ));
             }
         }

@@ -163,7 +163,7 @@ impl Shard {
         })?;
         if let Some(error) = damaged {
             // A group with a damaged page is left as it is: what stands where must stay told.
-            tracing::error!(shard = %self.id, %error, "damaged page, its neighbours are not merged");
+            tracing::error!(shard = %self.id, %error, "corrupt page; skipping compaction of its neighbors");
             return Ok(());
         }
         let late: Vec<TimeRange> = pages
@@ -250,7 +250,7 @@ impl Shard {
                 // Its series stay findable where they have other pages; readers of this one are told.
                 Err(e) => {
                     let error = self.damaged(&key.name(), e.to_string());
-                    tracing::error!(shard = %self.id, %error, "damaged page while an index is sealed");
+                    tracing::error!(shard = %self.id, %error, "corrupt page while sealing an index");
                 }
             }
             Ok(())

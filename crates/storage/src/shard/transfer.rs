@@ -62,7 +62,7 @@ impl Shard {
     /// Replaces everything by what `incoming` holds, as `replica`. Reads and writes wait meanwhile. Durable when it
     /// returns. After a failure the shard is unusable until the same is done again, which the next start does.
     pub(crate) fn install(&self, replica: ReplicaId, incoming: &Incoming) -> Result<(), StorageError> {
-        self.load_anew(replica, None, "state from another node was not taken over", || {
+        self.load_anew(replica, None, "failed to install state from another node", || {
             replace(&*self.kv, self.id, replica, incoming)
         })
     }
@@ -71,7 +71,7 @@ impl Shard {
     /// in which there was something.
     pub(crate) fn clear(&self, replica: ReplicaId, reason: String) -> Result<HashSet<i64>, StorageError> {
         let mut days = HashSet::new();
-        self.load_anew(replica, Some(reason), "the state was not deleted", || {
+        self.load_anew(replica, Some(reason), "failed to delete the state", || {
             days = clear(&*self.kv, self.id)?;
             self.kv.flush()
         })?;
@@ -82,7 +82,7 @@ impl Shard {
     /// applied from [`Shard::durable`] on. Reads and writes wait meanwhile. After a failure the shard stays unusable.
     pub fn reload(&self, replica: ReplicaId) -> Result<(), StorageError> {
         // What is loaded counts as durable, so what a flush that failed has left in the database's memory is written first.
-        self.load_anew(replica, None, "the stored state was not loaded again", || self.kv.flush())
+        self.load_anew(replica, None, "failed to reload the stored state", || self.kv.flush())
     }
 
     fn load_anew(

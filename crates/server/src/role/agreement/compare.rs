@@ -132,8 +132,8 @@ pub(super) fn compare(me: &Member, members: &[Member], is_complete: bool) -> Ver
         }),
         default: (own.default_tenant != default_tenant).then(|| {
             format!(
-                "the cluster's default tenant is {default_tenant:?} but that of node {} is {:?}: set isobar.tenancy.default alike \
-                 on all nodes",
+                "the cluster's default tenant is {default_tenant:?} but that of node {} is {:?}: set the same \
+                 isobar.tenancy.default on all nodes",
                 me.name, own.default_tenant
             )
         }),

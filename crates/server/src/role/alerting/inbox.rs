@@ -98,7 +98,11 @@ impl Inbox {
         });
         let mut done = self.done.subscribe();
         let (number, left_out) = self.add(alerts.into_iter().map(Alert::bounded).collect());
-        alerting.count_dropped(DropReason::QueueFull, &left_out, "too many alerts wait for the lease holder");
+        alerting.count_dropped(
+            DropReason::QueueFull,
+            &left_out,
+            "too many alerts are waiting for the lease holder",
+        );
         // Late ones stay here; the sender lives as long as `self`.
         let _ = tokio::time::timeout(HANDED, done.wait_for(|done| *done > number)).await;
     }
@@ -185,7 +189,7 @@ impl Inbox {
                     },
                     Err(failure) => {
                         if !std::mem::replace(&mut complained, true) {
-                            tracing::warn!(%failure, "alerts of rules wait for the node that does the alerting");
+                            tracing::warn!(%failure, "alerts from rules are waiting for the alerting lease holder");
                         }
                         // The batch itself may be the cause: too large for a slow link, for example.
                         count = part.len().div_ceil(2);

@@ -63,7 +63,7 @@ impl alert::Memory for Replicated {
                             .collect();
                     }
                     Err(error) => {
-                        tracing::error!(%error, "what alerting remembers cannot be read; it is tried again");
+                        tracing::error!(%error, "failed to read alerting state; will retry");
                         tokio::time::sleep(PAUSE).await;
                     }
                 }
@@ -99,7 +99,7 @@ impl alert::Memory for Replicated {
     fn give_back(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Err(error) = self.duties.withdraw(NAME).await {
-                tracing::warn!(%error, "alerting was not handed over; another node takes it once this one is gone");
+                tracing::warn!(%error, "failed to hand over the alerting lease; another node acquires it once this node is gone");
             }
         })
     }

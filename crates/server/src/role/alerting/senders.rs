@@ -103,7 +103,7 @@ fn headers(request: &Request) -> Result<Vec<(HeaderName, HeaderValue)>, String> 
     ];
     for (name, value) in &request.headers {
         let mut value = HeaderValue::from_str(value.expose())
-            .map_err(|_| "the credentials have characters that no header may have".to_owned())?;
+            .map_err(|_| "the credentials contain characters that are invalid in a header".to_owned())?;
         value.set_sensitive(true);
         headers.push((HeaderName::from_static(name), value));
     }

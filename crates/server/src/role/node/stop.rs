@@ -25,7 +25,7 @@ const PROCESS: Duration = Duration::from_secs(29);
 async fn step<T>(name: &str, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
     let ended = timeout_at(deadline, work).await.ok();
     if ended.is_none() {
-        tracing::warn!(step = name, "a step of the shutdown did not end in time and is given up");
+        tracing::warn!(step = name, "a shutdown step timed out and was abandoned");
     }
     ended
 }
@@ -36,7 +36,7 @@ fn start_watchdog() {
         #[allow(clippy::disallowed_methods, reason = "it waits for time, outside the runtime")]
         std::thread::sleep(PROCESS);
         tracing::error!(
-            "the shutdown did not end within {PROCESS:?}; exiting, and the next start replays the WAL"
+            "the shutdown did not finish within {PROCESS:?}; exiting, and the next start replays the WAL"
         );
         std::process::exit(1);
     });

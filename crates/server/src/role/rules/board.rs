@@ -64,7 +64,7 @@ impl Board {
     /// Tells the others that this node evaluates none any more.
     pub(super) async fn leave(&self) {
         if let Err(error) = self.duties.withdraw(RULES).await {
-            tracing::info!(%error, "other nodes take the rules over once they miss this one");
+            tracing::info!(%error, "failed to hand over rule groups; other nodes take them over once this node is unreachable");
         }
     }
 }

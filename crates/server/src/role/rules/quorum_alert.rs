@@ -134,7 +134,7 @@ impl Watcher {
             if debounce.lost == 0 {
                 (next_hold, next_resend) = (FALL_BACK, 0);
                 if let Some(notice) = firing.take() {
-                    tracing::info!("the quorum is back: {NAME} is resolved");
+                    tracing::info!("quorum restored: {NAME} is resolved");
                     self.send(Notice { ends_at: now, evaluated_at: now, ..notice }).await;
                 }
                 continue;
@@ -146,7 +146,7 @@ impl Watcher {
                 && let Err(error) = self.alerting.show_replica().await
                 && debounce.lost >= next_hold
             {
-                tracing::error!(%error, "the alerts in this node's replica cannot be read");
+                tracing::error!(%error, "failed to read the alerts in this node's replica");
             }
             if debounce.lost >= next_hold {
                 next_hold = debounce.lost + RESEND;

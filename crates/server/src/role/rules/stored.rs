@@ -59,7 +59,7 @@ impl Stored {
                 // It was stored by a node with other features.
                 Err(errors) => {
                     let error = errors.join("; ");
-                    tracing::error!(tenant = tenant.as_str(), %namespace, group = %name, %error, "a stored rule group cannot be used");
+                    tracing::error!(tenant = tenant.as_str(), %namespace, group = %name, %error, "failed to load a stored rule group");
                     None
                 }
             }
@@ -73,7 +73,7 @@ impl Stored {
         for (tenant, namespace, spec) in self.specs("")? {
             match Group::all_of(&namespace, &RuleFile { groups: vec![spec] }, defaults, &self.options) {
                 Ok(found) => groups.extend(found.into_iter().map(|group| group.of(tenant.clone()))),
-                Err(error) => tracing::error!(%error, "a stored rule group cannot be used"),
+                Err(error) => tracing::error!(%error, "failed to load a stored rule group"),
             }
         }
         Ok(groups)
@@ -104,7 +104,7 @@ impl Stored {
             tokio::time::sleep(pause).await;
         }
         Err(Failure::unavailable(
-            "rule groups are being changed by others; try again",
+            "rule groups are being changed concurrently; try again",
             Duration::from_secs(1),
         ))
     }
