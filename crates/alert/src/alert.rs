@@ -1,4 +1,4 @@
-//! An alert as it comes in, and what two messages about the same one make.
+//! An incoming alert, and the merging of two updates of the same alert.
 
 use model::{Labels, LabelsBuilder};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Labels, matchers, fingerprints and hashes as text, in records and messages.
+//! Text encoding of labels, matchers, fingerprints and hashes, for records and messages.
 
 use aws_lc_rs::digest::{SHA256, digest};
 

@@ -1,4 +1,4 @@
-//! What templates and webhooks see of a notification: upstream's types with their methods.
+//! The notification data for templates and webhooks: upstream's types with their methods.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Brings one notification to its service: builds it, sends it, and tries again while there is time.
+//! Delivers one notification to its service: builds it, sends it and retries until the deadline.
 
 use std::sync::Arc;
 use std::time::Duration;

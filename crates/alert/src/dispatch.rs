@@ -1,7 +1,8 @@
-//! A dispatcher: holds the state while [`Memory`] gives it the right to, wakes when a group is due, and has notifications delivered.
+//! The dispatcher: owns the state while it holds the lease from [`Memory`], wakes when a group is due, and starts
+//! deliveries.
 //!
-//! Work on the state grows with alerts and silences. It runs on a blocking thread and is waited for asynchronously: the threads of
-//! the runtime also take writes and answer health checks.
+//! Work on the state grows with the number of alerts and silences. It runs on a blocking thread and is awaited, because the
+//! runtime's threads also serve writes and health checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

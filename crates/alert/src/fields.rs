@@ -1,5 +1,5 @@
-//! Typed reading of one mapping: each method takes a key; what no method took is an unknown field. Findings are collected, each
-//! with its line and column.
+//! Typed reader of one YAML mapping: each method consumes a key, and any remaining key is an unknown field. Errors are
+//! collected with line and column.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

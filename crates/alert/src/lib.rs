@@ -1,10 +1,10 @@
-//! Alerts: who is told what, and when.
+//! The built-in Alertmanager: routing, grouping, muting and notifications.
 //!
-//! The way of an alert: `alert` → `state` (groups by `route`, muted by `silence`, `interval` and inhibition; the log says who knows
-//! what) → `notify` (what a service gets, by `templates` over `data`) → `deliver` (sends, tries again) under `dispatch`, behind `manager`. `config`
-//! reads alertmanager.yml.
+//! Path of an alert: `alert` → `state` (grouped by `route`; muted by `silence`, `interval` and inhibition; deduplicated by
+//! the notification log) → `notify` (builds requests from `templates` and `data`) → `deliver` (sends and retries), driven by
+//! `dispatch` behind `manager`. `config` reads alertmanager.yml.
 //!
-//! State, routing and messages are functions of their arguments, time among them. Not here: PromQL, series, HTTP clients (see
+//! State, routing and messages are functions of their arguments, including time. Not here: PromQL, series, HTTP clients (see
 //! [`Transport`]) and servers.
 
 mod address;

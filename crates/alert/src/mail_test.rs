@@ -1,4 +1,4 @@
-//! Mails to a server that says what it is told to.
+//! Tests of mail delivery against a scripted SMTP server.
 
 use std::path::Path;
 

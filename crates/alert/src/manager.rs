@@ -1,7 +1,7 @@
-//! The alerting of a node: takes alerts and silences, and answers what people ask.
+//! A node's alerting: accepts alerts and silences, and serves API requests.
 //!
-//! The alerts of the cluster are dispatched where [`Memory`] gives the right to: on the other nodes that waits. Built-in alerts have
-//! a dispatcher of their own on every node, with the same configuration and without storage.
+//! The cluster's alerts are dispatched on the node that holds the lease from [`Memory`]; on the other nodes that dispatcher
+//! is on standby. Built-in alerts have their own dispatcher on every node, with the same configuration and no storage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What alerting remembers beyond a restart, and the right to do the alerting: of the nodes of a cluster one has it at a time.
+//! Persistent alerting state, and the alerting lease, which one node of a cluster holds at a time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

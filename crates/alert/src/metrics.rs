@@ -1,4 +1,4 @@
-//! Figures about alerts and notifications, by upstream's names.
+//! Alert and notification metrics, with upstream's names.
 
 use std::sync::Arc;
 

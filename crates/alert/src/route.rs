@@ -1,4 +1,4 @@
-//! The tree of routes: which receivers an alert goes to, and with which others it is told of.
+//! The routing tree: selects an alert's receivers and its group.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The hours in which a silence mutes, again and again.
+//! Recurring schedules of silences.
 
 use golang::yaml::Kind;
 use serde::{Deserialize, Serialize};

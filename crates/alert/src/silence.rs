@@ -1,4 +1,4 @@
-//! Silences: who made them, what they match, from when until when.
+//! Silences: their author, matchers, start and end.
 
 use std::collections::BTreeMap;
 

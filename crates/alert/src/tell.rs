@@ -1,4 +1,4 @@
-//! One notification from the decision to its outcome: the receiver, who stands in for it when it cannot be reached, the journal.
+//! One notification from decision to outcome: the receiver, its fallback if it is unreachable, and the journal entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Texts of notifications: upstream's functions, the files that the configuration names, and our own texts where it names none.
+//! Notification templates: upstream's functions, the configured template files, and Isobar's defaults.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Paths of features that are not there yet. Reads answer an empty, well-formed 200, so that clients and pages that
-//! ask for everything keep working.
+//! Endpoints of unimplemented features. Reads return an empty, well-formed 200, so that clients that call every endpoint
+//! keep working.
 
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};

@@ -1,9 +1,9 @@
-//! Who asks, and from where: written down by the guard (`web`) for each request that it lets in, and looked at again where
-//! a path stores, changes, or shows the whole node.
+//! The identity and origin of a request. The guard (`web`) records them on admission, and endpoints that write, change or
+//! show the whole node check them.
 //!
-//! Two things are refused here. A browser that a page of another site has ask for a change: it would send its user's
-//! password or certificate along. And a user who is tied to tenants, where a path is about more than one tenant. Tools
-//! send neither `Sec-Fetch-Site` nor `Origin` and notice nothing.
+//! Two kinds of request are rejected here: a change requested by a browser on behalf of another site, which would carry the
+//! user's password or certificate, and a request of a tenant-bound user to an endpoint that spans tenants. Tools send
+//! neither `Sec-Fetch-Site` nor `Origin` and are not affected.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

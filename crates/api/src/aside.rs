@@ -1,4 +1,5 @@
-//! Large answers are encoded and compressed on the threads that queries compute on: those of the runtime take writes too.
+//! Offloads the encoding and compression of large responses to the query threads, because the runtime's threads also serve
+//! writes.
 
 use axum::body::{Body, BodyDataStream};
 use axum::response::Response;

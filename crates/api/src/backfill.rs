@@ -1,4 +1,4 @@
-//! Recording rules for the past: evaluated at the slots that they would have had, and stored where nothing is yet.
+//! Backfills recording rules: evaluates them at their past evaluation times and stores results where no samples exist yet.
 
 use axum::extract::State;
 use axum::response::Response;

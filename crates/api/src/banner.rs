@@ -1,5 +1,4 @@
-//! What a page shows at its top while it holds: a configuration that was not loaded, a shutdown (upstream:
-//! `util/notifications`).
+//! Banners of the web UI, such as a failed configuration reload or a shutdown (upstream: `util/notifications`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! A rate: so many at once, then one an interval. For requests, and for lines of the log.
+//! A token bucket, for rate limits on requests and log lines.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The table of paths: each is added with its methods, parameters and what it answers, in one call that also routes it.
-//! From the table come the router, `/api/v1/openapi.yaml` and `docs/api.md`, so that none of them can forget a path.
+//! The route table. One call registers an endpoint with its methods, parameters and responses, and routes it. The router,
+//! `/api/v1/openapi.yaml` and `docs/reference/api.md` are generated from the table, so none of them can omit an endpoint.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! `query_explain`: what would be done for a query, without doing it. Takes the parameters of `query_range`, or without
+//! `query_explain`: returns the plan of a query without running it. Takes the parameters of `query_range`, or without
 //! `start` and `end` those of `query`.
 
 use axum::extract::State;

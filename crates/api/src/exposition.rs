@@ -1,7 +1,7 @@
-//! Our own metrics as text: OpenMetrics as the registry writes it, or turned into Prometheus's text format 0.0.4.
+//! Isobar's own metrics as text: OpenMetrics as the registry writes it, or converted to Prometheus's text format 0.0.4.
 //!
-//! The turn: counters' families get their samples' name (`x` → `x_total`), types that 0.0.4 lacks become `gauge` or
-//! `untyped`, units, exemplars and the end mark go.
+//! The conversion gives counter families the name of their samples (`x` → `x_total`), maps types that 0.0.4 lacks to `gauge`
+//! or `untyped`, and drops units, exemplars and the end marker.
 
 use std::fmt::Write as _;
 

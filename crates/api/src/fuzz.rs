@@ -1,4 +1,4 @@
-//! Entry points for the fuzz targets (`fuzz/targets`): readers and writers of this crate that nobody else needs.
+//! Entry points for the fuzz targets (`fuzz/targets`) into decoders and encoders that are otherwise private to this crate.
 
 use crate::encode::push_string;
 use crate::form::decode_form;

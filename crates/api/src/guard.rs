@@ -1,4 +1,4 @@
-//! The layer that lets requests in: their rate, users with passwords, and who asks.
+//! The admission layer: rate limit, password authentication and the identity of the client.
 
 use std::sync::Arc;
 

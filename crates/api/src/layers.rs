@@ -1,5 +1,5 @@
-//! What happens to every request: counting and timing, panics caught, CORS, gzip, security headers, and the refusal
-//! of a node that does not serve (yet).
+//! Middleware for every request: metrics, panic recovery, CORS, gzip, security headers, and rejection while the node is not
+//! serving.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

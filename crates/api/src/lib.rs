@@ -1,14 +1,14 @@
-//! The HTTP interface: Prometheus's API, the remote-write receiver, the operating paths, and the pages.
+//! The HTTP interface: Prometheus's API, the remote write receiver, the management endpoints and the web UI.
 //!
-//! Reading order: [`ApiState`] (what the paths work on), [`router()`] (which path is which, by the table of
-//! `endpoints`), then one file for each family of paths: `query`, `read`, `region`, `federate`, `search`, `write`, `otlp`, `rejections`, `targets`, `rules`, `rule_files`, `alertmanager`,
-//! `status`, `cluster`, `features`, `notifications`, `admin`, `operate`, `absent` (paths of features that are not there yet),
-//! `ui`. Around them: `params` (what clients send, and for which tenant), `error` (what they get when it fails),
-//! `encode` (JSON of results), `body` (streaming, gzip, reading with limits), `aside` (on which threads), `layers` (what happens to every
-//! request), [`web`] (who may ask), [`listen`] (connections), `linger` (bodies that were refused).
+//! Reading order: [`ApiState`] (the state of the handlers), [`router()`] (routing, from the table in `endpoints`), then one
+//! module per family of endpoints: `query`, `read`, `region`, `federate`, `search`, `write`, `otlp`, `rejections`,
+//! `targets`, `rules`, `rule_files`, `alertmanager`, `status`, `cluster`, `features`, `notifications`, `admin`,
+//! `management`, `unimplemented`, `ui`. Around them: `params` (parameters and tenant), `error` (error responses), `encode`
+//! (JSON results), `body` (streaming, gzip, limits), `offload` (compute threads), `layers` (middleware), [`web`] (access
+//! control), [`listen`] (connections), `linger` (bodies of rejected requests).
 //!
-//! Not here: what a query means (`query`, `engine`), where samples go (`model::seam::SampleSink`), storage, Raft,
-//! scraping. This is the only crate that names axum.
+//! Not here: query semantics (`query`, `engine`), sample storage (`model::seam::SampleSink`), Raft, scraping. This is the
+//! only crate that depends on axum.
 
 mod absent;
 mod access;

@@ -1,7 +1,9 @@
-//! What becomes of the body of an HTTP/1 request that is answered before it is read: a refusal by headers, by size, or at the start.
+//! Drains the body of an HTTP/1 request that gets its response before the body is read: one rejected by headers, by size or
+//! during startup.
 //!
-//! Left to the library, the connection is closed unannounced. A sender then loses its next request, or, by the reset that unread
-//! bytes cause, the answer, and sends again for ever what it was told not to. So the rest is read and dropped (RFC 9112, 9.6).
+//! By default the library closes the connection without notice. The sender then loses its next request or, through the reset
+//! that unread bytes cause, the response, and endlessly retries a request that was rejected for good. The rest of the body
+//! is therefore read and discarded (RFC 9112, 9.6).
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

@@ -1,8 +1,8 @@
-//! Connections: accepting them up to a limit, TLS, HTTP/1 and HTTP/2, closing them in order at shutdown.
+//! The listener: accepts connections up to a limit, serves TLS, HTTP/1 and HTTP/2, and closes them gracefully at shutdown.
 //!
-//! A client that is slow to send the head of a request is closed after a time; one that is slow with a body gets 408 (503 for a write)
-//! from the reader of the body; one that does not take its answer is closed; idle connections end with the head's timeout,
-//! and before that when others want to connect and there are as many as may be (`open`).
+//! A client that is slow to send request headers is disconnected after a timeout. One that is slow to send a body gets 408
+//! (503 for a write) from the body's reader. One that does not read its response is disconnected. Idle connections end at
+//! the header timeout, or earlier if the limit is reached and other clients want to connect (`connections`).
 
 use std::convert::Infallible;
 use std::io;

@@ -1,4 +1,4 @@
-//! What a page shows at its top while it holds: a list, and a stream of its changes (server-sent events).
+//! The banners of the web UI: a list, and a stream of its changes (server-sent events).
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
-//! Connections that are open, and which of them to close: when there are too many the one without a request for longest,
-//! and at any time one whose client does not take its answer.
+//! Tracks open connections and selects those to close: at the limit the longest-idle one, and at any time one whose client
+//! does not read its response.
 //!
-//! A client that opens connections and leaves them idle thus never keeps others out; those with requests under way stay as
-//! long as they make progress. What counts is how long a piece of an answer that is there waits to be taken: an answer of
-//! which nothing is there yet may last for ever.
+//! Idle connections therefore never lock other clients out, and connections with requests in flight stay while they make
+//! progress. Only the time for which available response data waits to be read counts; a response that has produced no data
+//! yet may take any time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Paths for operators and probes: health, readiness, reload, quit, our own metrics, version.
+//! Management endpoints for operators and probes: health, readiness, reload, quit, metrics and version.
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};

@@ -1,4 +1,4 @@
-//! What parameters ask of the query frontend: options of a query, and selectors.
+//! Converts request parameters to query options and selectors for the frontend.
 
 use std::time::Duration;
 

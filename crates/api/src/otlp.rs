@@ -1,7 +1,7 @@
-//! The OTLP receiver: `/api/v1/otlp/v1/metrics` and its alias. The answer follows OTLP/HTTP: 200 with the counts of
-//! what was rejected, else a status in the coding of the request; 503 + Retry-After alone means: send it again.
+//! The OTLP receiver: `/api/v1/otlp/v1/metrics` and its alias. Responses follow OTLP/HTTP: 200 with the counts of rejected
+//! data, or a status in the encoding of the request. Only 503 with Retry-After means that the client should retry.
 //!
-//! Not here: what a request means (`formats::otlp`), decompression (`formats::gzip`), routing of samples.
+//! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing of samples.
 
 use std::sync::Arc;
 

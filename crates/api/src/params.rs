@@ -1,5 +1,5 @@
-//! What clients send, decoded by `form`: times, durations, limits, whose data, in upstream's forms and with
-//! upstream's error texts (`web/api/v1/api.go`).
+//! Request parameters, decoded by `form`: times, durations, limits and the tenant, with upstream's formats and error texts
+//! (`web/api/v1/api.go`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Queries and label calls: `query`, `query_range`, `series`, `labels`, label values, `metadata`, `format_query`,
-//! `parse_query`, and the table of queries under way.
+//! Query and label endpoints: `query`, `query_range`, `series`, `labels`, label values, `metadata`, `format_query`,
+//! `parse_query`, and the table of active queries.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,9 @@
-//! URLs as people paste them: `…/query?query=up{job="x"}<1` without percent signs, which Go's server takes and the HTTP
-//! library here refuses before any of our code is asked.
+//! Accepts URLs without percent-encoding, such as `…/query?query=up{job="x"}<1`. Go's server accepts them, but the HTTP
+//! library rejects them before any handler runs.
 //!
-//! [`RawUrls`] stands between a connection and the library. Of HTTP/1 it reads what comes in and escapes those bytes in the
-//! first line of each request ([`requests`]). In HTTP/2 the URL lies in compressed headers: there the library resets the
-//! request's stream, and what goes out is changed to "ask by HTTP/1.1" ([`resets`]), which curl does by itself.
+//! [`RawUrls`] sits between a connection and the library. For HTTP/1 it escapes those bytes in each incoming request line
+//! ([`requests`]). In HTTP/2 the URL is in compressed headers, so the library resets the stream; the outgoing reset is
+//! rewritten to "retry over HTTP/1.1" ([`resets`]), which curl does automatically.
 
 mod requests;
 mod resets;

@@ -1,4 +1,5 @@
-//! Regions: what a frontend over several asks this one, how they do, and how an answer says that it lacks some.
+//! Multi-region endpoints: requests from a frontend to this region, the status of regions, and the marking of partial
+//! responses.
 
 mod handshake;
 pub(crate) mod lists;

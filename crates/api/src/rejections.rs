@@ -1,5 +1,5 @@
-//! Rejected writes, where the operator can see them: senders drop what is answered with 4xx, and many ignore OTLP's partial
-//! success. Each is counted, logged at a limited rate, and kept in a bounded list in memory.
+//! Makes rejected writes visible to operators, because senders drop requests that get a 4xx and many ignore OTLP's partial
+//! success. Each rejection is counted, logged at a limited rate and kept in a bounded in-memory list.
 //!
 //! Not here: showing the lists of all nodes ([`list`]).
 

@@ -1,4 +1,4 @@
-//! Which path is which. None of the paths that clients of Prometheus, Alertmanager or Mimir call answers 404.
+//! The router. No path that clients of Prometheus, Alertmanager or Mimir call returns 404.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Rules, the alerts that they make, and who was told of them: `rules`, `alerts`, `notification_log`.
+//! Endpoints for rules, their alerts and the notifications sent: `rules`, `alerts`, `notification_log`.
 //!
-//! Rules belong to the tenant whose series they read and write; to other tenants there are none.
+//! Rules belong to the tenant whose series they read and write, and are invisible to other tenants.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Searching names and values, for completion in pages (`search/…`; upstream: `web/api/v1/search.go`): one JSON object
-//! a line, first batches of results, then how it ended.
+//! Searches names and values for autocompletion (`search/…`; upstream: `web/api/v1/search.go`). The response has one JSON
+//! object per line: batches of results, then a final status.
 //!
 //! Scores are computed in [`score`].
 

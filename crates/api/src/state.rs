@@ -1,4 +1,4 @@
-//! What the paths work on: seams, callbacks and settings, put together by `server`.
+//! The state of the handlers: seams, callbacks and settings, assembled by `server`.
 
 mod rules;
 mod writes;

@@ -1,4 +1,4 @@
-//! What the node is and how it does: `status/…`.
+//! The status endpoints of a node: `status/…`.
 
 use std::borrow::Cow;
 

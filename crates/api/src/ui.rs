@@ -1,5 +1,5 @@
-//! The pages: one document and its files, embedded, without a build step. The document shows what the last part of its
-//! address names. Everything in it is relative to its own path, so that it works under any prefix.
+//! The web UI: one document and its assets, embedded, without a build step. The last segment of the URL selects the view.
+//! All links are relative, so it works under any path prefix.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, LazyLock};

@@ -1,9 +1,9 @@
-//! Who may connect and ask: TLS, client certificates, users with passwords, headers of answers, and the rate of
-//! requests, as exporter-toolkit's web configuration file states them.
+//! Access control as configured by exporter-toolkit's web configuration file: TLS, client certificates, basic
+//! authentication, response headers and the request rate limit.
 //!
-//! [`WebSettings`] are plain values (reading the file is `server`'s matter); [`Web`] is what they become, and may be
-//! replaced while serving. Here: the layer for every request. Below: [`users`] (passwords), [`tls`] (handshakes),
-//! [`replace`](fn@replace) (which settings may take the place of others).
+//! [`WebSettings`] are plain values, read from the file elsewhere. [`Web`] is built from them and may be replaced at run
+//! time. This module has the layer for every request. Submodules: [`users`] (passwords), [`tls`] (handshakes),
+//! [`replace`](fn@replace) (which reloads are allowed).
 
 mod replace;
 mod tls;

@@ -1,6 +1,7 @@
-//! The remote-write receiver: `/api/v1/write` and its aliases, for versions 1.0 and 2.0. A body becomes a batch for the
-//! sample sink; the answer says what became of it: 204 all stored, 400 do not send again, 413, 415, 503 + Retry-After
-//! send again. To a 2.0 request it also says in headers how much of each kind is stored.
+//! The remote write receiver: `/api/v1/write` and its aliases, for versions 1.0 and 2.0.
+//!
+//! A body becomes a batch for the sample sink. The response is 204 (all stored), 400 (do not retry), 413, 415, or 503 with
+//! Retry-After (retry). For 2.0, headers also report how much of each kind was stored.
 //!
 //! Not here: protobuf and snappy (`formats`), limits on series and samples, routing (`model::seam::SampleSink`).
 

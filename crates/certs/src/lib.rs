@@ -1,11 +1,11 @@
-//! Certificates as Go's programs take them: what Prometheus, its exporters and their users have made and configured for
-//! years, and the TLS library here refuses by rules of its own.
+//! Certificate verification compatible with Go. It accepts certificates that Prometheus, its exporters and their users have
+//! used for years, but that the TLS library rejects by its own rules.
 //!
-//! The library is asked first. Where it refuses, [`Roots`] looks again by the rules of Go's `crypto/x509`: a certificate that
-//! stands in the file of authorities itself is good (one that signs itself, or a pinned one), and so is one of version 1 that
-//! an authority signed. What is verified is the same: dates, signatures, who may sign, what for, and the server's name.
+//! The library verifies first. If it rejects a certificate, [`Roots`] checks again by the rules of Go's `crypto/x509`: a
+//! certificate that is itself in the CA file (self-signed or pinned) is valid, and so is a version 1 certificate signed by a
+//! CA. The same properties are verified: dates, signatures, signing authority, usage and the server's name.
 //!
-//! Not here: reading files, versions of TLS, cipher suites.
+//! Not here: reading files, TLS versions, cipher suites.
 
 mod chain;
 mod own;

@@ -1,4 +1,4 @@
-//! The certificate that a program shows, with its key.
+//! The certificate that this side presents, with its key.
 
 use std::sync::Arc;
 

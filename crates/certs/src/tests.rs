@@ -1,4 +1,4 @@
-//! Whole handshakes in memory, between what programs of Go are given and what they accept.
+//! Tests of complete in-memory handshakes with the certificates that Go programs accept.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What the TLS library asks about the other side's certificate.
+//! The TLS library's verifiers for the other side's certificate.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! `isobar backfill rules`: has a server record what recording rules would have recorded between two times, as promtool's
-//! `tsdb create-blocks-from rules` does. What is there already stays. Exit codes: 0 done, 1 failed, 2 wrong usage.
+//! `isobar backfill rules`: makes a server evaluate recording rules over a past time range, like promtool's
+//! `tsdb create-blocks-from rules`. Existing samples are kept. Exit codes: 0 success, 1 failure, 2 usage error.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,8 +1,8 @@
-//! `isobar cluster status|targets|settings|move|drain|rebalance|…`: asks a node about its cluster over its HTTP API;
-//! `isobar cluster recover` works on the data folder of a stopped node. Exit codes: 0 done, 1 failed, 2 wrong usage.
+//! `isobar cluster status|targets|settings|move|drain|rebalance|…`: manages a cluster through a node's HTTP API.
+//! `isobar cluster recover` works on the data directory of a stopped node. Exit codes: 0 success, 1 failure, 2 usage error.
 //!
-//! Here: the command line and the requests. Not here: how the answers are drawn (`cluster/draw.rs`,
-//! `cluster/targets.rs`), and waiting for copies (`cluster/moves.rs`).
+//! This module has the command line and the requests. `cluster/render.rs` and `cluster/targets.rs` format responses, and
+//! `cluster/moves.rs` waits for replica moves.
 
 mod draw;
 pub mod federation;

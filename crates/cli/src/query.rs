@@ -1,7 +1,7 @@
-//! `isobar query instant|range|series|labels`: asks a server over its HTTP API. Arguments, output and exit codes are
+//! `isobar query instant|range|series|labels`: queries a server through its HTTP API. Arguments, output and exit codes are
 //! promtool's (`cmd/promtool/query.go`).
 //!
-//! Here: the command line and the requests. Not here: how answers are printed (`query/print.rs`).
+//! This module has the command line and the requests; `query/print.rs` prints the results.
 
 mod print;
 

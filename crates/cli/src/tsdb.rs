@@ -1,5 +1,5 @@
-//! `isobar tsdb salvage DIR`: makes a stopped node's data folder usable again after damage. Exit codes: 0 done, or
-//! nothing was damaged, 1 failed, 2 wrong usage.
+//! `isobar tsdb salvage DIR`: makes a stopped node's corrupt data directory usable again. Exit codes: 0 success or no
+//! corruption, 1 failure, 2 usage error.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! `isobar.alerting`: who is told when a receiver cannot be reached, and who may be told twice.
+//! `isobar.alerting`: fallbacks for unreachable receivers, and receivers that may be notified twice.
 
 use alert::Extras;
 

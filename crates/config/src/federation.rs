@@ -1,4 +1,4 @@
-//! `isobar.federation`: the regions that the queries of this node are about.
+//! `isobar.federation`: the regions that this node queries.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
-//! The configuration file: upstream's `prometheus.yml`, unchanged, and one block of ours, `isobar:`.
+//! The configuration file: upstream's `prometheus.yml`, unchanged, plus the `isobar:` block.
 //!
-//! [`load_file`] reads text into a tree with places (`golang::yaml`), reads the tree by typed sections (`section`), fills
-//! in defaults and inheritance, and gives plain values for the crates plus the effective configuration as YAML with
-//! secrets masked. Unknown keys are errors; keys that are known but have no effect yet are listed.
+//! [`load_file`] parses the text into a tree with positions (`golang::yaml`), reads it by typed sections (`section`), and
+//! applies defaults and inheritance. It returns plain values for the crates, and the effective configuration as YAML with
+//! secrets masked. Unknown keys are errors; known keys that have no effect are listed.
 //!
-//! Not here: flags (`flags`), and applying a configuration.
+//! Not here: flags, and applying a configuration.
 
 mod alerting;
 pub mod alertmanager;

@@ -1,5 +1,5 @@
-//! The effective configuration as a tree, and its YAML. Secrets never get in: whoever reads one puts `<secret>`.
-//! Those of URLs can be in any text, and are masked when it is written.
+//! The effective configuration as a tree and as YAML. Secrets never enter it: readers insert `<secret>` instead. Secrets in
+//! URLs can occur in any text and are masked on output.
 
 use http_client::{MASK, is_secret_label, is_secret_parameter, redact_replacement, redact_urls};
 use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};

@@ -1,5 +1,5 @@
-//! Sections about what leaves the server: `alerting`, `remote_read`, `tracing`. The last two are only checked and kept for the
-//! effective configuration: they are not active yet. What receivers of samples need is in `remote_write`.
+//! The sections `alerting`, `remote_read` and `tracing`. The last two are inactive: they are only validated and kept for the
+//! effective configuration. Remote write is in `remote_write`.
 
 use http_client::Secret;
 use model::relabel::NameScheme;

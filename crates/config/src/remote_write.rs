@@ -1,4 +1,4 @@
-//! The section `remote_write`: where samples are sent on to.
+//! The `remote_write` section: the endpoints that samples are forwarded to.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

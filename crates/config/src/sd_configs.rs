@@ -1,5 +1,4 @@
-//! `static_configs` and `*_sd_configs`: those of the configuration itself, of files and of HTTP servers here, the others by
-//! what they ask.
+//! `static_configs` and `*_sd_configs`. Static, file and HTTP discovery are here; the submodules group the other mechanisms.
 
 mod catalogs;
 mod clouds;

@@ -1,9 +1,9 @@
-//! Typed reading of one mapping: each method takes a key, checks its value, and puts the effective value into the
-//! output. What no method took is an unknown key.
+//! Typed reader of one mapping: each method consumes a key, validates its value and records the effective value. Any
+//! remaining key is unknown.
 //!
-//! A null is not absence: as with upstream's parser it means the empty text, 0, false or an empty list, and only a missing key
-//! means the default. Where 0 or nothing means the default there too, so does a null. Problems are collected, so that a check
-//! shows all.
+//! A null is not absence. As in upstream's parser it means the empty string, 0, false or an empty list, and only a missing
+//! key means the default. Where upstream treats 0 or empty as the default, so does a null. Errors are collected, so that a
+//! check reports all of them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

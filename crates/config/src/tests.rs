@@ -1,4 +1,4 @@
-//! Text in; the effective YAML, the jobs, or the problems with their places out.
+//! Tests from configuration text to the effective YAML, the jobs, or errors with their positions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The web configuration file (`--web.config.file`) in exporter-toolkit's format, and the files that it names.
 //!
-//! Source: exporter-toolkit's `web/tls_config.go` and `docs/web-configuration.md`. What the values become is `api::web`'s
-//! matter. The texts of certificates and keys are read here, so that two loads can be compared.
+//! Source: exporter-toolkit's `web/tls_config.go` and `docs/web-configuration.md`. `api::web` applies the values.
+//! Certificates and keys are read here, so that two loads can be compared.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Amazon's services: how requests to them are signed (`sign`), with which keys (`credentials`), and what each knows.
+//! AWS discovery: request signing, credentials, and the individual services.
 
 pub mod ec2;
 pub mod lightsail;

@@ -1,4 +1,4 @@
-//! Which sources tell every node the same, and cost something to ask: one node asks these for all.
+//! Identifies sources that return the same targets to every node and are costly to query. One node queries these for all.
 
 use crate::address::is_loopback_address;
 use crate::config::Discovery;

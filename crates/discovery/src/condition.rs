@@ -1,4 +1,4 @@
-//! Whether a source can be read, for those who could read it instead.
+//! The health of a source, for nodes that could query it instead.
 
 use std::sync::Arc;
 use std::time::Duration;

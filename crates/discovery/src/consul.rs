@@ -1,5 +1,6 @@
-//! Services of a Consul catalogue (`consul_sd_configs`). Source: upstream `discovery/consul/consul.go`; the names of its
-//! labels, and what each service is asked for. A service that cannot be asked keeps its targets.
+//! Services of a Consul catalog (`consul_sd_configs`). A service whose request fails keeps its targets.
+//!
+//! Source: upstream `discovery/consul/consul.go`, for the label names and the requests per service.
 
 use std::collections::BTreeMap;
 

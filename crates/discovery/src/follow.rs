@@ -1,4 +1,4 @@
-//! Groups for others than scrape jobs: where alertmanagers are, for example.
+//! Target groups for consumers other than scrape jobs, such as Alertmanager discovery.
 
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -1,4 +1,4 @@
-//! The labels of what a kind finds: `__meta_<kind>_…`, and one group for each target.
+//! Builds the `__meta_<kind>_…` labels of discovered targets, with one group per target.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Companies that rent machines, whose APIs all work alike: a token in the configuration, JSON, lists in pages.
+//! Discovery at hosting providers, whose APIs are alike: a configured token, JSON and paginated lists.
 
 pub mod digitalocean;
 pub mod hetzner;

@@ -1,4 +1,4 @@
-//! Figures of discovery; names are upstream's.
+//! Discovery metrics, with upstream's names.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

@@ -1,6 +1,5 @@
-//! Services that are asked for all their targets after each interval. Each kind has a file with its configuration and a
-//! pure function from what the service says to targets; this one asks again and again, and keeps what was known when a
-//! service fails.
+//! The refresh loop for services that are polled for all their targets. It keeps the last targets when a request fails. Each
+//! mechanism has a file with its configuration and a pure function from response to targets.
 //!
 //! Source: upstream `discovery/refresh/refresh.go`.
 

@@ -1,4 +1,4 @@
-//! Programs that know which services there are: each is a server of the user's own.
+//! Discovery from self-hosted service registries.
 
 pub mod eureka;
 pub mod kuma;

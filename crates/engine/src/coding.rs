@@ -1,8 +1,8 @@
-//! The bytes of fragments and partials: integers, floats, runs of floats, labels, histograms.
+//! Encoding primitives of fragments and partials: integers, floats, runs of floats, labels and histograms.
 //!
-//! Integers are varints of 7 bits, low first; signed ones are folded so that small ones stay short. A list begins with
-//! its length, which is checked against the bytes that are left (or the memory that it needs against the budget)
-//! before anything is allocated. Not here: what the values mean (`fragment.rs`, `partial.rs`).
+//! Integers are 7-bit varints, low bits first; signed ones use zigzag. A list begins with its length, which is checked
+//! against the remaining bytes (or its memory against the budget) before anything is allocated. `fragment.rs` and
+//! `partial.rs` define the meaning of the values.
 
 use std::sync::Arc;
 

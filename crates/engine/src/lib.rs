@@ -1,12 +1,11 @@
-//! Evaluates a checked PromQL tree over a [`SeriesSource`], in columns: each series is read once for the whole
-//! step grid and every function fills one column of floats (and histograms) for all steps.
+//! The PromQL engine: evaluates a checked tree over a [`SeriesSource`], in columns. Each series is read once for the whole
+//! step grid, and every function fills one column of floats (and histograms) for all steps.
 //!
-//! The answer does not depend on the order in which a source gives its series, nor on how they are spread over sources:
-//! [`distribute`] evaluates parts of an expression where the series are, and the rest over what they give, to the same
-//! bits.
+//! The result depends neither on the order in which a source returns its series nor on how they are spread over sources:
+//! [`distribute`] evaluates parts of an expression where the series are and the rest over their results, with bit-identical
+//! output.
 //!
-//! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entrances are [`evaluate`] and
-//! [`distribute`].
+//! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entry points are [`evaluate`] and [`distribute`].
 
 mod annotations;
 mod coding;

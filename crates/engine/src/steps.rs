@@ -1,4 +1,4 @@
-//! How many samples each step of a query sees: a figure that costs something, and is counted where somebody asks for it.
+//! Counts the samples that each step of a query sees. This has a cost, so it is done only on request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

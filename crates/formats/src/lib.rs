@@ -1,5 +1,5 @@
-//! Bytes of other people's formats, to and from the model: remote write, remote read, OTLP, text exposition, OpenMetrics,
-//! the protobuf exposition, snappy blocks and gzip, and the headers by which their versions are chosen.
+//! External formats, decoded to and encoded from the model: remote write, remote read, OTLP, the text, OpenMetrics and
+//! protobuf expositions, snappy blocks, gzip, and content negotiation.
 //!
 //! Everything here is a function of its arguments: no sockets, no tenants' limits, no routing. Whatever is
 //! allocated is bounded by the size of the input and by [`RequestLimits`]; no input makes it panic.

@@ -1,6 +1,6 @@
-//! The headers by which both sides agree on a format: `Accept` of a scrape, `Content-Type` of its answer, `Accept`
-//! of whoever scrapes us, `Content-Type` of a remote write. Words and weights are upstream's
-//! (`config/config.go`, `scrape/scrape.go`, `model/textparse/interface.go`).
+//! Content negotiation: `Accept` of an outgoing scrape, `Content-Type` of its response, `Accept` of an incoming scrape, and
+//! `Content-Type` of a remote write. Media types and weights are upstream's (`config/config.go`, `scrape/scrape.go`,
+//! `model/textparse/interface.go`).
 
 use model::text::beginning;
 

@@ -1,9 +1,9 @@
-//! Remote read: the request, and its two kinds of answer (`prompb/remote.proto` and `storage/remote/codec.go` of
-//! Prometheus): all samples in one snappy block, or a stream of frames with chunks in Prometheus's own chunk encodings
-//! ([`mod@chunks`]).
+//! Remote read: the request and its two kinds of response (`prompb/remote.proto` and `storage/remote/codec.go` of
+//! Prometheus). A response is either all samples in one snappy block, or a stream of frames with chunks in Prometheus's
+//! encodings ([`mod@chunks`]).
 //!
-//! An answer is put together from series that are encoded one by one, so that nobody holds the samples and their
-//! encoding at once. Not here: finding the series, limits on their number, HTTP.
+//! Series are encoded one by one, so the samples and their encoding are never in memory together. Not here: selecting the
+//! series, limits on their number, HTTP.
 
 mod bits;
 mod chunks;

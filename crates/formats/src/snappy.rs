@@ -1,4 +1,4 @@
-//! Snappy's block format, as remote write and remote read use it. The frame format is refused.
+//! Snappy's block format, as used by remote write and remote read. The frame format is rejected.
 
 use crate::DecodeError;
 

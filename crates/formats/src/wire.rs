@@ -1,5 +1,5 @@
-//! A protobuf reader over one buffer: pulls tags and values by offset, builds nothing, and treats every length as
-//! hostile. Groups are refused; unknown fields are skipped.
+//! A protobuf reader over one buffer: pulls tags and values by offset, builds nothing, and trusts no length. Groups are
+//! rejected; unknown fields are skipped.
 
 use std::ops::Range;
 

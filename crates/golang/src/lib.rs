@@ -1,7 +1,7 @@
-//! What users of Prometheus and Alertmanager write for programs in Go, read as Go reads it: templates (`text/template`
-//! and `html/template`), the verbs of `fmt`, time layouts, YAML with the place of every value.
+//! Go-compatible handling of what users write for Prometheus and Alertmanager: templates (`text/template` and
+//! `html/template`), `fmt` verbs, time layouts, and YAML with the position of every value.
 //!
-//! Whatever a template does, it ends: steps, output, depth and the size of values are bounded ([`Limits`]).
+//! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).
 //!
 //! Not here: which functions and values a template gets (`ruler`, `alert`), files, clocks, network.
 

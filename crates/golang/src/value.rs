@@ -1,5 +1,5 @@
-//! The values that templates work on, with what Go's reflection would tell of them: names of types, methods, what a missing
-//! key gives.
+//! Template values, with the properties that Go's reflection would report: type names, methods, and the result of a missing
+//! key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Requests to the APIs of services that know targets: JSON answers, bounded in time and bytes.
+//! Requests to service discovery APIs: JSON responses, limited in time and size.
 //!
-//! Credentials of the configuration go to the configured host only. Those that a kind makes itself are headers of its requests;
-//! it follows no redirects, so that they go nowhere else either.
+//! Configured credentials go only to the configured host. Credentials that a mechanism obtains itself are request headers;
+//! it follows no redirects, so they go nowhere else either.
 
 use std::io::Read as _;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The client for others that send something out: notifications, for example.
+//! The HTTP client for other outgoing requests, such as notifications.
 
 use std::fmt;
 use std::sync::Arc;

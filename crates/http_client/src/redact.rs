@@ -1,4 +1,4 @@
-//! URLs as they may be shown, and texts of other servers without the secrets that they repeat.
+//! Redacts secrets from URLs and from the responses of servers that echo them.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Addresses of names: all, to be tried in turn, or any one of them.
+//! Name resolution: all addresses of a name, to be tried in turn, or any one of them.
 
 use std::future::Future;
 use std::hash::{BuildHasher as _, RandomState};

@@ -1,4 +1,4 @@
-//! A small HTTP server for tests: answers with a closure, keeps what it was asked, speaks TLS when told to.
+//! A small HTTP server for tests: responds through a closure, records requests and optionally uses TLS.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "test code")]
 

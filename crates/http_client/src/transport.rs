@@ -1,4 +1,4 @@
-//! Requests over kept connections, with TLS files that may change.
+//! Requests over pooled connections, with TLS files that may change.
 
 use std::error::Error as _;
 use std::io;

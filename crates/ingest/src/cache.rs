@@ -1,9 +1,8 @@
-//! Which series a fingerprint means: its placement key, its shard, and the ref that the shard's leader gave it.
+//! The series cache: maps a fingerprint to its placement key, its shard, and the ref assigned by the shard's leader.
 //!
-//! Senders repeat their order, so each entry remembers which entry came after it the last time: mostly a look-up is
-//! one comparison, without a probe of the table. The cache has a fixed budget; when it is full, entries that were not
-//! asked for since the hand passed them make room (second chance). New entries start without a chance, so a flood of
-//! series that come once does not push out those that come again.
+//! Senders repeat their order, so each entry remembers its last successor; most lookups are one comparison and no table
+//! probe. The cache has a fixed budget and evicts by second chance. New entries start without a chance, so a flood of
+//! one-off series does not evict recurring ones.
 
 use std::collections::HashMap;
 

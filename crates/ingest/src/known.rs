@@ -1,5 +1,5 @@
-//! What the series of a scrape came to, so that the next scrape of its target, which mostly has the same list of them, is planned without
-//! looking at any.
+//! Caches the resolved series of a scrape, so that the target's next scrape, which usually has the same series list, is
+//! planned without lookups.
 
 use std::sync::Arc;
 

@@ -1,13 +1,13 @@
-//! The way in: takes batches of samples, finds out which series they mean, sends each shard its part, and answers
-//! once every part is committed.
+//! Ingestion: resolves the series of a batch of samples, sends each shard its part, and responds once every part is
+//! committed.
 //!
-//! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) → [`cache`](mod@cache) (hash
-//! to shard and ref) → [`validate`](mod@validate) (only for what is not in the cache) → [`plan`](mod@plan) (one part
-//! a shard) → [`send`](mod@send) (until each part is committed) → [`report`](mod@report). A scrape that found the series of the
-//! one before is [`known`](mod@known) as a whole.
+//! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) → [`cache`](mod@cache) (hash to shard
+//! and ref) → [`validate`](mod@validate) (only on a cache miss) → [`plan`](mod@plan) (one part per shard) →
+//! [`send`](mod@send) (until each part is committed) → [`report`](mod@report). A scrape with the same series as the previous
+//! one reuses its plan ([`known`](mod@known)).
 //!
-//! Not here: wire formats, HTTP, storage, consensus. What could differ between replicas ("now", the retention floor)
-//! is fixed in the parts; samples out of those bounds, late ones and duplicates are judged by the shard's leader.
+//! Not here: wire formats, HTTP, storage, consensus. Values that could differ between replicas ("now", the retention floor)
+//! are fixed in the parts. The shard's leader decides on out-of-bounds, out-of-order and duplicate samples.
 
 mod cache;
 mod fingerprint;

@@ -1,4 +1,4 @@
-//! What of a batch goes to one shard.
+//! The part of a batch that goes to one shard.
 
 use std::sync::Arc;
 

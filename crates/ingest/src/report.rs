@@ -1,4 +1,4 @@
-//! What became of a batch, gathered from the router's own rejections and the shards' reports.
+//! The outcome of a batch, merged from the router's own rejections and the shards' reports.
 
 use std::collections::BTreeMap;
 

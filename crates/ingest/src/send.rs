@@ -1,13 +1,13 @@
-//! Parts to committed parts: all shards at once, the parts of each in order, until they are committed or patience ends.
+//! Sends parts until they are committed or the timeout expires: all shards concurrently, the parts of each in order.
 //!
-//! | a shard says | then |
+//! | shard's response | action |
 //! |---|---|
-//! | done | refs are learnt |
-//! | unknown refs | the part goes again at once, with labels |
-//! | wrong owner | by the newer map, as soon as it is there |
-//! | out of order, to a backfill | the part goes again at once, exempt from the time window |
-//! | not the leader, a new epoch, or unavailable for no longer than a second | the part goes again after a pause |
-//! | anything else | the write fails; sending it again is harmless |
+//! | done | refs are cached |
+//! | unknown refs | resend immediately, with labels |
+//! | wrong owner | route by the newer map as soon as it arrives |
+//! | out of order, for a backfill | resend immediately, exempt from the time window |
+//! | not the leader, a new epoch, or unavailable for at most a second | resend after a backoff |
+//! | anything else | the write fails; retrying it is harmless |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Which shards a scrape target has touched: they must be told when a scrape is complete, so that their leaders can
-//! mark what is missing as stale. A target not seen before (or not since a start) may have touched any shard.
+//! Tracks the shards that a scrape target has written to. They are notified of each complete scrape, so that their leaders
+//! can mark missing series stale. A target not seen since startup may have written to any shard.
 
 use std::collections::HashMap;
 use std::sync::Arc;

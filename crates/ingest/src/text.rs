@@ -1,4 +1,4 @@
-//! Series of a batch in words, as messages show them.
+//! Formats the series of a batch for messages.
 
 use model::seam::WriteBatch;
 use model::{Labels, LabelsBuilder};

@@ -1,4 +1,4 @@
-//! Which label values a store has: enough to tell that a selector finds nothing there.
+//! A digest of a store's label values, sufficient to prove that a selector matches nothing there.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The values that every other crate speaks in: labels, samples, histograms, matchers, ids, failure
-//! codes, and the seams (traits with two real implementations) at which the crates meet.
+//! The values shared by all crates: labels, samples, histograms, matchers, ids, failure codes, and the seams (traits with
+//! two real implementations) at which the crates meet.
 //!
 //! Nothing here does I/O, reads a clock, or knows an async runtime or a wire format.
 

@@ -1,6 +1,6 @@
-//! The seams: traits with two real implementations, at which crates meet that never name each other.
+//! The seams: traits with two real implementations, which connect crates that do not depend on each other.
 //!
-//! | seam | asked by | answered by |
+//! | seam | used by | implemented by |
 //! |---|---|---|
 //! | [`SeriesSource`] | `engine` (selectors), `query` (label calls) | `storage` snapshots, merges of them in `query`, [`fake::MemorySource`] |
 //! | [`SampleSink`] | `scrape`, `api` (remote write) | `ingest`, [`fake::RecordingSink`] |

@@ -1,5 +1,5 @@
-//! Many short texts in one buffer. Label calls answer with tens of thousands, which as `String`s are allocated one by one, and freed
-//! on another thread.
+//! Many short strings in one buffer. Label calls return tens of thousands, which as `String`s would be allocated one by one
+//! and freed on another thread.
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! What is wrong with a text: where, and in upstream's words.
+//! Parse errors, with their positions and upstream's messages.
 //!
 //! Not here: errors of evaluation (`engine`).
 

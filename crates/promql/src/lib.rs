@@ -1,8 +1,8 @@
-//! PromQL: text ⇄ checked syntax tree, canonical printer, prettifier.
+//! PromQL: the parser, the checked syntax tree, the canonical printer and the prettifier.
 //!
-//! A text goes through `lex.rs` (tokens), `parse.rs` and its folder (tree with spans), `check.rs` (types), and
-//! back through `print.rs` (canonical text, the form of plan fragments) or `pretty.rs` (several lines).
-//! `series.rs` reads the series descriptions of test scripts. Messages are worded as upstream words them.
+//! A text goes through `lex.rs` (tokens), `parse.rs` and its submodules (a tree with spans) and `check.rs` (types), and back
+//! through `print.rs` (canonical text, as used in plan fragments) or `pretty.rs` (several lines). `series.rs` parses the
+//! series descriptions of test scripts. Error messages match upstream's.
 //!
 //! Not here: how anything is evaluated (`engine`) or distributed.
 

@@ -1,7 +1,7 @@
-//! The table of queries under way: who asks what since when, and how to stop it.
+//! The table of active queries: client, text, start time and a handle for cancellation.
 //!
-//! The table is mirrored in a file of fixed slots, so that after a crash the next start can say which queries were
-//! running (upstream: `promql/query_logger.go`). The file is never fsynced: it outlives the process, not the machine.
+//! The table is mirrored in a file of fixed slots, so that the next start after a crash can log which queries were running
+//! (upstream: `promql/query_logger.go`). The file is never fsynced: it survives a crash of the process, not of the machine.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};

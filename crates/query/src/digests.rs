@@ -1,7 +1,7 @@
-//! What a frontend has learned of the labels in a region, by which it leaves out a region that cannot have the series.
+//! Label digests of regions, which let a frontend skip a region that cannot have the selected series.
 //!
-//! A digest has every series that was acknowledged before it was asked for, and is used for no longer than its greatest age from
-//! then. It is kept fresh for a tenant while that tenant asks questions.
+//! A digest covers every series acknowledged before it was requested, and is used only up to its maximum age from that time.
+//! It is refreshed for a tenant while that tenant sends queries.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

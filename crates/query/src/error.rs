@@ -1,4 +1,4 @@
-//! Why a query has no answer: one variant for each thing a caller does differently.
+//! Query errors, with one variant for each way in which a caller reacts.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What would be done for a query, without doing it: its closed form, its parts, and who would answer them.
+//! Explains a query without running it: its closed form, its fragments and the nodes that would evaluate them.
 
 use engine::EvalContext;
 use engine::distribute::{PartKind, Plan, plan};

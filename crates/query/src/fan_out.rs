@@ -1,9 +1,9 @@
-//! A query over several nodes: its parts go to those that have the series, what they give is joined here, and the rest
-//! is evaluated over it. A node's own shards are one place among the others.
+//! Distributed queries: sends fragments to the nodes that hold the series, merges their results, and evaluates the rest
+//! locally. The local shards are treated like any other node's.
 //!
-//! A place that cannot answer (no leader, another shard map) is placed anew and asked again inside the deadline; what
-//! is missing then is an error that names the shards, never a smaller answer. Not here: what is pushed
-//! (`engine::distribute`), how bytes travel (`ShardReader::fragment`), queries over this node alone (`frontend.rs`).
+//! If a node cannot respond (no leader, a different shard map), its shards are reassigned and retried within the deadline.
+//! Shards that are still missing cause an error that names them, never a partial result. Not here: what is pushed down
+//! (`engine::distribute`), the transport (`ShardReader::fragment`), and single-node queries (`frontend.rs`).
 
 mod rounds;
 

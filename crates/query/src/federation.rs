@@ -1,8 +1,8 @@
-//! Several regions as one place to ask: each is what a node with one shard is to a cluster.
+//! Queries over several regions: each region is treated like a node with one shard.
 //!
-//! Series of different regions differ in the label [`REGION_LABEL`], which is added when they are read. So what is pushed down by
-//! the table of `engine::distribute` is as exact over regions as it is over nodes. Regions that give their series the same
-//! label, or none, are copies of each other: their series travel raw, and are merged by sample.
+//! Series of different regions differ in the label [`REGION_LABEL`], which is added on read. Pushdown by the table of
+//! `engine::distribute` is therefore as exact over regions as over nodes. Regions that give their series the same label, or
+//! none, are replicas of each other: their series are transferred raw and merged by sample.
 
 pub(crate) mod config;
 mod external;

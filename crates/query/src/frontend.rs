@@ -1,4 +1,4 @@
-//! The entrance: one method for each kind of question. Parse, admit, snapshot, evaluate.
+//! The entry point, with one method per kind of request: parse, admit, snapshot, evaluate.
 
 mod lookups;
 

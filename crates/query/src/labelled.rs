@@ -1,4 +1,4 @@
-//! Series with a label that is not stored: that of their region, for who asks several.
+//! Adds the region label, which is not stored, to series for queries over several regions.
 
 use std::ops::Deref;
 

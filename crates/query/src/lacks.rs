@@ -1,4 +1,4 @@
-//! What an answer lacks because a place was not available, for those who take a partial answer and want to know.
+//! Records the unavailable regions of a partial response, for callers that accept one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

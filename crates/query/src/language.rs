@@ -1,4 +1,4 @@
-//! What of the language a query may use here, by upstream's names: for `/api/v1/features`.
+//! The enabled PromQL features, with upstream's names, for `/api/v1/features`.
 
 use promql::ast::{AggregateOp, BinaryOp};
 

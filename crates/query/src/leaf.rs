@@ -1,8 +1,8 @@
-//! The border between async code and computing: [`Pool::run`] is the one place where a query's evaluation leaves the
-//! runtime's threads.
+//! The boundary between async code and computation: [`Pool::run`] is the only place where evaluation leaves the runtime's
+//! threads.
 //!
-//! A place on the pool is taken before the work starts and given back when the work really ends, also when its
-//! caller has left earlier; so deadlines free callers at once and never let more work run than there are places.
+//! A permit is taken before the work starts and released when the work really ends, even if its caller has left. Deadlines
+//! therefore free callers immediately, and running work never exceeds the number of permits.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,13 +1,14 @@
-//! The query frontend: from a query's text and parameters to an answer, under limits.
+//! The query frontend: turns a query's text and parameters into a result, under limits.
 //!
-//! Path of a query: [`Frontend`] parses the text (`promql`), registers it in the table of [`active`] queries, waits
-//! for a place on the compute pool ([`leaf`]), takes snapshots of all candidate shards at once ([`snapshot`]),
-//! evaluates (`engine`) over their [`union`], and gives the value with annotations and [`QueryStats`]. When other nodes
-//! answer for some of the shards, [`fan_out`] has them evaluate parts of the query; [`runner`] is their side of it. [`federation`] has whole regions answer in the same way, by [`region`]. The
-//! query [`log`] gets a line for each. [`together`] answers several queries at once. Remote read and federation take the same path without an expression ([`raw`]).
+//! Path of a query: [`Frontend`] parses the text (`promql`), registers it in the table of [`active`] queries, waits for a
+//! permit of the compute pool ([`leaf`]), takes snapshots of all candidate shards concurrently ([`snapshot`]), evaluates
+//! (`engine`) over their [`union`], and returns the value with annotations and [`QueryStats`]. If some shards are on other
+//! nodes, [`fan_out`] sends them fragments of the query, which their [`runner`] evaluates. [`federation`] does the same with
+//! whole regions, served by [`region`]. Each query gets a line in the query [`log`]. [`together`] evaluates a batch of
+//! queries. Remote read and federation take the same path without an expression ([`raw`]).
 //!
-//! Not here: HTTP and JSON (`api`), what a shard is made of (`storage`, `replication`: behind
-//! [`model::seam::ShardReader`]), evaluation itself (`engine`).
+//! Not here: HTTP and JSON (`api`), the internals of a shard (`storage` and `replication`, behind
+//! [`model::seam::ShardReader`]), and evaluation itself (`engine`).
 
 mod active;
 mod candidates;

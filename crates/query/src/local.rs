@@ -1,6 +1,7 @@
-//! Selectors of what acts on this cluster alone: deletions, rules and their backfill.
+//! Selectors of operations on the local cluster only: deletions, rules and rule backfill.
 //!
-//! Stored series have no [`REGION_LABEL`], so storage would take `__region__!="eu"` for true in eu. Such matchers are decided here.
+//! Stored series have no [`REGION_LABEL`], so storage would consider `__region__!="eu"` true in eu. Such matchers are
+//! resolved here.
 
 use model::{MatchOp, Matcher};
 use promql::ast::{Expr, ExprKind};

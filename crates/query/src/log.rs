@@ -1,7 +1,7 @@
-//! The query log: one JSON line for each evaluated query, in upstream's fields (`promql/engine.go`, `exec`).
+//! The query log: one JSON line per evaluated query, with upstream's fields (`promql/engine.go`, `exec`).
 //!
-//! A thread of its own writes; queries hand lines over and never wait for the disk. What does not fit into the queue
-//! is counted and left out.
+//! A dedicated thread writes the lines, so queries never wait for the disk. Lines that do not fit into the queue are counted
+//! and dropped.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};

@@ -1,5 +1,5 @@
-//! Questions about labels and metadata: over the series of one place, joined over several, and their text between
-//! nodes (JSON after one byte that tells them from fragments).
+//! Label and metadata lookups: over one node's series, merged over several nodes, and their encoding between nodes (JSON
+//! after one byte that distinguishes them from fragments).
 
 use model::digest::{Digest, Values};
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, SeriesSource, Terms};

@@ -1,5 +1,5 @@
-//! Raw samples for those who do not evaluate: remote read and federation. The caller's function gets one series after
-//! the other on a thread of the pool and says how many bytes it keeps; they count against the query's memory.
+//! Raw samples for remote read and federation. The caller's function receives one series at a time on a pool thread and
+//! returns how many bytes it retains, which count against the query's memory limit.
 
 use model::seam::{SelectRequest, SeriesData, SeriesSource as _};
 use model::{MatchOp, Matcher, TimeRange};

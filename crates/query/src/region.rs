@@ -1,7 +1,6 @@
-//! The answering side of a frontend over several regions: its fragments and lookups, over all shards of this cluster.
+//! The region's side of a multi-region query: evaluates fragments and lookups over all shards of this cluster.
 //!
-//! A region is to such a frontend what a node is to a cluster: what the nodes give is joined here, and what comes out is as
-//! large as that of one node.
+//! The results of the nodes are merged here, so a region's response is as large as that of one node.
 
 use std::sync::Arc;
 

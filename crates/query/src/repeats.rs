@@ -1,4 +1,5 @@
-//! What several expressions at one moment select alike is read once: rules of a group often ask for the same series.
+//! Caches selections shared by expressions at the same evaluation time, because rules of a group often select the same
+//! series.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;

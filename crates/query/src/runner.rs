@@ -1,7 +1,6 @@
-//! The answering side of queries that other nodes ask: fragments and lookups over the shards of this node.
+//! Evaluates fragments and lookups from peers over this node's shards.
 //!
-//! Their places on the pool are their own: were they those of queries, nodes whose queries wait for each other's
-//! fragments could fill each other up for good.
+//! They have their own permits. If they shared those of queries, nodes that wait for each other's fragments could deadlock.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Which queries are tried where they arrive: handing one to a thread for computing and back takes longer than a few series do.
-//! Only what neither waits nor computes for long may keep a thread of the runtime; a try ends when it would.
+//! Decides which queries are tried inline, because the round trip to a compute thread takes longer than evaluating a few
+//! series. Only work that neither waits nor computes for long may occupy a runtime thread; an attempt is abandoned before it
+//! would.
 
 use engine::EvalContext;
 use promql::ast::{AggregateOp, Expr, ExprKind, Extended};

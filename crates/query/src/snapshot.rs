@@ -1,5 +1,4 @@
-//! Snapshots of all candidate shards, taken at once; a shard that is not available is asked again inside the
-//! deadline.
+//! Takes snapshots of all candidate shards concurrently, and retries an unavailable shard within the deadline.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a query cost: the figures behind the parameter `stats`.
+//! The cost of a query, as returned for the parameter `stats`.
 
 /// Times of the parts of one query, seconds, named as upstream names them.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -1,7 +1,7 @@
-//! The threads that queries compute on: they give way to writes, and a query gets more of them while cores are free.
+//! Compute threads for queries: they yield to writes, and a query gets more of them while cores are free.
 //!
-//! Helpers are started for the work and end with it: no query waits in a queue behind the parts of another, and under load, when
-//! each core has a query, each query has one thread.
+//! Helper threads are started for one piece of work and end with it. No query queues behind the parts of another, and when
+//! every core has a query, each query has one thread.
 
 use std::cell::Cell;
 use std::num::NonZero;

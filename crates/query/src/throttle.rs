@@ -1,7 +1,7 @@
 //! Keeps long queries below the [CPU limit](CpuLimit) of the process.
 //!
-//! A process that has used its quota is stopped for the rest of the period, writes and all, whatever the priorities of its threads.
-//! So queries wait before it comes to that: by a token bucket from which all CPU time of the process is taken.
+//! A process that has used its quota is stopped for the rest of the period, including its writes and regardless of thread
+//! priorities. Queries therefore wait earlier, on a token bucket that is charged with all CPU time of the process.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};

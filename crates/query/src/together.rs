@@ -1,7 +1,7 @@
-//! Several expressions at one moment, as the rules of a group ask them: admitted, read and evaluated at once.
+//! Evaluates a batch of expressions at one timestamp, as the rules of a group need: one admission, read and evaluation.
 //!
-//! What a query costs beside its evaluation (that each shard's leader still leads, a thread, an entry in the list of queries) is there
-//! once for all of them.
+//! The overhead of a query (confirming each shard's leader, a thread, an entry among the active queries) is paid once per
+//! batch.
 
 use std::sync::Arc;
 use std::time::Duration;

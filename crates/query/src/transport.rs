@@ -1,4 +1,5 @@
-//! How a frontend reaches a region, and by which label it knows its series. `server` has the HTTP client.
+//! The transport from a frontend to a region, and the label of the region's series. The HTTP client is provided by the
+//! caller.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Queries over three nodes in one process: each has its shards, its frontend and its leaf; what passes between them is
+//! Tests of queries over three nodes in one process. Each has its own shards, frontend and pool, and they exchange only
 //! bytes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Writes a receiver's cursor to the disk as it advances.
+//! Persists an endpoint's cursor as it advances.
 
 use std::path::PathBuf;
 use std::sync::Arc;

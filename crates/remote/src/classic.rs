@@ -1,4 +1,4 @@
-//! Native histograms with custom buckets as the classic series that they were made of, for receivers that know no others.
+//! Converts native histograms with custom buckets back to classic series, for endpoints that support only those.
 //!
 //! Source: upstream `model/histogram/convert.go`.
 

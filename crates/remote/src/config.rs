@@ -1,4 +1,4 @@
-//! What is sent where: plain values, already checked and with all defaults filled in.
+//! The remote write configuration: plain values, validated and with defaults applied.
 
 use std::fmt;
 use std::sync::Arc;

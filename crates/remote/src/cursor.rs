@@ -1,4 +1,4 @@
-//! How far a receiver has got everything: a small file for each, replaced as a whole.
+//! The position up to which an endpoint has received everything: one small file per endpoint, replaced as a whole.
 
 use std::collections::BTreeSet;
 use std::fs::File;

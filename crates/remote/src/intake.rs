@@ -1,4 +1,4 @@
-//! The way into the queue: batches that wait are written together.
+//! The entry to the queue: waiting batches are written together.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

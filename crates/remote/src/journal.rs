@@ -1,4 +1,5 @@
-//! Writes the queue: batches to records, one write and one `fdatasync` for all that wait, segments that begin and go.
+//! Writes the queue: encodes batches as records, with one write and one `fdatasync` for all that wait, and creates and
+//! deletes segments.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,5 +1,5 @@
-//! What each target had when it was scraped last, as the queue tells after a restart: else nobody would know what has vanished
-//! meanwhile.
+//! Recovers each target's last scraped series from the queue after a restart, so that series that vanished meanwhile are
+//! detected.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,10 +1,10 @@
-//! Sends samples on to other stores by remote write: those that a node scrapes, receives and records itself, so that among
-//! several nodes each sample is sent by one.
+//! Remote write: forwards the samples that a node scrapes, receives or records itself, so that in a cluster each sample is
+//! sent by one node.
 //!
-//! The way of a sample: [`Tap`] (beside the own store, or instead of one) → `intake` → `put` over `table` (a batch as a
-//! `record`) → `journal` (on the disk, in `segment`s) → for each receiver `lookahead` over a `reader` → `order` (what has
-//! to wait for other nodes) → `queue` (its rules, its requests) → `sender` (until it is answered) → `checkpoint` of the `cursor`. What
-//! was accepted is sent at least once; samples of a series keep their order, also across nodes.
+//! Path of a sample: [`Tap`] (in addition to local storage, or instead of it) → `intake` → `append` over `table` (a batch
+//! becomes a `record`) → `journal` (on disk, in `segment`s) → per endpoint, `lookahead` over a `reader` → `order` (waits for
+//! other nodes) → `queue` (relabelling, requests) → `sender` (retries) → `checkpoint` of the `cursor`. Accepted samples are
+//! sent at least once, and the samples of a series keep their order, also across nodes.
 //!
 //! Not here: HTTP clients and their credentials (see [`Transport`]), YAML.
 

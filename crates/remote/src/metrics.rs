@@ -1,4 +1,4 @@
-//! The figures of sending, under upstream's names: people's alerts use them.
+//! Remote write metrics, with upstream's names because existing alerts use them.
 
 use std::sync::atomic::AtomicU64;
 

@@ -1,10 +1,10 @@
 //! Keeps the samples of a series in order when they are in the queues of several nodes.
 //!
-//! Every node shows the others a window of the records that the receiver has not confirmed. A record is sent once no other window has
-//! an older sample of one of its series, and every other window reaches up to the time at which the record was received. So queues
-//! with a backlog advance together, and queues without one never wait for a series that they do not share.
+//! Every node publishes a window of the records that the endpoint has not confirmed. A record is sent once no other window
+//! has an older sample of one of its series, and every other window reaches the time at which the record was received.
+//! Queues with a backlog thus advance together, and queues without one never wait for a series that they do not share.
 //!
-//! A node that is down is waited for only while there is a backlog, and only for a limited time after the receiver is back.
+//! A node that is down is waited for only while there is a backlog, and only for a limited time after the endpoint is back.
 
 mod message;
 mod outstanding;

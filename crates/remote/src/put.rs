@@ -1,4 +1,4 @@
-//! A batch as a record: what was taken of it, and staleness markers for what a target has no more.
+//! Encodes a batch as a record: its accepted samples, and staleness markers for series that a target no longer has.
 
 use formats::remote_write::encode;
 use model::seam::{RejectReason, WriteBatch, WriteReport};

@@ -1,7 +1,7 @@
-//! What one receiver gets: applies its rules to the records that `flow` releases, and puts samples into requests.
+//! The queue of one endpoint: applies its rules to the records that `flow` releases, and batches samples into requests.
 //!
-//! A series always goes by the same shard, which has one request under way at a time: so its samples arrive in order. What
-//! waits in memory is bounded; while the receiver is away, everything else stays on the disk.
+//! A series always uses the same shard, which has one request in flight at a time, so its samples arrive in order. Memory
+//! use is bounded; while the endpoint is unreachable, the backlog stays on disk.
 
 mod flow;
 

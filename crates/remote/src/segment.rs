@@ -1,9 +1,9 @@
-//! The files of the queue: segments with numbers that only grow, each readable by itself.
+//! Segment files of the queue, with increasing numbers; each can be read on its own.
 //!
-//! A segment begins with [`MAGIC`] and the time when it was begun (i64, ms). Then records follow: length of the payload (u32),
-//! CRC-32C of all that comes after it (u32), how many samples came before it since the queue began (u64), how many it has
-//! (u32), payload. All numbers are little-endian. A segment ends where no whole record follows: what was not yet on the disk
-//! at a power cut has not been promised to anybody.
+//! A segment begins with [`MAGIC`] and its creation time (i64, ms). Each record that follows has the payload length (u32),
+//! the CRC-32C of everything after the checksum (u32), the number of samples before it since the queue began (u64), its own
+//! number of samples (u32), and the payload. All numbers are little-endian. A segment ends at the first incomplete record:
+//! data that was not on disk at a power cut was never acknowledged.
 
 use std::fs::File;
 use std::io;

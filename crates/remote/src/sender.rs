@@ -1,7 +1,7 @@
-//! Sends requests, one after the other, each until it is answered for good.
+//! Sends requests one at a time, and retries each until it gets a final response.
 //!
-//! Without an answer, with a 5xx, and where it is configured with a 429, a request is sent again after a pause; every other
-//! refusal is final: the samples are counted and told of in the log.
+//! A request is retried with a backoff after no response, a 5xx or, if configured, a 429. Every other rejection is final:
+//! the samples are counted and logged.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The series that the queue's records name by number, and which of them each scrape target had last.
+//! The series that the queue's records refer to by number, and the series that each scrape target had last.
 //!
-//! Who sends samples on needs staleness markers as much as who stores them. A store makes them where the samples end up; here
-//! they are made where a scrape comes by, since only there it is known to be whole.
+//! Remote write needs staleness markers just as storage does. Storage derives them where samples are stored; here they are
+//! derived as a scrape passes, the only point at which it is known to be complete.
 
 use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, HashSet};

@@ -1,4 +1,4 @@
-//! Where samples come by: beside the own store, or instead of one.
+//! The point at which samples enter remote write, in addition to local storage or instead of it.
 
 use std::sync::Arc;
 

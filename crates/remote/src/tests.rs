@@ -1,4 +1,4 @@
-//! The whole way of samples to receivers that answer as each test wants.
+//! End-to-end tests of remote write against scripted endpoints.
 
 mod order;
 

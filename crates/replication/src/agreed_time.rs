@@ -1,7 +1,8 @@
-//! What time it is for the cluster: the wall clock that a majority of the members agrees on.
+//! Cluster time: the wall clock that a quorum of the members agrees on.
 //!
-//! Duties compare times that different nodes noted: which slot of a rule group is next, when an alert ends. So a node whose own
-//! wall clock is wrong, or is set while it runs, goes by the others', and between two looks at them by its monotonic clock.
+//! Lease holders compare timestamps recorded by different nodes, such as the next evaluation time of a rule group or the end
+//! of an alert. A node whose wall clock is wrong or jumps therefore follows the others' clocks, and its monotonic clock
+//! between two checks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

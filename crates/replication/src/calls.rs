@@ -1,5 +1,5 @@
-//! How this node calls others. Over connections it is `rpc` that does; in the simulation (`sim`) messages are put into
-//! the hands of the other node by a network that loses, delays and cuts.
+//! The interface for calls to peers. `rpc` implements it over real connections, and the simulation (`sim`) over a network
+//! that drops, delays and partitions.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Several nodes in one process over real loopback connections: forming, joining, failover, catching up, growing.
+//! Tests of several nodes in one process over loopback: bootstrap, join, failover, catch-up and scale-out.
 //!
-//! Waiting is for conditions, bounded; nothing is assumed about who is elected.
+//! Tests wait for conditions with a timeout and assume nothing about election results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The numbers and texts that this crate's codings are made of: fixed width, little endian, lengths before bytes.
+//! Primitives of this crate's encodings: fixed-width little-endian numbers and length-prefixed bytes.
 
 /// Appends numbers, texts and what is made of them.
 #[derive(Debug, Default)]

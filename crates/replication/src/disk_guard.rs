@@ -1,4 +1,4 @@
-//! The disk guard: refuses writes while too little space is free.
+//! The disk guard: rejects writes while free space is low.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What can go wrong when a node is started or stopped. What goes wrong with a read or write is a `Failure`.
+//! Errors of starting and stopping a node. Reads and writes return a `Failure` instead.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Entry points for the fuzz targets (`fuzz/targets`): codings of this crate that nobody else needs.
+//! Entry points for the fuzz targets (`fuzz/targets`) into encodings that are otherwise private to this crate.
 
 use bytes::Bytes;
 use openraft::raft::VoteRequest;

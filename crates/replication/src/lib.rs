@@ -1,21 +1,21 @@
-//! Replication: the shards and the meta group of a node as Raft groups over the node log and storage.
+//! Replication: runs the shards and the meta group of a node as Raft groups over the WAL and storage.
 //!
-//! The only crate that names openraft. A node alone is a cluster whose groups have one voter each; it runs the same
-//! code as a node among many: only reads ask whether there are other voters. Nothing here knows PromQL, HTTP or scraping.
+//! The only crate that depends on openraft. A single node is a cluster whose groups have one voter each. It runs the same
+//! code as any other node; only reads check for other voters. Nothing here knows about PromQL, HTTP or scraping.
 //!
-//! Rooms, each knowing only those above it:
+//! Each module depends only on those above it:
 //!
-//! | room | what is in it |
+//! | module | content |
 //! |---|---|
 //! | `raft` | Raft groups: openraft over our log, state machines and network |
 //! | [`meta`] | the state of the meta group: members, shard map, replicas, settings |
-//! | [`folder`] | the data folder: layout, lock, identity |
-//! | `messages` | what nodes ask each other about the cluster |
-//! | `context` | what all parts of a node share; asking other nodes; whether a majority can commit |
-//! | `shard` | this node's replicas of shards: write, read, catch up, compare, quarantine |
-//! | [`duties`] | what one node does for all |
-//! | `upkeep` | flush, merge, retention |
-//! | `membership` | forming and joining a cluster, following its state |
+//! | [`folder`] | the data directory: layout, lock, identity |
+//! | `messages` | cluster management messages between nodes |
+//! | `context` | state shared by all parts of a node; requests to peers; whether a quorum can commit |
+//! | `shard` | the local replicas of shards: write, read, catch up, compare, quarantine |
+//! | [`duties`] | leases and the coordination store |
+//! | `maintenance` | flush, compaction, retention |
+//! | `membership` | bootstrapping and joining a cluster, following its state |
 //! | [`node`] | the whole node, as other crates see it |
 
 pub mod config;

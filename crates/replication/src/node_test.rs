@@ -1,4 +1,4 @@
-//! A whole node in one process: written through Raft, read back, killed, restarted, damaged.
+//! Tests of a whole node in one process: writes through Raft, reads, kills, restarts and corruption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Shards that could stand still and do not: cores that end, a member that takes entries too slowly, housekeeping at rest.
+//! Tests that shards do not stall when Raft cores exit, a member accepts entries too slowly, or maintenance runs while idle.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! The times that follow from how long messages between nodes take: all of them, in one table.
+//! All timeouts that derive from the network round-trip time, in one table.
 //!
-//! One setting, `--cluster.round-trip`, says how long a message to another node and its answer may take at the longest.
-//! Heartbeats come a third slower than that; elections, hibernation and what counts as silence are multiples of a heartbeat. All
-//! nodes should have the same setting: one whose times are shorter stands for election while its leader is well.
+//! `--cluster.round-trip` is the longest time that a request to a peer and its response may take. The heartbeat interval is
+//! a third longer; election, hibernation and unreachability timeouts are multiples of it. All nodes should use the same
+//! value: a node with shorter timeouts campaigns while its leader is healthy.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The service's gRPC side: calls of a checked peer to a [`PeerService`], answers back.
+//! The gRPC server side: passes the calls of an authenticated peer to a [`PeerService`] and returns its responses.
 
 use std::pin::Pin;
 use std::sync::Arc;

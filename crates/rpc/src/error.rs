@@ -1,4 +1,4 @@
-//! Why a call to a peer gave no answer of its service.
+//! Errors of a call that got no response from the peer's service.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Entry points for the fuzz targets (`fuzz/targets`): readers of this crate that nobody else needs.
+//! Entry points for the fuzz targets (`fuzz/targets`) into decoders that are otherwise private to this crate.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};

@@ -1,20 +1,20 @@
-//! The first four messages of every connection, before any HTTP/2: who are you, and do you know the secret.
+//! The handshake: four messages before any HTTP/2, which identify both nodes and prove that they know the secret.
 //!
 //! ```text
 //! caller                                             answerer
-//!   hello: version, lane, cluster, node, nonce  ───►   refuses a newer version, another cluster
+//!   hello: version, lane, cluster, node, nonce  ───►   rejects a newer version, another cluster
 //!   ◄─── challenge: version, cluster, node, nonce
 //!   proof: HMAC(secret, "caller", hello, challenge) ─► compares in constant time
 //!   ◄─── welcome: HMAC(secret, "answerer", hello, challenge)
 //! ```
 //!
-//! While a secret is changed a node knows two: the caller sends a proof for each, and the answerer answers with the one that it
-//! knows too.
+//! During secret rotation a node knows two secrets: the caller sends a proof for each, and the server responds with the one
+//! that it knows too.
 //!
-//! Any of the answers may be a refusal with its reason instead. The secret itself is never sent, and since both sides
-//! choose a nonce no proof is worth anything on another connection. A caller proves first: who only knows the port
-//! gets nothing to guess by. Each message is a length (2 bytes, big endian) and at most 1 KiB; numbers are big endian.
-//! The magic, the version and the shape of a refusal stay the same in all versions.
+//! Any response may instead be a rejection with its reason. The secret itself is never sent, and since both sides choose a
+//! nonce, a proof cannot be replayed on another connection. The caller proves first, so a client that only knows the port
+//! gets nothing to guess from. Each message is a 2-byte length and at most 1 KiB; all numbers are big-endian. The magic, the
+//! version field and the format of a rejection are the same in all versions.
 
 use std::io;
 

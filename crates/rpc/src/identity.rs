@@ -1,4 +1,4 @@
-//! Who a node is to its peers, and what kinds of traffic have connections of their own.
+//! A node's identity towards its peers, and the kinds of traffic that have separate connections.
 
 use std::collections::HashMap;
 use std::sync::Arc;

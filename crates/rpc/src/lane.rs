@@ -1,13 +1,13 @@
-//! One lane to one peer: its connection, and the frames of calls over it.
+//! One lane to one peer: its connection and the frames of its calls.
 //!
-//! A task owns the connection. Calls come by a queue; what waits while a frame is on its way goes together in the next
-//! one. Flow control: a call takes its bytes from the lane's budget until it is answered, so a peer that does not keep
-//! up makes callers wait, for no longer than their own limits.
+//! A task owns the connection. Calls arrive through a queue, and those that wait while a frame is being sent share the next
+//! frame. For flow control, a call holds its bytes of the lane's budget until its response arrives, so a slow peer makes
+//! callers wait, up to their own timeouts.
 //!
-//! A stream that has died is found by its silence: when a call's time is up and nothing at all was heard since it was
-//! sent, for a second at least, the connection is torn down, every call on it fails, and the next call connects
-//! anew. (Heartbeats have less time than that: a busy machine that answers a little late would otherwise spend the rest
-//! of its time on new connections.) A call that alone is late on a stream that talks fails alone.
+//! A dead stream is detected by silence. If a call times out and nothing was received since it was sent, for at least a
+//! second, the connection is closed, all its calls fail, and the next call reconnects. (Heartbeats time out sooner; without
+//! that minimum, a busy machine that responds slightly late would spend its time reconnecting.) A call that times out on a
+//! live stream fails alone.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, VecDeque};

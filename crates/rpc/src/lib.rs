@@ -1,25 +1,24 @@
-//! What nodes of a cluster say to each other: the peer port, the clients of peers, and the codings in between.
+//! Communication between nodes: the peer port, the peer clients and the wire encodings.
 //!
-//! The only crate that names tonic; contracts are in `proto/peer.proto`. It knows what messages look like and how they
-//! get there, not what they mean: Raft messages, plan fragments, meta requests and snapshot parts are opaque bytes.
+//! The only crate that depends on tonic; the contracts are in `proto/peer.proto`. It transports messages without
+//! interpreting them: Raft messages, plan fragments, meta requests and snapshot parts are opaque bytes.
 //!
 //! | to | use |
 //! |---|---|
-//! | say who this node is | [`Identity`] in a [`Me`], which changes once: when it joins |
-//! | say what protects the wire | [`Security`]: a [`Secret`] and [`Tls`], both kept current with their files |
-//! | call peers | [`Peers`]: [`Peers::set_address`], [`Peers::forget`], and a method for each thing to ask |
-//! | read a replica elsewhere | [`RemoteReplica`], a `SeriesSource` that blocks |
-//! | answer peers | [`serve()`] with a [`PeerService`] |
+//! | identify this node | [`Identity`] in a [`Me`], which changes once: when the node joins |
+//! | secure connections | [`Security`]: a [`Secret`] and [`Tls`], both reloaded when their files change |
+//! | call peers | [`Peers`]: [`Peers::set_address`], [`Peers::forget`], and one method per request |
+//! | read a remote replica | [`RemoteReplica`], a blocking `SeriesSource` |
+//! | serve peers | [`serve()`] with a [`PeerService`] |
 //!
-//! Between two nodes there are three connections in each direction, made when first needed ([`Lane`]): *control* for
-//! heartbeats, votes and what else must never wait, run on Raft's own runtime; *data* for log entries; *request* for
-//! what clients cause (writes, reads, fragments) and snapshots, whose readers may stop reading without holding up Raft.
-//! On each one a stream of frames carries calls of all groups: what waits goes together, about 1 MiB at a time, and
-//! unanswered bytes are bounded. A stream that is silent when a call's time is up is torn down, with its connection, and
-//! the next call connects anew.
+//! Two nodes have three connections in each direction, opened on demand ([`Lane`]). *Control* carries heartbeats, votes and
+//! other traffic that must never wait, and runs on Raft's runtime. *Data* carries log entries. *Request* carries client
+//! traffic (writes, reads, fragments) and snapshots, whose readers may stall without blocking Raft. On each, one stream of
+//! frames multiplexes the calls of all groups: waiting calls are batched, about 1 MiB at a time, and the bytes in flight are
+//! bounded. If a stream is silent when a call times out, its connection is closed and the next call reconnects.
 //!
-//! Every connection begins with a handshake ([`handshake`], before any HTTP/2): cluster, wire version, and proof of the
-//! shared secret on both sides; whoever breaks a rule is refused with the reason.
+//! Every connection begins with a [`handshake`] before any HTTP/2: cluster, wire version, and mutual proof of the shared
+//! secret. A peer that fails it is rejected with the reason.
 
 pub mod convert;
 

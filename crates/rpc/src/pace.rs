@@ -1,4 +1,4 @@
-//! A bound of bytes a second for work that may wait.
+//! A rate limiter, in bytes per second, for work that may wait.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The clients of all peers: addresses, and one method for each thing that can be asked.
+//! The clients of all peers: their addresses, and one method per request.
 
 use std::collections::HashMap;
 use std::sync::Arc;

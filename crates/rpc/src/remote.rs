@@ -1,10 +1,9 @@
-//! Replicas of a shard on other nodes as a source of series.
+//! Remote replicas of a shard as a source of series.
 //!
-//! One of them is asked; when it fails, or says nothing for a while, the next one is asked as well, and whoever answers
-//! first serves the call to its end.
-//! Calls are made by tasks; the thread that computes waits for them. A select is read ahead by a few parts, whose bytes
-//! are charged to the query's budget until they are taken apart. A query that is stopped, or an iterator that is
-//! dropped, ends the work at the other end.
+//! One replica is queried. If it fails or is silent for a while, the next one is queried too, and the first to respond
+//! serves the whole call. Tasks make the calls while the compute thread waits. A select reads a few parts ahead, whose bytes
+//! are charged to the query's budget until they are decoded. Cancelling the query or dropping the iterator stops the remote
+//! work.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! The cluster's secret, which never shows in messages or logs.
+//! The cluster secret, which never appears in messages or logs.
 //!
-//! A file may hold two, with an empty line between them: then both are valid. So a secret is changed without a stop: the new
-//! one is added on every node, then the old one is taken out. The file is read again when it changes; connections that were
-//! made with a secret that is not valid any more end.
+//! The file may hold two secrets, separated by an empty line; both are then valid. This allows rotation without downtime:
+//! add the new secret on every node, then remove the old one. The file is reloaded when it changes, and connections made
+//! with a secret that is no longer valid are closed.
 
 use std::fmt;
 use std::fs::OpenOptions;

@@ -1,8 +1,8 @@
-//! What protects connections between nodes: the shared secret always (`secret`), mutual TLS unless the cluster runs without.
+//! Security of peer connections: always the shared secret (`secret`), and mutual TLS unless the cluster runs without it.
 //!
-//! Certificates are read from files again when those change, for connections made from then on; open connections stay.
-//! Both sides check: signed by the cluster's CA, in its time of validity, the cluster's name among the DNS names of
-//! the SAN. A certificate of another cluster of the same CA does not pass.
+//! Certificates are reloaded when their files change and apply to new connections; open connections stay. Both sides verify
+//! that a certificate is signed by the cluster's CA, is currently valid, and has the cluster's name among its SAN DNS names.
+//! A certificate of another cluster with the same CA is rejected.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt as _;

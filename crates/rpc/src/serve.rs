@@ -1,9 +1,8 @@
-//! The peer port: accepting connections, TLS, handshake, then gRPC over HTTP/2.
+//! The peer port: accepts connections, then TLS, the handshake, and gRPC over HTTP/2.
 //!
-//! Nothing of HTTP/2 is read before the handshake went well. Whoever has not finished it in time is dropped, and only so
-//! many may be in it at a time: for one more, the oldest from where most come is dropped, so that connections that say
-//! nothing do not keep nodes out. A connection ends when its node does not belong to the cluster any more, or the secret that
-//! it was made with is not valid any more.
+//! No HTTP/2 is read before the handshake has succeeded. Handshakes have a timeout and a concurrency limit. At the limit,
+//! the oldest one from the address with the most is dropped, so silent connections cannot lock nodes out. A connection is
+//! closed when its node leaves the cluster or its secret is no longer valid.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,7 @@
-//! What peers may ask of this node: the seam answered by `replication` (and, for fragments, by `query`).
+//! The service that this node offers its peers, implemented by `replication` and, for fragments, by `query`.
 //!
-//! Callers know the cluster's secret, as the handshake checked; whether they belong to it is asked before each call. What
-//! they send may still be wrong, old or meant for somebody else; an answer to it is a failure, never a panic.
+//! The handshake has verified that callers know the cluster secret; their membership is checked before each call. A request
+//! may still be malformed, stale or meant for another node, which results in a failure, never a panic.
 
 use std::sync::Arc;
 use std::time::Duration;

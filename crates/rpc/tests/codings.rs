@@ -1,4 +1,4 @@
-//! The hand-made codings: what goes in comes out bit by bit, and garbage is an error.
+//! Tests of the hand-written encodings: round trips are bit-exact, and garbage is an error.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

@@ -1,4 +1,4 @@
-//! Mutual TLS between nodes: who gets in, who does not and why, and certificates that are renewed under load.
+//! Tests of mutual TLS between nodes: accepted and rejected peers, and certificate renewal under load.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

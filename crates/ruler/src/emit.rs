@@ -1,4 +1,4 @@
-//! Groups as YAML: what they say, not how it was written.
+//! Serializes groups to YAML by their content, without the original formatting.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,5 +1,5 @@
-//! The shell around a group: asks the queries of its rules and keeps their state. When that is, `turn` says; `store` makes the
-//! effects take place.
+//! A rule group at run time: runs the queries of its rules and keeps their state. `turn` schedules it, and `store` applies
+//! its effects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

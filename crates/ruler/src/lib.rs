@@ -1,12 +1,12 @@
-//! Rules: files, groups, and what each evaluation does.
+//! Recording and alerting rules: files, groups and evaluation.
 //!
-//! The way of a rule: `file` (YAML, checked as promtool checks it) → `rule` (parsed) → `order` (what may run side by side) →
-//! `step` (one evaluation, a pure function of state, moment and query result) → `group` (the shell around it: asks queries) →
-//! `store` (samples and alerts) at its `turn`, under `manager` (which groups run). `share` says which node evaluates what;
-//! `resume`, `restore` and `keep_firing` bring back what was remembered elsewhere or before; `renew` keeps alerts firing while
-//! their rule cannot be evaluated.
+//! Path of a rule: `file` (YAML, checked as promtool does) → `rule` (parsed) → `order` (concurrency) → `step` (one
+//! evaluation, a pure function of state, time and query result) → `group` (runs the queries) → `store` (samples and alerts).
+//! `turn` schedules evaluations, `manager` decides which groups run, and `assignment` on which node. `resume`, `restore` and
+//! `keep_firing` recover state from another node or an earlier run; `renew` keeps alerts firing while their rule cannot be
+//! evaluated.
 //!
-//! Not here: how queries are spread, where samples go, how alerts are delivered: see [`Queries`], [`AlertSink`] and
+//! Not here: query distribution, sample storage and alert delivery; see [`Queries`], [`AlertSink`] and
 //! `model::seam::SampleSink`.
 
 mod check;

@@ -1,4 +1,4 @@
-//! Which groups run: takes configurations, all or nothing, and keeps the state of what did not change.
+//! Manages the running groups: applies a configuration atomically and keeps the state of unchanged groups.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

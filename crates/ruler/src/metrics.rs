@@ -1,4 +1,4 @@
-//! Figures about rules, by upstream's names.
+//! Rule metrics, with upstream's names.
 
 use std::sync::atomic::AtomicU64;
 

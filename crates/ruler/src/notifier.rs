@@ -1,8 +1,8 @@
-//! Alertmanagers outside: finds them, and sends them the alerts of rules, as Prometheus does.
+//! Discovers external Alertmanagers and sends them the alerts of rules, as Prometheus does.
 //!
-//! Each has a queue of its own, so that one that does not answer holds up nobody else. A request that fails is not repeated:
-//! rules send what still fires again and again. One that is rejected is split, so that only the alerts to blame are lost. When a
-//! queue is full, the oldest alerts give way.
+//! Each has its own queue, so an unresponsive one delays no other. A failed request is not retried, because rules keep
+//! resending firing alerts. A rejected request is split, so that only the offending alerts are lost. A full queue drops its
+//! oldest alerts.
 
 mod config;
 mod metrics;

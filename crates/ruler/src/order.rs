@@ -1,7 +1,7 @@
-//! Which rules of a group may be evaluated concurrently with the results that they would have one after the other.
+//! Determines which rules of a group can be evaluated concurrently with the same results as in sequence.
 //!
-//! All rules of a batch read before any of them writes. So a rule comes in a later batch than every earlier rule whose output it
-//! may read, and in no earlier batch than an earlier rule that may read its output or write the same series.
+//! All rules of a batch read before any of them writes. A rule therefore goes in a later batch than every earlier rule whose
+//! output it may read, and in no earlier batch than an earlier rule that may read its output or write the same series.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! What outages and restarts do to evaluations and alerts.
+//! Tests of evaluations and alerts during outages and restarts.
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Keeps alerts firing while their rule cannot be evaluated.
 //!
-//! A receiver takes an alert for resolved once it has not been resent for a while. That a query fails, hangs or has no quorum says
-//! nothing about the incident, so such alerts are resent as they were last evaluated.
+//! A receiver considers an alert resolved once it has not been resent for a while. A query that fails, hangs or has no
+//! quorum says nothing about the incident, so such alerts are resent as last evaluated.
 
 use std::convert::Infallible;
 use std::sync::Arc;

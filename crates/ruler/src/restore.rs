@@ -1,4 +1,4 @@
-//! Since when alerts hold, across a restart: `ALERTS_FOR_STATE` tells what the state before knew. And what a reload keeps.
+//! Restores the `for` state of alerts from `ALERTS_FOR_STATE` after a restart, and carries state over a reload.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
-//! Going on where another node, or an earlier run of this one, has stopped.
+//! Resumes a group where another node, or an earlier run of this node, stopped.
 //!
-//! What a rule remembers follows from what it has written: `ALERTS` and `ALERTS_FOR_STATE` tell which alerts there are and
-//! since when. Evaluating the last slot once more, without any effect, gives the rest: their values and annotations, and the
-//! series that a rule has written. Only alerts that fire by `keep_firing_for` need records of their own (`keep_firing`).
+//! A rule's state follows from its output: `ALERTS` and `ALERTS_FOR_STATE` give the active alerts and their start times.
+//! Repeating the last evaluation without effects gives the rest: values, annotations and the series that the rule wrote.
+//! Only alerts that fire because of `keep_firing_for` need their own records (`keep_firing`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

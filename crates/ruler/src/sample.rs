@@ -1,4 +1,4 @@
-//! What expressions give to rules.
+//! The results of rule expressions.
 
 use std::sync::Arc;
 

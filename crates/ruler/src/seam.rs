@@ -1,4 +1,4 @@
-//! What rules ask of the rest: queries, and somebody who takes alerts.
+//! The ruler's dependencies: a query engine and a sink for alerts.
 
 use std::time::Duration;
 

@@ -1,9 +1,8 @@
-//! Which node evaluates a group, and how far that is.
+//! Assigns rule groups to nodes and records their progress.
 //!
-//! Every node says which groups it has. A group belongs to one of those that have it and answer, chosen by a hash, so that each
-//! node comes to the same result. Before a slot is evaluated it is claimed in a table that is the same everywhere: a change
-//! that only succeeds from what the claimer knew, so that no slot is claimed twice. Who takes a group over goes on from there,
-//! and ends a slot that was claimed and not done.
+//! Every node publishes its groups. A hash picks the owner among the live nodes that have the group, so all nodes agree.
+//! Before an evaluation, the node claims its evaluation time by compare-and-set in a replicated table, so no time is claimed
+//! twice. A node that takes a group over continues from there and completes an evaluation that was claimed but not finished.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -1,4 +1,4 @@
-//! One evaluation of one rule, as a function: state, moment and query result in; new state, samples and alerts out.
+//! One evaluation of one rule, as a pure function from state, time and query result to new state, samples and alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The effects of evaluations: alerts are handed over, samples and staleness markers are stored.
+//! Applies the effects of evaluations: sends alerts, and stores samples and staleness markers.
 //!
-//! What rules give that do not wait for each other is written at once. Only when some of it is rejected each is written alone, to
-//! tell whose it was: the same sample again is no new one.
+//! The outputs of independent rules are written together. Only if a part is rejected is each written separately, to find the
+//! rule at fault; writing the same sample again is harmless.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The templates in labels and annotations: upstream's functions and variables over [`golang::Templates`].
+//! Templates in labels and annotations: upstream's functions and variables over [`golang::Templates`].
 //!
-//! A template may ask queries. Expanding stays pure all the same: what is not yet in [`Answers`] is noted, somebody asks it,
-//! and the text is expanded again.
+//! A template may run queries, but expansion stays pure: a query that is not yet in [`Answers`] is recorded, the caller runs
+//! it, and the template is expanded again.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! When a group is evaluated, and by which node: slot after slot while it is this one's turn.
+//! Schedules a group: runs each evaluation in order while this node owns the group.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! Several nodes over one table and one store, with a clock that is made.
+//! Tests of several nodes over one table and one store, with a mock clock.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! What the API and the pages show of rules. Times in ms, durations in seconds.
+//! Views of rules for the API and the web UI. Times are in milliseconds, durations in seconds.
 
 use std::collections::BTreeMap;
 

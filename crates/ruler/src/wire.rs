@@ -1,4 +1,4 @@
-//! The views of groups and alerts as bytes, for other nodes and for the records of `keep_firing`.
+//! Encoding of group and alert views, for peers and for the records of `keep_firing`.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! From the body of one scrape to series and samples: the cache, target labels, metric relabelling, limits.
+//! Turns the body of one scrape into series and samples: cache, target labels, metric relabelling and limits.
 //!
-//! A function of its arguments; what it counts and which errors end a scrape follow upstream's `scrapeLoop.append`.
+//! A function of its arguments. Its counts, and the errors that fail a scrape, follow upstream's `scrapeLoop.append`.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Scrapes on their way to storage. While that is unavailable they are held, and stored later in the order of each target.
+//! Buffers scrapes while storage is unavailable, and stores them later in order per target.
 //!
-//! A held scrape keeps its fencing token and its mark, so storage judges it as it would have at the time.
+//! A buffered scrape keeps its fencing token and its mark, so storage treats it as it would have at scrape time.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

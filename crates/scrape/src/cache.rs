@@ -1,8 +1,8 @@
-//! What one target's series text meant at its last scrapes, so that a steady scrape parses and sorts no labels.
+//! The scrape cache: maps a target's series text to its labels, so that a steady scrape parses and sorts no labels.
 //!
-//! Targets repeat their order: the entry after the last one found is tried first, by comparing bytes; only when the
-//! order changed is the text hashed. The entries' canonical labels lie in one buffer that batches share.
-//! When an entry is forgotten follows upstream's `scrapeCache`.
+//! Targets repeat their order, so the entry after the last hit is tried first by comparing bytes; the text is hashed only
+//! when the order has changed. The canonical labels of all entries are in one buffer that batches share. Eviction follows
+//! upstream's `scrapeCache`.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;

@@ -1,7 +1,6 @@
-//! What the scraper is told: plain structs, already checked and with all defaults filled in.
+//! The scrape configuration: plain structs, validated and with defaults applied.
 //!
-//! Reading them from YAML is `config`'s matter. Field by field they follow upstream's `scrape_config`; each
-//! may change by a reload.
+//! They are read from YAML elsewhere. The fields follow upstream's `scrape_config`, and each may change on reload.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

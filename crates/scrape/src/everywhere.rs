@@ -1,6 +1,6 @@
-//! The targets of all nodes, put together from what each node tells; and what nodes answer each other.
+//! Merges the targets that all nodes report, and serves the requests of peers.
 //!
-//! Whoever does not answer is named. Of its targets those are shown that this node finds, too.
+//! A node that does not respond is named. Those of its targets that this node also discovers are still shown.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;

@@ -1,12 +1,12 @@
-//! Scraping: finds targets, fetches their metrics, and hands each scrape to a [`model::seam::SampleSink`] as one
+//! Scraping: discovers targets, fetches their metrics, and passes each scrape to a [`model::seam::SampleSink`] as one
 //! complete batch.
 //!
-//! The way of a scrape: `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) →
-//! `client` (fetch) → `append` over `cache` (text to batch) → `report` (`up` and the like) → `buffer` → the sink. `manager`
-//! owns the pools and applies configurations. Where several nodes have the same jobs, `share` says which of their targets
-//! are this one's, and `everywhere` puts together what all of them scrape.
+//! Path of a scrape: `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) → `client` (fetch)
+//! → `append` over `cache` (text to batch) → `report` (`up` and related series) → `buffer` → the sink. `manager` owns the
+//! pools and applies configurations. If several nodes have the same jobs, `share` selects this node's targets, and
+//! `cluster_targets` merges the targets of all nodes.
 //!
-//! Not here: where samples go, staleness markers (the shard's leader makes them from the batch's mark), YAML.
+//! Not here: sample storage, staleness markers (the shard's leader derives them from the batch's mark), YAML.
 
 mod append;
 mod buffer;

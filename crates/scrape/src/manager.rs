@@ -1,4 +1,4 @@
-//! The scraper of a node: takes configurations, runs a pool a job, answers the targets page.
+//! A node's scrape manager: applies configurations, runs one pool per job, and serves the targets page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The scraper's own figures; names are upstream's where dashboards use them.
+//! Scrape metrics, with upstream's names where dashboards use them.
 
 use model::seam::{RejectReason, WriteReport};
 use prometheus_client::encoding::EncodeLabelSet;

@@ -1,4 +1,4 @@
-//! The node's own metrics, taken in the process: no connection, so neither passwords nor TLS stand in between.
+//! Scrapes the node's own metrics in-process, so that neither passwords nor TLS are involved.
 
 use std::fmt;
 use std::sync::Arc;

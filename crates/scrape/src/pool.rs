@@ -1,5 +1,5 @@
-//! The targets of one job: which are active, which were dropped, and what they share. Where one node finds them for all,
-//! `finder` says who, and `findings` what it tells the others.
+//! The scrape pool of one job: its active and dropped targets and their shared state. If one node runs discovery for all,
+//! `finder` selects that node and `target_updates` distributes its results.
 
 mod finder;
 pub(crate) mod findings;

@@ -1,11 +1,11 @@
-//! Which targets this node scrapes where several have the same jobs.
+//! Selects this node's targets when several nodes have the same jobs.
 //!
-//! One node of the cluster divides 4,096 buckets of targets (`assigner`) and publishes who has which (`table`). Each node
-//! follows that table: what it loses it scrapes until the moment that the table names, what it gains it scrapes once storage
-//! refuses what the former owner writes from that moment on. So a target has one owner at any point of its interval,
-//! whatever a node that was frozen or cut off still believes.
+//! One node assigns 4,096 buckets of targets (`assigner`) and publishes the assignment (`table`), which every node follows.
+//! A node scrapes a bucket that it loses until the time given in the table. It scrapes a bucket that it gains once storage
+//! rejects the former owner's writes from that time on. A target thus has one owner at any point of its interval, whatever a
+//! frozen or partitioned node still believes.
 //!
-//! A scraper that shares with nobody ([`crate::Manager::share`] was not called) has everything.
+//! A scraper that does not share ([`crate::Manager::share`] was not called) owns all targets.
 
 mod assigner;
 mod board;

@@ -1,5 +1,5 @@
-//! A scrape that differs from the one before in its values alone, as most do: what its texts mean is known from then, and so is the
-//! list of series, which those who get the batch recognise.
+//! The fast path for a scrape that differs from the previous one only in its values, as most do. The parsed series are
+//! reused, and so is the series list, which consumers of the batch recognise.
 
 use formats::negotiate::ExpositionFormat;
 use formats::text::Template;

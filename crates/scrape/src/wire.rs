@@ -1,4 +1,4 @@
-//! Values as bytes, for what nodes tell each other and keep in the table of duties.
+//! Encoding of the values that nodes exchange and keep in the coordination store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! The program: command line, configuration text, wiring of the roles, telemetry, shutdown.
+//! The Isobar binary: command line, configuration, wiring of the roles, telemetry and shutdown.
 //!
-//! Nothing here decides anything about samples or queries; each algorithm lives in the crate that owns it.
-//! `flags` → `config` → `role` is the order in which a node starts.
+//! Algorithms for samples and queries live in the crates that own them. A node starts in the order `flags` → `config` →
+//! `role`.
 
 pub mod role;

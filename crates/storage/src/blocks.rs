@@ -1,5 +1,5 @@
-//! Values known by their positions, which are given anew after a removal. They lie in blocks, and a block without a value takes
-//! no memory: one that stays does not hold the place of the many around it that went.
+//! A slab of values addressed by position; positions are reused after removal. Values are stored in blocks and an empty
+//! block takes no memory, so one surviving value does not pin the memory of the many removed around it.
 
 use std::ops::{Index, IndexMut};
 

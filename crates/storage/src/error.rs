@@ -1,4 +1,4 @@
-//! What can go wrong in storage, one variant for each thing a caller may do differently.
+//! Storage errors, with one variant for each way in which a caller may react.
 
 use model::{Code, Failure};
 

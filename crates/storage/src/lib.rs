@@ -1,9 +1,9 @@
-//! Storage of one node: the node log, shards' state machines (head, pages, index) and the meta group's table.
+//! Storage of one node: the WAL, the shards' state machines (head, pages, index) and the meta group's table.
 //!
-//! Reading order: [`entry`] (what a log entry says), [`head`] (what is in memory), [`page`] and [`index`] (what is
-//! on disk), [`kv`] (the only place that names RocksDB), [`shard`] (plan, apply, flush, read), [`store`] (one node's
-//! shards over one database), [`transfer`] (state on its way to another node), [`log`] (the shared segmented log). Knows nothing of Raft, tenants' policy or PromQL,
-//! and starts no threads.
+//! Reading order: [`entry`] (log entries), [`head`] (data in memory), [`page`] and [`index`] (data on disk), [`kv`] (the
+//! only module that uses RocksDB), [`shard`] (plan, apply, flush, read), [`store`] (one node's shards over one database),
+//! [`transfer`] (snapshot transfer), [`log`] (the shared, segmented WAL). The crate knows nothing of Raft, tenant policy or
+//! PromQL, and starts no threads.
 
 mod blocks;
 mod codec;

@@ -1,4 +1,4 @@
-//! Figures of storage, all under `isobar_storage_`.
+//! Storage metrics, all prefixed with `isobar_storage_`.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;

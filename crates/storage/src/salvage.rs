@@ -1,6 +1,7 @@
-//! Salvage of a closed store: every record is read, and what is damaged is moved into the quarantine family, so that the
-//! rest can be opened. Where blocks of the database cannot be read at all, what can be is copied into a new database. A
-//! decision for people: what was moved or could not be read is lost to queries, and the report says what it was.
+//! Salvages a closed store: reads every record and moves corrupt ones into the quarantine family, so that the rest can be
+//! opened. If blocks of the database are unreadable, the readable data is copied into a new database.
+//!
+//! This is an operator's decision: data that was moved or unreadable is lost to queries, and the report lists it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

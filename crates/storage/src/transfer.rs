@@ -1,11 +1,11 @@
-//! State on its way from one node to another: pieces, the folder they wait in, and taking them over.
+//! Snapshot transfer between nodes: pieces, their staging directory, and installation.
 //!
-//! Who sends reads the database at one durable mark and gives pieces of about 1 MiB: the oldest days first, then the
-//! state records. A piece is known by the hash of its bytes, and is cut where the content says so, so that what a broken
-//! transfer left behind serves the next one, although the mark has moved. Who receives keeps pieces as files, and notes
-//! their order at the end (`COMPLETE`). Only then the old state is replaced, from those files: a crash in between leaves
-//! them, and the replacement is made again from the beginning at the next start. So there is the old state or the new
-//! one, never a mixture. Layouts are drawn in `FORMAT.md`.
+//! The sender reads the database at one durable mark and emits pieces of about 1 MiB: the oldest days first, then the state
+//! records. A piece is identified by the hash of its bytes and has content-defined boundaries, so the pieces of an
+//! interrupted transfer are reused by the next one even though the mark has moved. The receiver stores pieces as files and
+//! records their order at the end (`COMPLETE`). Only then is the old state replaced from those files. After a crash in
+//! between, the next start repeats the replacement from the beginning, so the state is either old or new, never a mixture.
+//! `FORMAT.md` specifies the layouts.
 
 use std::collections::HashSet;
 use std::fs::File;

@@ -1,10 +1,8 @@
-//! Where things live: the placement key of a series, the source of its rows, and the shard map that says which
-//! shard holds a key at which sample time.
+//! Placement: the placement key of a series, the source of its rows, and the shard map from key and sample time to shard. It
+//! also decides which nodes get replicas, votes, leaderships and scrape targets.
 //!
-//! And which nodes get replicas, votes and leaderships, and which ones scrape what.
-//!
-//! Pure functions of their arguments. Who stores a shard map, who hands it around and who carries out what is placed
-//! is not decided here, and neither Raft nor the network is known.
+//! Everything is a pure function. Storing and distributing the shard map and carrying out placements happen elsewhere; this
+//! crate knows neither Raft nor the network.
 //!
 //! Reading order: [`placement`] (labels to key), [`shard_map`] (key and time to shard), [`coding`] (the map as
 //! bytes), [`replicas`] (shards to nodes), [`moves`] (to other nodes), [`buckets`] (scrape targets to nodes).

@@ -1,8 +1,8 @@
-//! Which copies of shards move next: those of lost nodes first, then what is too many, what lies on nodes that are emptied, what
-//! shares a zone without need, and what balances load.
+//! Plans the next replica moves, in this order: replicas of lost nodes, surplus replicas, replicas on drained nodes,
+//! replicas that needlessly share a zone, and load balancing.
 //!
-//! Pure functions of a [`Layout`]; zones come before load. Each step for balance makes the spread smaller by more than a tenth of
-//! a node's share, so that steps end, also while loads change a little all the time.
+//! Pure functions of a [`Layout`]; zones take precedence over load. Each balancing step reduces the spread by more than a
+//! tenth of a node's share, so balancing terminates even while loads fluctuate.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
-//! Which nodes get the replicas of shards, which nodes vote in the meta group, and which leadership moves next.
+//! Decides which nodes get the replicas of shards, which nodes vote in the meta group, and which leadership moves next.
 //!
-//! Pure functions of who is there: the same input gives the same answer on every node. Zones are names that operators
-//! gave; a replica in another zone survives what takes one zone away, so zones come before even load.
+//! Pure functions of the membership, so every node gets the same result. Operators name the zones. A replica in another zone
+//! survives a zone outage, so zones take precedence over even load.
 
 use std::collections::{BTreeMap, BTreeSet};
 

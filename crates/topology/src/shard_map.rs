@@ -1,8 +1,8 @@
 //! The shard map: which shard holds a placement key, versioned by sample time.
 //!
-//! A change of the number or the cut of shards is a new version that holds from a coming partition boundary (a day,
-//! UTC); older data stays where it is. So writes and reads route by (time, key), and nothing is rewritten. The
-//! epoch counts changes of the map as a whole: who holds an older one is told so by a shard and fetches the newer.
+//! Changing the number or the ranges of shards creates a version that applies from a future partition boundary (a UTC day);
+//! older data stays where it is. Writes and reads thus route by (time, key), and nothing is rewritten. The epoch counts
+//! changes of the whole map: a shard notifies a node that has an older epoch, which then fetches the new map.
 
 use model::{Epoch, MatchOp, Matcher, ShardId, TenantId, TimeRange};
 

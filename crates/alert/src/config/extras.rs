@@ -1,4 +1,4 @@
-//! What isobar's own configuration adds to an alertmanager.yml: who is told instead of whom, and who may be told twice.
+//! Isobar's additions to alertmanager.yml: fallback receivers, and receivers that may be notified twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! alertmanager.yml as upstream's Alertmanager reads it: strict, with its words for what is wrong.
+//! Parses alertmanager.yml as Alertmanager does: strictly, and with its error messages.
 
 mod extras;
 mod more;

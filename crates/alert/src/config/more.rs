@@ -1,5 +1,5 @@
-//! Reads the receivers that fewer people have: Pushover, VictorOps, Webex, WeChat, Teams' old connectors, incident.io,
-//! Rocket.Chat, Mattermost, Jira, SNS.
+//! Parses the less common integrations: Pushover, VictorOps, Webex, WeChat, legacy Teams connectors, incident.io,
+//! Rocket.Chat, Mattermost, Jira and SNS.
 
 use std::collections::BTreeMap;
 

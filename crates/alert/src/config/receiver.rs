@@ -1,4 +1,4 @@
-//! Receivers and what each kind of service is told with: plain data.
+//! Receivers and the settings of each integration, as plain data.
 
 use std::collections::BTreeMap;
 use std::path::Path;

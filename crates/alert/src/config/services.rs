@@ -1,4 +1,4 @@
-//! Reads receivers, and what they take from `global`; those that fewer people have are in `more`.
+//! Parses receivers and their defaults from `global`. The less common integrations are in `other_receivers`.
 
 use std::collections::BTreeMap;
 

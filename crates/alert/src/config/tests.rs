@@ -1,4 +1,4 @@
-//! What of an alertmanager.yml is taken, and how mistakes are named.
+//! Tests of alertmanager.yml parsing and its error messages.
 
 use std::path::Path;
 

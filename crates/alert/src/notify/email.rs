@@ -1,4 +1,4 @@
-//! Mail: a text and a page, as one message.
+//! Email: one message with a text part and an HTML part.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-//! Bodies of names and values (`a=b&c=d`).
+//! Form-encoded bodies (`a=b&c=d`).
 
 /// Their media type.
 pub(super) const MEDIA: &str = "application/x-www-form-urlencoded";

@@ -1,5 +1,5 @@
-//! Jira: an issue for each group, found again by a label. It is made when alerts fire, gets new texts, and goes through the
-//! configured transitions when all have ended, or fire again.
+//! Jira: one issue per group, identified by a label. It is created when alerts fire, updated with new texts, and moved
+//! through the configured transitions when all alerts resolve or fire again.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! From a notification to what a service gets, and from its answer to what to do next. Nothing here sends anything.
+//! Builds each service's request from a notification and decides the next step from its response. No I/O.
 
 mod discord;
 mod email;

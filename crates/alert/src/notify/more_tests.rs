@@ -1,4 +1,4 @@
-//! As `tests`, for the services that fewer people have.
+//! Like `tests`, for the less common integrations.
 
 use serde_json::{Value as Json, json};
 

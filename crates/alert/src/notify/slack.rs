@@ -1,7 +1,7 @@
-//! Slack: a message with one attachment, to an incoming webhook or as an app, which can change it later.
+//! Slack: a message with one attachment, sent to an incoming webhook or as an app, which can update it later.
 //!
-//! Slack reads `<…>` as markup. The configuration's own texts may use it, and values may hold links; but no value of an alert
-//! calls a whole channel (`<!channel>`), and other angle brackets in values are shown as they are.
+//! Slack treats `<…>` as markup. Texts of the configuration may use it, and values may contain links. An alert's value can
+//! never mention a whole channel (`<!channel>`), and other angle brackets in values are shown literally.
 
 use golang::Value;
 use http_client::Secret;

@@ -1,4 +1,4 @@
-//! Amazon SNS: a form, signed as AWS asks (Signature Version 4).
+//! Amazon SNS: a form, signed with AWS Signature Version 4.
 
 use http_client::Sigv4;
 

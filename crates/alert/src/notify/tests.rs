@@ -1,4 +1,4 @@
-//! Each message is given to a mock that checks what the service documents, and answers as it does.
+//! Tests that send each message to a mock, which checks and responds as the service's documentation specifies.
 
 use std::collections::BTreeMap;
 use std::path::Path;

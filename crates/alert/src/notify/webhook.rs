@@ -1,4 +1,4 @@
-//! The generic webhook: upstream's JSON, version 4, or a payload of one's own.
+//! The generic webhook: upstream's JSON, version 4, or a custom payload.
 
 use golang::Value;
 

@@ -1,4 +1,4 @@
-//! When alerts that are not resent end. An alert of a rule does not end for lack of resends while rules cannot be evaluated.
+//! Expiry of alerts that are not resent. A rule's alert does not expire while rules cannot be evaluated.
 
 use super::State;
 use crate::alert::{Alert, Expiry};

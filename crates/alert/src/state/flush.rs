@@ -1,4 +1,4 @@
-//! Which groups are due, who is to be told what, and what becomes of it.
+//! Flushes due groups: decides which notifications to send and records their outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

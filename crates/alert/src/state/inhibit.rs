@@ -1,4 +1,4 @@
-//! Which alerts hold others back.
+//! Inhibition: alerts that mute other alerts.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Alerts that arrive: which find room in the table, and which change their record.
+//! Intake of alerts: which ones fit into the table, and which ones change their record.
 
 use std::collections::HashMap;
 

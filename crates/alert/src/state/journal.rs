@@ -1,4 +1,4 @@
-//! Who was told what, when, and with which answer.
+//! The delivery history: receiver, content, time and response of each notification.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A map that knows which of its entries have changed since they were last written down.
+//! A map that tracks which entries have changed since they were last persisted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;

@@ -1,4 +1,4 @@
-//! The log of notifications: what each receiver knows of each group, so that it is told of changes and reminded in time.
+//! The notification log: what each receiver was last sent for each group, used to detect changes and schedule repeats.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
-//! What alerting remembers, and how it changes: alerts, groups with their timers, silences, the log of notifications.
+//! The alerting state and its transitions: alerts, groups with their timers, silences and the notification log.
 //!
-//! Everything is a function of state, configuration and the time that is passed in. What changes is given as records
-//! ([`State::changes`]), from which whoever takes over goes on ([`State::remembered`], [`State::take_over`]). A notification is
-//! written down before it is sent ([`State::flush`]) and again with its outcome ([`State::finish`]): so it is known what may have
-//! been sent.
+//! Everything is a function of state, configuration and the time passed in. Changes are emitted as records
+//! ([`State::changes`]), from which the next lease holder continues ([`State::remembered`], [`State::take_over`]). A
+//! notification is persisted before it is sent ([`State::flush`]) and again with its outcome ([`State::finish`]), so it is
+//! known which ones may have been sent.
 
 mod expiry;
 mod flush;

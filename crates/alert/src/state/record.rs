@@ -1,5 +1,7 @@
-//! What is remembered, as bytes: one record an alert, a silence, a group's timer, a delivery, and for each receiver and group what it
-//! knows and what it is being sent. JSON, so that a later version can add fields.
+//! Encoding of the persisted state, as JSON so that later versions can add fields.
+//!
+//! There is one record per alert, silence, group timer and delivery, and records of the last and the in-flight notification
+//! per receiver and group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

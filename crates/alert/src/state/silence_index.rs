@@ -1,6 +1,6 @@
-//! Finds the silences of an alert without trying them all.
+//! An index that finds an alert's silences without testing all of them.
 //!
-//! A silence is filed under one of its matchers: the one whose values the fewest other silences ask for.
+//! A silence is indexed by one of its matchers: the one whose values it shares with the fewest other silences.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Going on where another node, or this one before its restart, stopped.
+//! Failover: resumes from the state of another node, or of this node before its restart.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Who is told what and when, minute by minute, without receivers or clocks.
+//! Tests of which notifications are sent when, minute by minute, without receivers or clocks.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Times that a wall clock wrote which was ahead, and is right again.
+//! Corrects timestamps that were written while a wall clock was ahead.
 
 use super::{GroupId, LogEntry, State};
 use crate::config::Config;

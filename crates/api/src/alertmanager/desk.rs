@@ -1,4 +1,4 @@
-//! Where the alerting is done: answers requests that other nodes bring.
+//! Serves forwarded Alertmanager requests on the node that holds the alerting lease.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! One node of a cluster does the alerting; requests about it that come to others are brought there whole.
+//! Forwards Alertmanager requests, unchanged, to the node that holds the alerting lease.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Alerts that are posted. What is wrong with one does not keep the others out.
+//! Accepts posted alerts. An invalid alert does not cause the others to be rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Silences: shown, made, changed, ended.
+//! Lists, creates, updates and expires silences.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Whole answers, written in pieces, so that a large one is never in memory as a whole twice.
+//! Writes responses in chunks, so that a large one is never in memory twice.
 
 use model::number;
 use query::{Between, QueryStats, Sample, Series, StepSamples, Value};

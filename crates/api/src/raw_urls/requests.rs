@@ -1,5 +1,5 @@
-//! Where in the bytes of an HTTP/1 connection the URLs stand. Bodies are skipped by their lengths; whatever is not of the
-//! expected form is passed on as it is from there on, for the HTTP library to refuse.
+//! Locates the URLs in the bytes of an HTTP/1 connection. Bodies are skipped by their lengths. From the first unexpected
+//! input on, bytes pass through unchanged for the HTTP library to reject.
 
 /// Bytes of a line that are looked at: enough for the headers that say how long a body is.
 const LINE: usize = 64;

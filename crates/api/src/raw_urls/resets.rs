@@ -1,4 +1,4 @@
-//! Frames of HTTP/2 on their way out: where a reset says that the request broke the protocol.
+//! Finds protocol-error resets among outgoing HTTP/2 frames.
 
 use std::io::IoSlice;
 

@@ -1,4 +1,4 @@
-//! What a region checks before it serves a frontend, and what it tells the frontend about itself.
+//! The checks of a region before it serves a frontend, and the information that it returns about itself.
 
 use std::sync::Arc;
 

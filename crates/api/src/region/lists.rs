@@ -1,5 +1,5 @@
-//! Rules, alerts and targets of all regions: each is asked for its own, and what they say is put together, with the region among the
-//! labels. As with the nodes of a cluster, one that does not answer is a warning.
+//! Merges the rules, alerts and targets of all regions and adds the region label. As with the nodes of a cluster, a region
+//! that does not respond causes a warning.
 
 use axum::extract::State;
 use axum::response::Response;

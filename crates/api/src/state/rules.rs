@@ -1,4 +1,4 @@
-//! What a node that evaluates rules offers to the paths.
+//! The interface that a node that evaluates rules offers to the handlers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
-//! Puts a web configuration that was loaded while serving into the place of the one before, unless it would let somebody in
-//! whom that one kept out: an editor that empties the file before it writes, or a full disk that cuts it off, must not take
-//! the passwords away. Who means it restarts the node.
+//! Applies a reloaded web configuration, unless it would admit a client that the previous one rejected.
+//!
+//! An editor that truncates the file before writing, or a full disk that cuts it short, must not remove the passwords. An
+//! intended change of that kind needs a restart.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,4 +1,4 @@
-//! Handshakes of the server: from the settings of the file to those of rustls.
+//! Converts the TLS settings of the web configuration to a rustls server configuration.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The table of paths: every path of it answers as it says, and nothing else is served.
+//! Tests that every endpoint of the route table responds as declared, and that nothing else is served.
 
 use std::path::Path;
 

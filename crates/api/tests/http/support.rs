@@ -1,4 +1,4 @@
-//! A router over fakes, and short ways to ask it.
+//! A router over fakes, and helpers for sending requests to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

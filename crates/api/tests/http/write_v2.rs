@@ -1,4 +1,4 @@
-//! The remote-write receiver, version 2.0: negotiation, what reaches the sink, the headers of the answer.
+//! Tests of remote write 2.0: negotiation, the data that reaches the sink, and the response headers.
 
 use http::Request;
 use model::seam::fake::RecordingSink;

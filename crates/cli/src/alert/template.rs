@@ -1,4 +1,4 @@
-//! `isobar alert template render`: what a template gives for a notification, without sending one.
+//! `isobar alert template render`: renders a template for a notification without sending it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A cluster's status as text: nodes, then shards, then what is not as it should be. One screen for a small cluster.
+//! Renders the cluster status as text: nodes, shards, then problems. A small cluster fits on one screen.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! `isobar federation status`: the regions that a node asks, and whether each of their endpoints answers it.
+//! `isobar federation status`: the regions that a node queries, and whether each of their endpoints responds.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! `isobar cluster move|drain|rebalance`: has copies move, and waits until they have. The cluster does it whoever waits; asking again
-//! is harmless.
+//! `isobar cluster move|drain|rebalance`: starts replica moves and waits for them. They continue without the client, and
+//! repeating a request is harmless.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The targets of a cluster as text: how many each node has, then each target, ill ones first.
+//! Renders the cluster's targets as text: the count per node, then each target, unhealthy ones first.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,5 +1,5 @@
-//! How `isobar query` prints answers: as promtool does, in PromQL's notation or as JSON on one line; but nothing that a
-//! series holds can drive the terminal.
+//! Prints the results of `isobar query` as promtool does, in PromQL notation or as one line of JSON. The content of a series
+//! cannot control the terminal.
 
 use std::fmt::Write as _;
 

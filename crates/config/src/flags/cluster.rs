@@ -1,4 +1,4 @@
-//! The flags of a node among others: who it is, where its peers are, how a cluster is formed.
+//! Cluster flags: the node's identity, its peers and bootstrap.
 
 use std::path::PathBuf;
 

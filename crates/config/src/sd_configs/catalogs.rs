@@ -1,4 +1,4 @@
-//! Discovery by what knows where services run: DNS, Consul, Nomad, Docker.
+//! Discovery from service catalogs: DNS, Consul, Nomad, Docker.
 
 use discovery::consul::Consul;
 use discovery::dns::{Dns, RecordType};

@@ -1,4 +1,4 @@
-//! Discovery at companies that rent machines.
+//! Discovery at hosting providers.
 
 use discovery::hosting::digitalocean::{self, DigitalOcean};
 use discovery::hosting::hetzner::{self, Hetzner};

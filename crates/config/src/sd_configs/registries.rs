@@ -1,4 +1,4 @@
-//! Discovery by servers of the user's own that know services: Eureka, Kuma, Marathon, PuppetDB, Triton, Uyuni.
+//! Discovery from self-hosted service registries: Eureka, Kuma, Marathon, PuppetDB, Triton, Uyuni.
 
 use discovery::registries::eureka::Eureka;
 use discovery::registries::kuma::Kuma;

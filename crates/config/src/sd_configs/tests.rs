@@ -1,4 +1,4 @@
-//! Each kind with the least that it needs, and what is said where something is wrong.
+//! Tests of each mechanism's minimal configuration and its error messages.
 
 use std::path::Path;
 

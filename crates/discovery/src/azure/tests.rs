@@ -1,4 +1,4 @@
-//! Machines, and each way to a token, against a server that plays all of Azure's services.
+//! Tests of Azure discovery and of each token source, against a mock of the Azure services.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Messages of the domain name system (RFC 1035, 2782, 3596, 6891): questions ⇄ bytes, and answers of five types.
+//! DNS messages (RFC 1035, 2782, 3596, 6891): encodes queries and decodes five record types.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! Asking the system's name servers, one after the other, for a name and for what the search list makes of it.
+//! Queries the system's name servers in turn for a name and its expansions by the search list.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;

@@ -1,4 +1,4 @@
-//! Machines, and each way to a token, against a server that plays all of Google's services.
+//! Tests of GCE discovery and of each token source, against a mock of Google's services.
 
 use aws_lc_rs::encoding::{AsDer as _, Pkcs8V1Der};
 use aws_lc_rs::rsa::{KeyPair, KeySize};

@@ -1,4 +1,4 @@
-//! What is known of clusters, kept up to date by watches. Jobs that ask a cluster for the same objects share them.
+//! A cache of Kubernetes objects, kept current by watches. Jobs that request the same objects from a cluster share it.
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};

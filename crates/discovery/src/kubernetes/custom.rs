@@ -1,4 +1,4 @@
-//! Objects of any kind, whole, for those who make more of them than targets.
+//! Complete Kubernetes objects of any kind, for consumers that need more than targets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

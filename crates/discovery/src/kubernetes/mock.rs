@@ -1,5 +1,5 @@
-//! An API server for tests: keeps objects with their versions, lists them in pages, tells watches of changes, and forgets
-//! old versions when told to. It speaks as the API's documentation says.
+//! A mock API server: stores versioned objects, lists them in pages, sends changes to watches, and expires old versions on
+//! demand. It follows the API's documentation.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! Discovery against an API server that lists, watches, forgets and fails.
+//! Tests of discovery against a mock API server that lists, watches, expires versions and fails.
 
 use http_client::{HttpConfig, Secret};
 use serde_json::{Value, json};

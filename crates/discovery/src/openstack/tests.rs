@@ -1,4 +1,4 @@
-//! The three roles against a server that plays all services of a cloud.
+//! Tests of the three roles against a mock of the OpenStack services.
 
 use std::sync::Arc;
 

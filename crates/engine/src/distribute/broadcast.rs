@@ -1,5 +1,5 @@
-//! Broadcast joins: of `sum(many * on (…) group_left one)` the side `one` is evaluated first, over all places, and sent to each of
-//! them as an input. Then groups travel instead of the columns of `many`.
+//! Broadcast joins: in `sum(many * on (…) group_left one)`, the side `one` is evaluated first, over all nodes, and sent to
+//! each of them as an input. Groups are then transferred instead of the columns of `many`.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! A fragment: the parts of a query for one place, with all that is needed to evaluate them there; and its bytes.
+//! A fragment: the parts of a query for one node, with everything needed to evaluate them there; and its encoding.
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
-//! | 1 | version of this coding |
+//! | 1 | version of this encoding |
 //! | varint | version of the language |
 //! | text | tenant |
 //! | list | shards, ascending, by their differences |

@@ -1,14 +1,15 @@
-//! Evaluation spread over the places where series are.
+//! Distributed evaluation, on the nodes that hold the series.
 //!
-//! [`plan()`] closes an expression and, by one table ([`TABLE`]), cuts out the parts that are evaluated where the series
-//! are. Each place runs its [`Part`]s over its own series ([`run()`]) and gives a [`Partial`]; partials join in any order
-//! ([`Partial::absorb`]); [`Plan::finish`] evaluates the rest over them. What cannot be split exactly moves its series:
-//! the answer has the same bits as that of [`crate::evaluate`] over all series at once, wherever they are.
+//! [`plan()`] closes an expression and, by one table ([`TABLE`]), cuts out the parts that are pushed down. Each node runs
+//! its [`Part`]s over its own series ([`run()`]) and returns a [`Partial`]. Partials merge in any order
+//! ([`Partial::absorb`]), and [`Plan::finish`] evaluates the rest over them. If a part cannot be split exactly, its series
+//! are transferred instead, so the result is bit-identical to that of [`crate::evaluate`] over all series, wherever they
+//! are.
 //!
-//! Where a place finds an error of evaluation (duplicate series …), its partial says so, and the expression is to be
-//! planned again with [`Push::Nothing`]: over raw series the error is that of a local evaluation, word for word.
+//! If a node hits an evaluation error (such as duplicate series), its partial reports it, and the expression must be planned
+//! again with [`Push::Nothing`]: over raw series, the error text is exactly that of a local evaluation.
 //!
-//! Not here: who has which series, and the way there and back (`query`).
+//! Not here: the location of series and the transport (`query`).
 
 mod broadcast;
 mod fragment;

@@ -1,14 +1,14 @@
-//! A partial: what one place, or several joined, gives for the parts of a query; and its bytes.
+//! A partial: the result of a query's parts on one node, or merged over several; and its encoding.
 //!
-//! Joining is commutative and associative, and so are the bytes: whatever the order and the grouping of the places,
-//! the joined partial is written alike. Rounding and all that needs the whole come later ([`super::Plan::finish`]).
+//! Merging is commutative and associative, down to the encoded bytes: the order and grouping of nodes make no difference.
+//! Rounding and everything else that needs the whole result come later ([`super::Plan::finish`]).
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
-//! | 1 | version of this coding |
+//! | 1 | version of this encoding |
 //! | 1, text | 1 and an error of evaluation; else 0 |
 //! | varint, varint | samples read, most bytes in use at a time |
-//! | list | samples of each step of the query: all, new ones; empty where nobody asked |
+//! | list | samples of each step of the query: all, new ones; empty unless requested |
 //! | list | for each part: series, columns or groups, sorted by labels; then annotations |
 
 use std::cell::RefCell;

@@ -1,4 +1,4 @@
-//! Evaluation of a fragment's parts, over the series of one place.
+//! Evaluates a fragment's parts over the series of one node.
 
 use std::cell::RefCell;
 

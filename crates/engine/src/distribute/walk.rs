@@ -1,4 +1,4 @@
-//! From a plan to its parts: the walk that asks the table.
+//! Splits a plan into its parts by walking it and consulting the table.
 
 use std::collections::VecDeque;
 

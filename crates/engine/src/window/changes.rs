@@ -1,4 +1,4 @@
-//! `changes` and `resets`: how often neighbouring samples differ, or a counter began anew.
+//! `changes` and `resets`: how often adjacent samples differ, or a counter was reset.
 
 use std::sync::Arc;
 

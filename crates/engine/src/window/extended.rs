@@ -1,7 +1,7 @@
-//! Ranges whose ends are samples of their own: `anchored` (the last sample before the range stands at its start) and
-//! `smoothed` (values at both ends are interpolated).
+//! Ranges with synthetic samples at their ends: `anchored` (the last sample before the range is placed at its start) and
+//! `smoothed` (the values at both ends are interpolated).
 //!
-//! Where a start timestamp shows that a counter began anew, a sample of zero is put at that time; all else follows.
+//! If a start timestamp shows a counter reset, a zero sample is inserted at that time, and everything else follows from it.
 
 use std::sync::Arc;
 

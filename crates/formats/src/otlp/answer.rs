@@ -1,5 +1,5 @@
-//! What a client gets back, in the coding in which it asked: `ExportMetricsServiceResponse` for a request that was
-//! taken, wholly or in part, and `google.rpc.Status` for one that was not.
+//! OTLP responses, in the encoding of the request: `ExportMetricsServiceResponse` for a request that was accepted wholly or
+//! in part, and `google.rpc.Status` otherwise.
 
 use super::Coding;
 use crate::wire::{put_text, put_varint_field};

@@ -1,5 +1,5 @@
-//! OTLP's JSON coding, rewritten as protobuf while it is read: nothing is built in between, unknown names are passed
-//! over, and nesting is bounded by the JSON reader (128 levels).
+//! OTLP's JSON encoding, transcoded to protobuf while it is read. There is no intermediate tree, unknown names are skipped,
+//! and the JSON reader limits nesting to 128 levels.
 //!
 //! The result is at most 4.5 times as long as the text: a one-digit number and its comma become 8 bytes and a tag.
 

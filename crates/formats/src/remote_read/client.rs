@@ -1,4 +1,4 @@
-//! The asking side of a remote read.
+//! The client side of remote read.
 
 use model::{MatchOp, Matcher, TenantId, TimeRange};
 

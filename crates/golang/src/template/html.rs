@@ -1,6 +1,7 @@
-//! Escaping by place, as `html/template` does it: in text, in attributes, in URLs and in style sheets.
+//! Contextual escaping, as in `html/template`: in text, attributes, URLs and style sheets.
 //!
-//! The place is found from the output itself, as it is written. Values inside scripts are refused: no notification needs them.
+//! The context is derived from the output as it is written. Values inside scripts are rejected, because no notification
+//! needs them.
 
 use crate::print::sprint;
 use crate::value::{Markup, Value};

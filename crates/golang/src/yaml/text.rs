@@ -1,4 +1,4 @@
-//! How YAML files of people are read: bounds, and which part of them.
+//! Limits for reading user-written YAML files, and which part of a file is read.
 
 /// Events that aliases may expand to, all together: about what upstream's library allows. A tree of so many takes less than
 /// 100 MB.

@@ -1,5 +1,5 @@
-//! Keys for Amazon's services: from the configuration, or from where Amazon's own tools find them, in their order: the
-//! environment, a profile, a token of the cluster's, the container's host, the machine's role.
+//! AWS credentials: from the configuration, or from the default chain of AWS's own tools, in this order: the environment, a
+//! profile, a web identity token, the container's host, the instance role.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Tokens for Azure: by a secret, by a token of the cluster, or from the machine itself.
+//! Azure access tokens: by client secret, workload identity or managed identity.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What clouds' own tools find in the environment of a process: variables, and files that they name.
+//! The environment variables, and the files that they name, that cloud SDKs read.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Tokens for Google's services, from where Google's own tools find credentials: a file that the environment names, the file
-//! that `gcloud` wrote, the machine itself.
+//! Google access tokens, from the locations that Google's own tools use: a file named by the environment, the file written
+//! by `gcloud`, or the instance itself.
 
 use std::path::PathBuf;
 use std::time::Duration;

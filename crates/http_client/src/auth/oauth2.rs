@@ -1,7 +1,7 @@
-//! Access tokens by OAuth 2's client credentials: asked for when there is none that is still good.
+//! OAuth 2 access tokens by the client credentials grant, requested when no valid token is cached.
 //!
-//! Source: `common/config/http_config.go` (`oauth2RoundTripper`) and Go's `oauth2/clientcredentials`: the client
-//! authenticates by HTTP basic authentication and, when the server does not take that, in the form.
+//! Source: `common/config/http_config.go` (`oauth2RoundTripper`) and Go's `oauth2/clientcredentials`: the client uses HTTP
+//! basic authentication, and falls back to form parameters if the server rejects that.
 
 use std::time::Duration;
 

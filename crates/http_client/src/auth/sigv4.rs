@@ -1,4 +1,4 @@
-//! Signatures of requests to Amazon's services: "Signature Version 4".
+//! Request signing with AWS Signature Version 4.
 
 use aws_lc_rs::{digest, hmac};
 use model::time::format_rfc3339;

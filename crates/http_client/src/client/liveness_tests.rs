@@ -1,4 +1,4 @@
-//! Connections and responses that fall silent.
+//! Tests of connections and responses that stall.
 
 use std::convert::Infallible;
 use std::sync::atomic::AtomicUsize;

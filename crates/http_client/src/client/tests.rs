@@ -1,4 +1,4 @@
-//! The client against servers on this machine that look at what they are asked.
+//! Tests of the client against local servers that inspect its requests.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Scrapes whose list of series is recognised come to the same as others.
+//! Tests that scrapes with a cached plan give the same results as others.
 
 use model::seam::Shared;
 

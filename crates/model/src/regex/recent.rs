@@ -1,5 +1,4 @@
-//! The small expressions that were compiled last: dashboards ask the same again and again, and compiling takes longer than a
-//! small query.
+//! A cache of recently compiled small expressions. Dashboards repeat them, and compiling takes longer than a small query.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};

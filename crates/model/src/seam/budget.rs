@@ -1,4 +1,4 @@
-//! The limits of one query, as all who work for it see them.
+//! The limits of one query, shared by all tasks that work on it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! What there is to see of the cluster, and to change in it: asked by `api`, answered by `replication`.
+//! Cluster status and administration: used by `api`, implemented by `replication`.
 
 use std::collections::BTreeMap;
 

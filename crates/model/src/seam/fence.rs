@@ -1,4 +1,4 @@
-//! How storage tells the scraper that owns a target from those that owned it before.
+//! Fencing: how storage distinguishes a target's current scraper from its former owners.
 
 /// The right to write what a scrape has found, where several scrapers share the targets. Storage refuses it once another
 /// scraper has the target's bucket, see [`Fence`].

@@ -1,4 +1,4 @@
-//! Reading series: asked by `engine` and `query`, answered by `storage`, `replication` and `rpc`.
+//! Reading series: used by `engine` and `query`, implemented by `storage`, `replication` and `rpc`.
 
 use std::sync::Arc;
 use std::time::Duration;

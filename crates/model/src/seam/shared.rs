@@ -1,4 +1,4 @@
-//! Lists that batches have in common: whoever meets one again knows it without looking into it.
+//! Lists shared between batches, which a consumer recognises without inspecting them.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Weak};

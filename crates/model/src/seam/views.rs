@@ -1,4 +1,4 @@
-//! What the HTTP API shows of targets and storage: asked by `api`, answered by `scrape` and `replication`.
+//! The HTTP API's views of targets and storage: used by `api`, implemented by `scrape` and `replication`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Writing samples: asked by `scrape`, `api` and `ingest`, answered by `ingest` and `replication`.
+//! Writing samples: used by `scrape`, `api` and `ingest`, implemented by `ingest` and `replication`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

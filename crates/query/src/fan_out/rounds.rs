@@ -1,4 +1,5 @@
-//! The round trips of one query: the small sides of its joins, then its parts, beside the raw series of regions that are copies.
+//! The round trips of one query: first the small sides of its joins, then its fragments and the raw series of regions that
+//! replicate each other.
 
 use std::sync::Arc;
 

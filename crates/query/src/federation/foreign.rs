@@ -1,5 +1,5 @@
-//! What regions have stored, read over Prometheus's own interfaces. Series of other stores than Isobar are evaluated here too, so that
-//! every question has the answer that it has over regions of Isobar.
+//! Reads regions through Prometheus's own APIs. Series from stores other than Isobar are evaluated here too, so every query
+//! returns the same result as over Isobar regions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The way to one region: a deadline over all its endpoints, hedging, and a circuit breaker.
+//! The link to one region: a deadline across its endpoints, hedging and a circuit breaker.
 //!
-//! A request that takes long may just be large. So neither hedging nor the breaker goes by requests: both ask the endpoint a
-//! question that costs it nothing, and act when that has no answer either.
+//! A slow request may simply be large, so neither hedging nor the breaker relies on request latency. Both send the endpoint
+//! a cheap probe and act only if that gets no response either.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};

@@ -1,4 +1,4 @@
-//! What went to and from each region.
+//! Traffic metrics per region.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

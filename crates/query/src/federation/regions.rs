@@ -1,4 +1,4 @@
-//! Queries over several regions (`isobar.federation`): what is built for each region.
+//! Builds the components for each region of `isobar.federation`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Which tenants may query a region, and how it is told the tenant.
+//! Which tenants may query a region, and how the tenant is passed to it.
 
 use http::{HeaderName, HeaderValue};
 use http_client::Source;

@@ -1,4 +1,4 @@
-//! The frontend's questions without an expression: series, labels, exemplars and metadata.
+//! The frontend's requests without an expression: series, labels, exemplars and metadata.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

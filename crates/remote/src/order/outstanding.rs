@@ -1,4 +1,4 @@
-//! What this node still has for one receiver, as it is shown to the other nodes.
+//! This node's unconfirmed records for one endpoint, as published to its peers.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;

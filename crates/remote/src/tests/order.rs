@@ -1,4 +1,4 @@
-//! The queues of several nodes, and one receiver.
+//! Tests of the queues of several nodes with one endpoint.
 
 use model::NodeId;
 

@@ -1,4 +1,4 @@
-//! State on its way to this node: how much of it has come.
+//! Progress of snapshot transfers to this node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

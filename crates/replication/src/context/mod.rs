@@ -1,4 +1,4 @@
-//! What all parts of a node work with: who it is, what it stores and where, whom it reaches, and the cluster as it knows it.
+//! State shared by all parts of a node: its identity, storage, peers and view of the cluster.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

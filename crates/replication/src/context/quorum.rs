@@ -1,9 +1,8 @@
-//! Whether a majority of a shard's voters can commit what is proposed: reached by this node, and with space on their disks.
+//! Whether a quorum of a shard's voters can commit: they must be reachable from this node and have disk space.
 //!
-//! A node that has reached no majority of a shard's voters for more than a second cannot have its writes committed, and no
-//! election that it takes part in can succeed: what waits for the shard is refused at once. While a majority answers, a leader is
-//! waited for as long as requests may wait, since elections take up to two seconds and more when machines are busy. Without disk
-//! space on a majority nothing can be committed either, whoever leads (I15).
+//! A node that has reached no quorum for more than a second can neither commit writes nor win an election, so requests for
+//! the shard are rejected immediately. While a quorum responds, requests wait for a leader up to their timeout, because
+//! elections take two seconds or more on busy machines. Without disk space on a quorum, no leader can commit either (I15).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

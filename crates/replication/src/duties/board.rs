@@ -1,4 +1,4 @@
-//! The state of duties in the meta group: who can do what, who answers, and who has which duty.
+//! Coordination state in the meta group: each node's capabilities, the live nodes and the lease holders.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,16 +1,16 @@
-//! Duties: what one node of the cluster does for all, and the small state that goes with it.
+//! Leases for tasks that one node performs for the whole cluster, and the small state that these tasks keep.
 //!
-//! A node says what it can do. The meta group's leader notes who of them answers and gives each duty to one, which keeps it
-//! until it is gone or gives it back. That note is an entry of the log, and whoever does a duty puts it as a condition on
-//! each write, so that nothing here depends on clocks: a node that was replaced and does not know it yet stores nothing.
-//! While nothing changes nothing is written.
+//! Each node publishes its capabilities. The meta group's leader records which nodes respond and grants each lease to one of
+//! them, which keeps it until it is gone or releases it. The grant is a log entry, and the holder makes every write
+//! conditional on it. Nothing therefore depends on clocks: a replaced holder that does not know it yet cannot store
+//! anything. Nothing is written while nothing changes.
 //!
 //! | key of the meta state | value |
 //! |---|---|
-//! | `duty/here/NODE` | its life, since when it is there (ms), what it can do |
-//! | `duty/live` | the nodes that answer, with their lives |
-//! | `duty/lease/NAME` | who does it: node, life, and how often it has changed hands |
-//! | `duty/data/…` | what those who do it keep; a key that ends with a node's id goes with that node |
+//! | `duty/here/NODE` | the node's incarnation, its start time (ms) and its capabilities |
+//! | `duty/live` | the nodes that respond, with their incarnations |
+//! | `duty/lease/NAME` | the holder: node, incarnation, and the number of handovers |
+//! | `duty/data/…` | data of lease holders; a key that ends with a node's id is removed with that node |
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};

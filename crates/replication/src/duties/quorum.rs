@@ -1,4 +1,4 @@
-//! Whether the meta group and the shards have their quorums, as this node sees it without asking or writing anything.
+//! This node's view of whether the meta group and the shards have quorums, obtained without requests or writes.
 
 use std::collections::BTreeSet;
 

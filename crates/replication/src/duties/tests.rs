@@ -1,4 +1,4 @@
-//! Duties of a node alone and among three. Takeovers under faults are in `sim`.
+//! Tests of leases on one node and on three. `sim` tests failover under faults.
 
 use crate::cluster_test::{TIMEOUT, three, until};
 use crate::node_test::{config, peering, run};

@@ -1,13 +1,13 @@
-//! Parts of a data folder that are damaged, and whether other nodes have what was in them.
+//! Records of corrupt parts of the data directory, and of whether other nodes hold replicas of their contents.
 //!
 //! ```text
-//! data/OTHERS      whether others have copies of everything here, and where they are: as this node last knew
-//!      DAMAGED     a line for each part that is damaged, until this node has replicas with new ids
-//!      damaged/    what was damaged, until the new replicas are whole
+//! data/OTHERS      whether peers have replicas of everything here, and their addresses, as last known
+//!      DAMAGED     one line per corrupt part, until this node has replicas with new ids
+//!      damaged/    the corrupt files, until the new replicas are complete
 //! ```
 //!
-//! The log and the database are opened before anybody can be asked, and nothing can be read of a database whose files do not fit
-//! together: so this stands beside them.
+//! These are separate files because the WAL and the database are opened before any peer can be contacted, and a database
+//! with inconsistent files cannot be read at all.
 
 use std::path::PathBuf;
 

@@ -1,18 +1,18 @@
-//! The data folder: layout, lock, identity, and the reasons not to open it.
+//! The data directory: layout, lock, identity, and the checks before it is opened.
 //!
 //! ```text
-//! data/LOCK         locked while a process uses the folder
-//!      NODE         who this is: text, one `key value` a line, a checksum on the last
-//!      RESERVE      space kept for opening on a full disk
-//!      log/         the node log
+//! data/LOCK         locked while a process uses the directory
+//!      NODE         the node's identity: text, one `key value` per line, a checksum on the last
+//!      RESERVE      space reserved for opening on a full disk
+//!      log/         the WAL
 //!      db/          storage's database
-//!      incoming/    state that is being fetched from another node, a folder a replica
-//!      OTHERS, DAMAGED, damaged/   see `damage`
+//!      incoming/    snapshots being fetched from other nodes, one directory per replica
+//!      OTHERS, DAMAGED, damaged/   see `corruption`
 //! ```
 //!
-//! Only its owner may read it. NODE also tells whether the folder is a copy: it holds the time at which it was itself made,
-//! which no copying program can give to its copy. And it holds the folder's age, which the other members know too; whoever puts
-//! an older state of the whole disk back brings an older age with it. What follows from either is decided in `membership::past`.
+//! Only the owner may read the directory. NODE also reveals whether it is a copy: it holds its own creation time, which no
+//! copy tool can preserve. It also holds the directory's age, which the other members know too, so restoring an older state
+//! of the whole disk restores an older age. `membership::stale_dir` acts on both.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};

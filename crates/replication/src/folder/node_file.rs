@@ -1,4 +1,4 @@
-//! The file NODE: who a data folder belongs to, and what it tells of its past.
+//! The NODE file: the identity and the history of a data directory.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! What protects the peer port: the cluster's secret, wherever it is, and certificates.
+//! Credentials of the peer port: the cluster secret, from any of its locations, and certificates.
 
 use std::path::Path;
 

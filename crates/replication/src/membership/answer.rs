@@ -1,4 +1,4 @@
-//! Greetings, agreements, joining: what a member, or a node that forms, is asked by others that want to belong.
+//! Handles hello, bootstrap agreement and join requests, on a member or on a bootstrapping node.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! State for new replicas of this node, fetched before they run: where it still has that of older ones, which it gave up.
+//! Fetches state for new replicas before they start, where this node still holds the state of replicas that it gave up.
 
 use std::sync::Arc;
 

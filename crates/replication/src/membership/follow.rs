@@ -1,4 +1,4 @@
-//! Following the meta state: who the others are and where, the shard map, and which replicas are here.
+//! Follows the meta state: the members and their addresses, the shard map, and the replicas placed on this node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,9 +1,10 @@
-//! How empty nodes become a cluster: the decisions, without clocks, network or disk.
+//! Bootstrap decisions: how empty nodes become a cluster. No clocks, network or disk.
 //!
-//! A node forms only when exactly as many empty nodes as it expects see each other: each has had an answer from each,
-//! and all say the same. Then the one with the lowest id asks the others to agree, which each does for one set only and
-//! keeps on disk; when all have, it forms. So two nodes that see different sets never both form: some node would have to
-//! agree to both. A node with a list of nodes to join never forms alone, whatever it expects.
+//! Bootstrap starts only when exactly the expected number of empty nodes see each other: each has a response from each, and
+//! all report the same set. The node with the lowest id then requests the others' agreement. A node agrees to one set only
+//! and persists that. Once all have agreed, the cluster is created. Two nodes that see different sets can never both
+//! bootstrap, because some node would have to agree to both. A node with a join list never bootstraps alone, whatever size
+//! it expects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

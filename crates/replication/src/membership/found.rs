@@ -1,4 +1,4 @@
-//! Forming a cluster, or being let into one: what a node without one does.
+//! Bootstraps or joins a cluster on a node that is not a member yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

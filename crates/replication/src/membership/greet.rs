@@ -1,4 +1,4 @@
-//! Nodes that introduce themselves to each other: who is where, and what it has to do with a cluster.
+//! The hello exchange, in which nodes learn each other's address and membership state.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -1,12 +1,12 @@
-//! Copies whose data is damaged step out, and their node gets new ones under new ids, which others fill.
+//! Withdraws corrupt replicas. Their node gets new replicas with new ids, which are rebuilt from peers.
 //!
-//! | damaged | what steps out |
+//! | corrupt | withdrawn |
 //! |---|---|
-//! | entries or votes of a shard's log, its pages or records; samples that differ from a majority's | that copy, while the node goes on |
-//! | a block or a missing file of the database, the log as a whole, the log of the meta group | everything on the node: it starts again without the damaged part |
+//! | a shard's Raft entries, votes, pages or records; samples unlike a quorum's | that replica; the node keeps running |
+//! | a database block or missing file, the whole WAL, the meta group's log | all replicas; the node restarts without that part |
 //!
-//! A copy that lost a vote or an entry must not go on under its id, and one that differs is nothing to repair from. What is damaged
-//! stays, and says so, while the other copies would not be enough without it.
+//! A replica that lost a vote or an entry must not continue under its id, and one that diverged is no source for repair. A
+//! corrupt replica stays, and is reported, while the other replicas would not suffice without it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

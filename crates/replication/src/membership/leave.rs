@@ -1,9 +1,9 @@
-//! Copies that left this node: closed, and their data deleted.
+//! Closes replicas that have left this node and deletes their data.
 //!
-//! The record of a copy goes from the meta state only once its group has it no more, and ids are never issued again: what is gone
-//! there is gone for good. It is looked for whenever the state changes, so that a crash at any step is made good at the next look.
-//! That the record is gone is on this node's disk before any data goes: a start from an older state would else take the empty
-//! copy for one that begins, and let it vote.
+//! A replica's record is removed from the meta state only after its group has dropped it, and ids are never reused, so
+//! removal is final. The check runs on every state change, which also recovers from a crash at any step. The removal is
+//! persisted on this node before any data is deleted: otherwise a start from an older state would mistake the empty replica
+//! for a new one and let it vote.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,17 +1,18 @@
-//! Belonging to a cluster: forming it, joining it, and following what its meta state says.
+//! Cluster membership: bootstrapping, joining, and following the meta state.
 //!
 //! ```text
-//! empty ── sees as many as expected, lowest id ──► forming ── all agreed ──► meta group starts ──► member
-//!   │  └── is asked to agree ────────────────────► forming ── hears the leader ─────────────────► member
-//!   └───── sees a member, is let in ────────────────────────────────────────────────────────────► member
+//! empty ── sees as many as expected, lowest id ──► bootstrapping ── all agreed ──► meta group starts ──► member
+//!   │  └── receives an agreement request ────────► bootstrapping ── hears the leader ─────────────────► member
+//!   └───── sees a member, is admitted ────────────────────────────────────────────────────────────────► member
 //! ```
 //!
-//! What was agreed is on disk before anybody is told. An agreement is given up only by the node that asked for it, and
-//! only before it has formed; who agreed asks that node whether it still stands. A member follows the meta state: who
-//! the others are and where, the shard map, and which replicas are here. What is decided stands in `forming`.
+//! An agreement is persisted before it is reported. Only the node that requested it may abandon it, and only before it has
+//! bootstrapped; nodes that agreed check with that node whether it still holds. A member follows the meta state: the other
+//! members and their addresses, the shard map, and its own replicas. The decisions are in `bootstrap_state`.
 //!
-//! Below: `found` (what a node without a cluster does), `greet` (who is where), `answer` (others that want to belong), `past`
-//! (whether the data folder is the latest), `heal` (damaged copies step out), `follow` (the meta state), `leave` (copies that left this node), `notes` (what an operator should know).
+//! Submodules: `bootstrap` (a node without a cluster), `hello` (addresses), `handlers` (requests of joining nodes),
+//! `stale_dir` (whether the data directory is current), `heal` (corrupt replicas), `follow` (the meta state), `leave`
+//! (replicas that left this node), `notes` (notes for operators).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What an operator should know of the cluster and this node beside its status, a sentence each.
+//! One-sentence notes for operators about the cluster and this node, shown with the status.
 
 use std::time::Duration;
 

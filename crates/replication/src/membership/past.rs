@@ -1,19 +1,20 @@
-//! Whether this node's data folder is its latest: found out before any group of it runs.
+//! Detects a stale data directory before any of the node's groups starts.
 //!
-//! An older state of the folder (a backup put back, a virtual machine's snapshot) has forgotten votes that were given and
-//! entries that were acknowledged. Counted all the same, it would let a majority of those who lack an entry elect each other.
-//! Three things tell:
+//! An older state of the directory (a restored backup, a VM snapshot) lacks votes that were cast and entries that were
+//! acknowledged. If it counted, a quorum of replicas that lack an entry could elect one of themselves. There are three
+//! signals:
 //!
-//! | what | tells of |
+//! | signal | detects |
 //! |---|---|
-//! | the folder's age, which stands in the meta state too | every older state, once the node was started again since or ran for ten minutes more |
-//! | what others remember of its replicas: acknowledged entries, terms that it led | states that are younger, while somebody remembers |
-//! | NODE was not made where it is (`folder`) | every copy of files, whoever is there |
+//! | the directory's age, also kept in the meta state | any older state, once the node has restarted or run ten more minutes |
+//! | peers' memory of its replicas: acknowledged entries, terms it led | more recent states, while a peer remembers |
+//! | NODE was not created where it is (`data_dir`) | any file copy, whichever peers are reachable |
 //!
-//! Who has forgotten gets new replicas from the meta group: the old ids never vote or count again, and the new ones begin with
-//! state from other nodes. A copy that nobody can call old or new counts only once all members were asked, and is given up
-//! where the others are enough without it. A folder that is none needs to hear from as many as make a majority with it.
-//! What nobody else has (the only copy of a shard, a cluster of one) is taken as it is: putting it back was somebody's wish.
+//! A stale node gets new replicas from the meta group: the old ids never vote or count again, and the new ones start with
+//! state from other nodes. A copied directory that cannot be classified as stale or current counts only after all members
+//! were queried, and is discarded where the others suffice without it. A directory that is not a copy needs responses from
+//! enough members to form a quorum with it. Data that no other node has (the only replica of a shard, a single-node cluster)
+//! is accepted as it is, since it was restored on purpose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The bytes of what several messages hold.
+//! Encoding of the values that several messages share.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! What nodes ask each other about the cluster, and the bytes of it: forming, joining, commands for the meta group,
-//! status, leadership. Who asks has passed the connection's handshake (name, secret, protocol version).
+//! Cluster management messages and their encoding: bootstrap, join, meta group commands, status and leadership. The sender
+//! has passed the connection's handshake (name, secret, protocol version).
 
 use std::collections::BTreeMap;
 

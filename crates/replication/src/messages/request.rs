@@ -1,4 +1,4 @@
-//! The bytes of a request.
+//! Encoding of requests.
 
 use model::seam::Fence;
 use model::{NodeId, ShardId};

@@ -1,4 +1,4 @@
-//! The bytes of a response.
+//! Encoding of responses.
 
 use model::LogIndex;
 use storage::Digest;

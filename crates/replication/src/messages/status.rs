@@ -1,4 +1,4 @@
-//! What a node tells of its own replicas, and the bytes of it.
+//! The status that a node reports for its own replicas, and its encoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Messages between nodes as bytes and back.
+//! Round-trip tests of the messages between nodes.
 
 use model::MatchOp;
 

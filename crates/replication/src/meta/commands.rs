@@ -1,4 +1,4 @@
-//! The changes of the meta state, each a command that is made from the state as it is known and holds only if that is the latest.
+//! Commands that change the meta state. Each is built from the known state and applies only if that state is still current.
 
 use std::collections::{BTreeMap, BTreeSet};
 

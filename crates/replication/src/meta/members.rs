@@ -1,7 +1,7 @@
-//! What the meta state says of a node, and the text form of that record.
+//! A node's record in the meta state, and its text format.
 //!
-//! A record is a few lines `key value`, as in the folder's NODE file: what a version does not know it keeps out of
-//! its way. The address and what the node's flags say may change at any time; the rest is set when the node joins.
+//! A record consists of `key value` lines, like the NODE file; a version ignores keys that it does not know. The address and
+//! the values of the node's flags may change at any time; the rest is set when the node joins.
 
 use std::collections::BTreeMap;
 

@@ -1,20 +1,21 @@
-//! The meta group's state: who is in the cluster, its settings, the shard map, who has which replica.
+//! The state of the meta group: members, settings, the shard map and replica placement.
 //!
-//! Keys are text, values are small; every change is a [`Command`], a compare-and-set. Code here is the same on every replica.
+//! Keys are text and values are small. Every change is a [`Command`], a compare-and-set. This code is the same on every
+//! replica.
 //!
 //! | key | value |
 //! |---|---|
 //! | `cluster` | id and name |
 //! | `member/NODE` | a node's name, zone, address, replica of the meta group |
-//! | `removed/NODE` | the tombstone of a node that was removed, its name: it never comes back under that id |
-//! | `lost/NODE` | another node may take the place of this member, and others get its copies: somebody said so, or it was silent for long |
-//! | `drained/NODE` | this member is to have no copies |
+//! | `removed/NODE` | tombstone with the name of a removed node, which never returns under that id |
+//! | `lost/NODE` | declared lost or long unreachable: another node may replace it, and its replicas are rebuilt elsewhere |
+//! | `drained/NODE` | this member must hold no replicas |
 //! | `map` | the shard map |
 //! | `next-replica` | the next replica id to issue; none below is issued again |
-//! | `replica/SHARD/REPLICA` | the node that the replica is on, whether it was there when the shard was made, and whether it leaves |
+//! | `replica/SHARD/REPLICA` | its node, whether it is an initial replica of the shard, and whether it is leaving |
 //! | `settings` | the settings document |
 //!
-//! Below: [`commands`] (its changes), [`members`] and [`settings`].
+//! Submodules: [`commands`], [`members`] and [`settings`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

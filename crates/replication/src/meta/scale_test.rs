@@ -1,6 +1,7 @@
-//! What a cluster of 300 nodes with 3,000 shards, a million targets and a thousand million series costs in meta state, changes,
-//! balance and fan-out: computed over the real state and the real decisions, without nodes. `make scale` prints the table, docs/scale.md
-//! says what follows. Times are printed and not judged.
+//! Computes the cost of a cluster with 300 nodes, 3,000 shards, a million targets and a billion series.
+//!
+//! It covers meta state, changes, balance and fan-out, using the real state and decisions but no nodes. `make scale` prints
+//! the table, and docs/internals/scale.md interprets it. Times are printed, not asserted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

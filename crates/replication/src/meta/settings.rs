@@ -1,7 +1,7 @@
-//! The settings that must agree in a cluster: one versioned document in the meta state.
+//! Cluster-wide settings: one versioned document in the meta state.
 //!
-//! Flags and file seed it when the cluster is formed; later it changes by command, or when the flags of most nodes ask for
-//! the same. What a node's own flags say differently is drift: shown, and without effect. What they do not say asks for
+//! Flags and the configuration file seed it at bootstrap. Later it changes by command, or when the flags of most nodes
+//! request the same value. A node's differing flag is drift: it is reported and has no effect. An unset flag requests
 //! nothing.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Changes of the meta state, each applied to a table as its group does. No network, no nodes.
+//! Tests of meta state commands, applied to a table as the group would apply them. No network or nodes.
 
 use model::LogIndex;
 

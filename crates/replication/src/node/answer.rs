@@ -1,4 +1,4 @@
-//! Answering what other nodes ask about the cluster.
+//! Handles cluster management requests from peers.
 
 use std::sync::Arc;
 

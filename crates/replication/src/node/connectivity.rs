@@ -1,14 +1,13 @@
-//! Who shall lead where the nodes do not all reach each other.
+//! Chooses leaders when not all nodes can reach each other.
 //!
-//! Every peer that has not answered anything lately is asked something, so that silence means that it cannot be reached
-//! (or cannot reach this node: a question is there and back).
+//! Every peer that has not responded recently is probed, so silence means that one direction of the link is broken.
 //!
-//! A peer may answer by the connections that are there and refuse new ones, as with a certificate that has run out: then it is
-//! not reached either, and those are tried until they can be made.
+//! A peer may respond on existing connections but reject new ones, for example after a certificate has expired. It then
+//! counts as unreachable too, and connections are retried until they succeed.
 //!
-//! Where a single link is broken (a certificate, a filter), a leader at one end of it is no leader for the node at the
-//! other end: that one gets neither entries nor its clients' writes across, though a third node reaches both. Nodes tell each
-//! other whom they reach, and who reaches fewer than another hands its leaderships over to that one.
+//! If a single link is broken (a certificate, a firewall), a leader at one end is useless to the node at the other end,
+//! which gets no entries and cannot forward writes although a third node reaches both. Nodes therefore report which peers
+//! they reach, and a node that reaches fewer than another transfers its leaderships to that one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

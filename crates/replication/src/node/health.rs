@@ -1,4 +1,4 @@
-//! What the rest of the process learns of the cluster's health, and what it adds to the cluster's status.
+//! Cluster health for the rest of the process, and that process's additions to the cluster status.
 
 use super::Replication;
 use crate::context::Findings;

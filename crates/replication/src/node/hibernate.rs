@@ -1,13 +1,13 @@
-//! Hibernation: a group in which nothing happens costs nothing.
+//! Hibernation: an idle group costs nothing.
 //!
-//! A group in which nothing was written for some seconds, and whose members all have every entry, needs neither heartbeats nor
-//! election timers. Once a heartbeat, the leaders' node sends each other node one message that lists the hibernating groups with
-//! their positions; a member that agrees stops its timers. A member that gets no such message for as long as an election timer
-//! runs starts its timers again, and everything is as without hibernation: a leader that died is replaced in the usual time. A
-//! write, a vote, or a member that does not agree wakes a group at once. A group of one member hibernates even while it is written.
+//! A group that has had no write for some seconds, and whose members have every entry, needs neither heartbeats nor election
+//! timers. Once per heartbeat interval, the leaders' node sends each peer one message that lists the hibernating groups and
+//! their positions; a member that agrees stops its timers. A member that receives no such message for an election timeout
+//! restarts its timers, so a dead leader is replaced in the usual time. A write, a vote or a member that disagrees wakes the
+//! group immediately. A single-member group hibernates even during writes.
 //!
-//! Hibernation decides when timers run, never what Raft does: safety does not depend on it. Reads of a hibernating group still
-//! probe a majority.
+//! Hibernation controls only when timers run, so Raft's safety does not depend on it. Reads of a hibernating group still
+//! probe a quorum.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

@@ -1,13 +1,13 @@
-//! A node: opening the data folder, answering the seams, what goes on in the background, stopping in order.
+//! A node: opens the data directory, implements the seams, runs background tasks and shuts down gracefully.
 //!
-//! Opening returns at once; `membership` then finds or forms the cluster, starts the meta group, and starts a shard's
-//! replica whenever the meta state places one here. Each answers as soon as it is ready. Until the cluster is known the
-//! shard map is one of epoch 0, under which nothing is written or read.
+//! Opening returns immediately. `membership` then joins or bootstraps the cluster, starts the meta group, and starts a
+//! replica whenever the meta state places one here. Each replica serves as soon as it is ready. Until the cluster is known,
+//! the shard map has epoch 0, under which nothing is written or read.
 //!
-//! Below: [`seams`] (what other crates ask), [`status`], [`health`], [`operator`] and [`retention`] (what people see and change),
-//! [`peer_service`] and [`answer`] (what other nodes ask); in the background [`reconcile`] (groups are brought to what the meta
-//! state says), [`moves`] (which copies move), [`hibernate`], [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover`] (data folders made from
-//! others); [`stop`].
+//! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
+//! [`peer_service`] and [`answer`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate`],
+//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover`] (data directories derived from others);
+//! [`stop`].
 
 use std::collections::HashMap;
 use std::sync::Arc;

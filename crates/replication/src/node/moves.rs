@@ -1,9 +1,9 @@
-//! Which copies move, when, and on whose word.
+//! Schedules replica moves, automatically or on an operator's request.
 //!
-//! The meta group's leader has the copies of lost nodes made anew on others, empties drained nodes, takes away what is too much, and
-//! keeps load even, a few at a time ([`Mover`]). Operators have copies moved, nodes drained, and balance begun at once. Either is
-//! no more than a change of the meta state, which the leaders of the shards carry out (`reconcile`), so that it goes on whoever
-//! stops in between. Which copy goes where is decided in `topology::moves`.
+//! The meta group's leader rebuilds the replicas of lost nodes, empties drained nodes, removes surplus replicas and balances
+//! load, a few moves at a time ([`Mover`]). Operators can move replicas, drain nodes and start rebalancing. Either way a
+//! move is only a change of the meta state, which the shard leaders carry out (`reconcile`), so it continues whichever node
+//! stops. `topology::moves` decides the placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

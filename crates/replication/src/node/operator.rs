@@ -1,5 +1,5 @@
-//! The cluster as an operator sees and changes it: its status and its changes, with what settings allow and what retention
-//! is about to delete.
+//! The operator's interface to the cluster: status and changes, including what the settings allow and what retention is
+//! about to delete.
 
 use std::sync::Arc;
 use std::time::Duration;

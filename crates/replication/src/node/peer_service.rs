@@ -1,6 +1,7 @@
-//! Answering peers: Raft messages to their groups, writes to this node's leaders, reads from its replicas.
+//! Serves peers: routes Raft messages to their groups, writes to local leaders and reads to local replicas.
 //!
-//! What peers ask about the cluster goes to `membership`, fragments to whoever `Replication::answer_fragments` named.
+//! Cluster management requests go to `membership`, and query fragments to the handler set by
+//! `Replication::answer_fragments`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

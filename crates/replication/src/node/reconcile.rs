@@ -1,10 +1,10 @@
-//! Bringing groups to what the meta state says, as their leader: members, voters, leaders.
+//! Reconciles the members, voters and leaders of the groups that this node leads with the meta state.
 //!
-//! Level-triggered: every half second the leader of a group compares and makes one change. The meta group's leader also
-//! places the replicas that the settings ask for and no node has yet, and has copies move (`moves`). A shard's voters change once,
-//! when all its new replicas are there and have caught up; a leader that leaves hands over before that. Leaderships are spread evenly:
-//! who leads more than another could hands one over, one at a time and not often. A node whose log has failed, or that stops, hands
-//! over all of them; one whose disk is full those for which another node has space, and gets none until it has space again.
+//! Level-triggered: every half second a group's leader compares and makes one change. The meta group's leader also places
+//! missing replicas and schedules moves (`moves`). A shard's voters change once, when all its new replicas have caught up; a
+//! leaving leader hands over first. Leaderships are balanced: a node that leads more groups than another could transfers one
+//! at a time, infrequently. A node that is stopping or whose WAL has failed transfers all of them. A node with a full disk
+//! transfers those for which another node has space, and receives none until it has space again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! Making a cluster of its own of one node whose others are lost, on an operator's word.
+//! Disaster recovery: on an operator's request, turns a node whose peers are lost into a cluster of its own.
 //!
-//! The node takes everything in its log for committed, becomes the only member of a cluster with a new id, and the only voter of
-//! each group by an entry that nobody proposed, as a snapshot does ([`super::snapshot`]). Nodes of the old cluster refuse it and
-//! are refused, so that nothing of two histories ever mixes. What only the others had is missing.
+//! The node treats its whole log as committed and becomes the only member of a cluster with a new id. An entry that was
+//! never proposed makes it the only voter of each group, as in a snapshot ([`super::snapshot`]). It and the nodes of the old
+//! cluster reject each other, so the two histories never mix. Data that only the others had is lost.
 //!
-//! It is done in place. A file in the folder says that it has begun; until it is done again to its end, no node starts there.
+//! Recovery works in place. A marker file prevents a node from starting in the directory until recovery has run to its end.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

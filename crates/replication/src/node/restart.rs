@@ -1,14 +1,14 @@
-//! Replicas that stopped by themselves start again.
+//! Restarts replicas that have stopped on an error.
 //!
-//! openraft ends a group for good when an entry cannot be applied or stored, and when something panics. Others lead then, and
-//! this node says so (status, metrics, readiness). What is wrong may be over by itself, or not: the replica starts again
-//! from its durable state and the log, after pauses that grow up to a minute.
+//! openraft stops a group permanently on a panic or when an entry cannot be applied or stored. Other nodes then lead, and
+//! this node reports it in status, metrics and readiness. The cause may be transient, so the replica restarts from its
+//! durable state and the log, with a backoff of up to a minute.
 //!
-//! A leader that a majority answers and that yet gets nothing committed is as bad as none, and no election replaces it. It is
-//! started again too, and stands back meanwhile, so that another one leads.
+//! A leader that reaches a quorum but commits nothing is useless, and no election replaces it. It is restarted too, and does
+//! not campaign meanwhile, so that another replica leads.
 //!
-//! Nothing is started again once the node's log or database has failed: that is final until the process starts anew. With a
-//! failed database the log and memory would only grow, so its replicas are stopped once others lead.
+//! Nothing restarts after the WAL or the database has failed; that is final until the process restarts. With a failed
+//! database the WAL and memory would only grow, so the replicas are stopped once other nodes lead.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

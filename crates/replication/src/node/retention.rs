@@ -1,4 +1,4 @@
-//! What is kept and what is too old, for those who write samples and for people; and what this node's flags ask for.
+//! The retention in force, for writers and operators, and the retention that this node's flags request.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! Making a folder with a damaged node log usable, on an operator's word.
+//! Makes a data directory with a corrupt WAL usable again, on an operator's request.
 //!
-//! What storage holds durably needs no log; above it, each group keeps the entries that are whole up to the first
-//! that is not. Everything given up is told by group and entry number; the damaged files are kept aside.
+//! Data that storage holds durably needs no log. Above it, each group keeps its entries up to the first corrupt one.
+//! Everything discarded is reported by group and entry index, and the corrupt files are set aside.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What others ask of a node's replicas: writing, reading and looking after what is stored. Each only delegates.
+//! The seams through which other crates write, read and administer a node's replicas. Each method only delegates.
 
 use std::sync::Arc;
 

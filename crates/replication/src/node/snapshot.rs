@@ -1,13 +1,13 @@
-//! A copy of everything that a cluster holds, which can be started as a node of its own.
+//! A snapshot of the whole cluster's data that can be started as a standalone node.
 //!
-//! The node that is asked takes a linearizable read index of each shard, so that everything acknowledged before the call
-//! is in the copy, and gathers each shard's state at or after it: from its own database, which is copied by sharing its
-//! files, or from another node, as one that catches up does. A copy of each node, put together later, would be of several
-//! moments and could hold different entries under one number; so this one becomes a cluster of its own, with one member:
-//! a new id of the cluster and of the node, one voter in each group, and in each group one entry more that says so, with
-//! the log given up to there. It can grow by nodes that join it; nodes of the old cluster refuse it and are refused.
+//! The requested node takes a linearizable read index of each shard, so the snapshot contains everything acknowledged before
+//! the call. It collects each shard's state at or after that index: from its own database, by sharing its files, or from a
+//! peer, as in catch-up. Separate snapshots of each node would be from different moments and could hold different entries at
+//! one index. The snapshot therefore becomes a single-member cluster: new cluster and node ids, one voter per group, and one
+//! more entry in each group that records this, with the log purged up to it. Nodes can join it; it and the nodes of the old
+//! cluster reject each other.
 //!
-//! Until it is whole it is called `….part`; those are removed at the next start and before the next snapshot.
+//! An incomplete snapshot is named `….part`; those are removed at the next start and before the next snapshot.
 
 use std::collections::BTreeMap;
 use std::fs::File;

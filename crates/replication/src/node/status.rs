@@ -1,7 +1,7 @@
-//! What there is to see of a cluster: members, shards, leaders, replicas, lag, settings and who differs from them.
+//! The cluster status: members, shards, leaders, replicas, lag, settings and drift.
 //!
-//! Each node tells what it sees of its own groups; whoever is asked puts the answers of all nodes together. A node that
-//! does not answer is shown as that.
+//! Each node reports on its own groups, and the requested node merges all reports. A node that does not respond is shown as
+//! unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Stopping a node: in order, and within a stated time whatever is stuck.
+//! Graceful shutdown of a node, within a time limit even if a step hangs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
-//! The threads that apply committed entries, so that Raft's runtime never does, and those for other work that blocks.
+//! Threads that apply committed entries or do other blocking work, so that Raft's runtime never does.
 //!
-//! A group's entries always go to the same thread, in order. A panic in a state machine stops its group, not the
-//! thread. In the simulation there are no threads: whoever hands work over does it.
+//! A group's entries always go to the same thread, in order. A panic in a state machine stops its group, not the thread. The
+//! simulation has no threads; there the caller does the work.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,7 +1,7 @@
-//! Bytes of what replication keeps in others' storage: memberships in log entries, marks in state machines.
+//! Encoding of the data that replication keeps in storage: memberships in log entries, and marks in state machines.
 //!
-//! A mark is what openraft must know of a state machine: the last applied log id and the membership that holds.
-//! Both begin with a version byte; the log and the database around them have the checksums.
+//! A mark is what openraft needs to know of a state machine: the last applied log id and the current membership. Both begin
+//! with a version byte; the WAL and the database provide the checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
-//! What the meta group's log entries hold: changes of a table of small keys and values, each on conditions.
+//! Log entries of the meta group: conditional changes to a table of small keys and values.
 //!
-//! A command is a list of conditions (keys and the values they must have) and the writes made when all hold, so that every change is
-//! a compare-and-set. What the keys mean is no business of this module: see `meta`.
+//! A command is a list of conditions (keys and their expected values) and the writes made if all hold, so every change is a
+//! compare-and-set. `meta` defines the meaning of the keys.
 
 use model::LogIndex;
 use storage::{MetaTable, MetaWrite, StorageError};

@@ -1,7 +1,6 @@
-//! Members that take no entries for lack of disk space, as they say when they are sent some (I15).
+//! Tracks members that reject entries for lack of disk space (I15).
 //!
-//! What a leader has in its log is offered to the others again and again, so that what they say is never old, and that there is
-//! space again is heard within seconds.
+//! A leader keeps retrying its entries, so this information stays fresh and freed space is noticed within seconds.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! One Raft group on this node: starting it, how it stands, stopping it. What only its leader does is in [`super::lead`].
+//! One Raft group on this node: start, state and stop. Leader operations are in [`super::lead`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

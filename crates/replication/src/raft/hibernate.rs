@@ -1,5 +1,5 @@
-//! The hibernation of a group as one replica knows it: whether its timers are stopped, and until when. `node::hibernate` decides
-//! which groups hibernate.
+//! A replica's hibernation state: whether its timers are stopped, and until when. `node::hibernate` decides which groups
+//! hibernate.
 
 use model::NodeId;
 use openraft::async_runtime::WatchReceiver as _;

@@ -1,7 +1,7 @@
-//! State that was fetched from another node takes the place of a replica's own.
+//! Replaces a replica's state with a snapshot fetched from a peer.
 //!
-//! The log up to the state's place is given up first, then the state is replaced; a crash in between is made good before the
-//! group runs again (`shard::catch_up`).
+//! The log is purged up to the snapshot's position first, then the state is replaced. A crash in between is repaired before
+//! the group runs again (`shard::catch_up`).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! When leaders were last heard of: what says how stale a replica is.
+//! The time of the last contact with each leader, which bounds a replica's staleness.
 
 use std::collections::HashMap;
 

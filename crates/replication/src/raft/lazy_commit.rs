@@ -1,5 +1,7 @@
-//! A follower that nobody reads learns of commits less often than it takes entries, and applies several at a time: the way to an
-//! apply thread and back costs as much as a small entry does. What it acknowledges, and when, stays the same.
+//! Batches commit notifications on followers that serve no reads.
+//!
+//! Such a follower applies several entries at a time, because the round trip to an apply thread costs as much as a small
+//! entry. Its acknowledgements and their timing do not change.
 
 use std::time::Duration;
 

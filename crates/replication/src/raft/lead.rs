@@ -1,4 +1,4 @@
-//! What a group's leader does: proposals, linearizable reads, changes of the members, handing over.
+//! Leader operations of a group: proposals, linearizable reads, membership changes and leadership transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! openraft's log storage for one group, over the node log that all groups share.
+//! openraft's log storage for one group, over the WAL that all groups share.
 //!
-//! Votes are answered after their fsync; the flushed callback of an append is called by the node log's flusher,
-//! after `fdatasync`. Nothing is buffered here.
+//! Votes are acknowledged after their fsync. The WAL's flusher calls an append's callback after `fdatasync`. Nothing is
+//! buffered here.
 
 use std::fmt::Debug;
 use std::io;

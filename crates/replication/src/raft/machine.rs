@@ -1,8 +1,7 @@
-//! openraft's state machine over a shard or the meta table: hands committed entries to the apply threads.
+//! openraft's state machine over a shard or the meta table: passes committed entries to the apply threads.
 //!
-//! A snapshot is virtual: it names the durable mark and carries no data. It is what lets openraft purge the log up
-//! to it, and what tells a member that is behind the log to fetch state (`catch_up`); one that was fetched names the
-//! folder where it waits.
+//! A snapshot is virtual: it names the durable mark and carries no data. It lets openraft purge the log up to that mark, and
+//! makes a member that is behind the log fetch state (`catch_up`). A fetched snapshot names the directory that holds it.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,7 +1,7 @@
-//! Raft groups over the node log and storage: openraft with our log, state machine and network. Knows no cluster.
+//! Raft groups over the WAL and storage: openraft with our log, state machine and network. Unaware of the cluster.
 //!
-//! Reading order: [`types`] and [`coding`] (what openraft is told of ours, and its bytes), [`log_store`] (the log), [`machine`]
-//! and [`apply`] (committed entries), [`wire`] and [`network`] (messages), [`group`] (a group that runs), [`purge`] (its log).
+//! Reading order: [`types`] and [`coding`] (our types and their encoding), [`log_store`], [`machine`] and [`apply`]
+//! (committed entries), [`wire`] and [`network`] (messages), [`group`] (a running group), [`purge`] (log truncation).
 
 pub(crate) mod apply;
 pub(crate) mod coding;

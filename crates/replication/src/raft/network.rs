@@ -1,13 +1,12 @@
-//! Raft's way to other nodes: openraft's network over the peers of `rpc`.
+//! openraft's network, over the peer connections of `rpc`.
 //!
-//! A message goes to a replica by its node's connections, which all groups share; the replica's id stands beside it.
-//! Large entries take the data lane, everything else the control lane, where it never waits behind those; small entries
-//! too, because Raft's runtime serves that lane: on their way to the other log they need no other thread. A heartbeat
-//! that is due by the clock may wait a few milliseconds so that those of other groups share its frame; one that a read
-//! asked for goes at once.
+//! All groups share a node's connections; each message carries the replica's id. Large entries use the data lane. Everything
+//! else uses the control lane and never waits behind them. That includes small entries, because Raft's runtime serves the
+//! control lane and they then need no other thread. A periodic heartbeat may wait a few milliseconds to share a frame with
+//! those of other groups; a heartbeat for a read is sent immediately.
 //!
-//! After each commit openraft has an append without entries for every follower, which tells of it. Under load the next
-//! entries tell it just as well: such an append waits a little for them, and is then left out.
+//! After each commit, openraft sends every follower an empty append to announce it. Under load the next entries announce it
+//! just as well, so such an append waits briefly for them and is then dropped.
 
 use std::sync::Arc;
 use std::time::Duration;

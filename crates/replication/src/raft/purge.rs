@@ -1,8 +1,8 @@
-//! Giving up the log of a group up to what its state holds durably.
+//! Purges a group's log up to its durable state.
 //!
-//! A leader keeps what a member still lacks, until the log is too long: then the member is sent state. openraft gives up
-//! nothing of what it is sending, and the stream to a member that answers, however slowly, never ends: one that falls behind
-//! would make its leader's log grow for ever. So such streams are cut here ([`Cuts`]), at the member's next entries.
+//! A leader keeps the entries that a member still lacks until the log is too long; then the member gets a snapshot. openraft
+//! purges nothing that it is sending, and the stream to a responsive member never ends, however slow it is. A lagging member
+//! would make the leader's log grow without bound, so such streams are cut here ([`Cuts`]) at the member's next entries.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Bugs that a test switches on to prove that the fault scenarios find them (feature `seeded_bugs`, see
-//! `scripts/seeded-bugs.sh`). Without the feature nothing of this is in the program.
+//! Seeded bugs that tests enable to prove that the fault scenarios detect them. They are compiled only with the feature
+//! `seeded_bugs`; see `scripts/seeded-bugs.sh`.
 
 use std::sync::Arc;
 

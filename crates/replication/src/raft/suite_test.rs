@@ -1,7 +1,7 @@
-//! openraft's own storage suite on our log: what it expects of a log, checked on every change.
+//! Runs openraft's storage test suite against our log.
 //!
-//! The state machine of the suite is a small one in memory, since the suite moves whole snapshots between machines;
-//! ours are storage's, with tests of their own.
+//! The suite moves whole snapshots between state machines, so it uses a small in-memory one. The real state machines belong
+//! to storage and have their own tests.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! What committed entries are applied to: a shard, or the table of the meta group.
+//! The target of committed entries: a shard, or the table of the meta group.
 
 use std::sync::Arc;
 

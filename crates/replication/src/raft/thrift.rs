@@ -1,8 +1,8 @@
-//! Thrifty replication: a follower without which the last entries were committed gets the next ones a little later, several at a time.
-//! A small append costs both nodes the same whatever is in it: a frame, an fsync, their wake-ups.
+//! Lazy replication: a follower that was not needed to commit the last entries gets the next ones later, in batches.
 //!
-//! One follower of a group pauses at a time. When another one stalls, commits wait for the rest of one pause; then this one was needed
-//! and pauses no more.
+//! A small append has a fixed cost on both nodes: a frame, an fsync and their wake-ups. Only one follower of a group is
+//! delayed at a time. If another one stalls, commits wait for the rest of one delay; the delayed follower was then needed
+//! and is delayed no longer.
 
 use std::time::Duration;
 

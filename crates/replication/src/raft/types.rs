@@ -1,4 +1,4 @@
-//! What openraft is told about our types: terms and ids are numbers, entries are opaque bytes, one leader a term.
+//! openraft's type configuration: terms and ids are numbers, entries are opaque bytes, and a term has one leader.
 
 use std::fmt;
 

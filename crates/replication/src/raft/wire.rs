@@ -1,8 +1,8 @@
-//! Raft messages between nodes ⇄ bytes.
+//! Encoding of Raft messages between nodes.
 //!
-//! A version byte and a kind, then fixed-width numbers, little endian; entries as in the log: log id, kind, length,
-//! bytes. The bytes of large entries are not copied when a message is read: they share the frame that it came in. `rpc`
-//! carries the bytes; which group a message is for stands beside it.
+//! A version byte and a kind, then fixed-width little-endian numbers. Entries are encoded as in the log: log id, kind,
+//! length, bytes. Decoding does not copy large entries; they share the received frame. `rpc` carries the bytes together with
+//! the group's id.
 
 use bytes::Bytes;
 use openraft::entry::RaftEntry as _;

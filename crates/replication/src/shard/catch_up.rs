@@ -1,9 +1,9 @@
-//! State for a member that the log cannot bring up any more: new, or away for too long.
+//! Snapshot transfer to a member that cannot catch up from the log, because it is new or was unreachable for too long.
 //!
-//! openraft offers the member a snapshot, which holds nothing but its place. The member fetches the state from the node
-//! that offered it, as pieces that are kept in a folder until all are there, and hands that folder to openraft as the
-//! snapshot. Installing first gives up the log up to the state's place, then replaces the state; a crash in between is
-//! made good at the next start, before the group runs ([`finish`]).
+//! openraft offers the member a snapshot that holds only a position. The member fetches the state from the offering node in
+//! pieces, collects them in a directory, and passes that directory to openraft as the snapshot. Installation purges the log
+//! up to the state's position and then replaces the state. A crash in between is repaired at the next start, before the
+//! group runs ([`finish`]).
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -1,10 +1,9 @@
-//! Replicas are compared while the cluster runs (I7): apply is a function of the log, so at the same entry they are equal.
+//! Compares replicas at run time (I7): apply is a function of the log, so replicas are equal at the same entry.
 //!
-//! Every ten minutes the leader of each shard asks the other members for the hash of their state at the entry that it has
-//! applied last, and judges: where a majority of at least three voters agrees, whoever differs is wrong, the leader
-//! included, and goes into quarantine. Without such a majority (a group that grows from one copy to three, members that do
-//! not answer, three different states) nobody knows which state is right: that is told in the log, in a metric and in the
-//! status of the cluster, and nothing else is done.
+//! Every ten minutes each shard's leader requests the members' state hashes at its last applied entry. If a quorum of at
+//! least three voters agrees, any replica that differs is quarantined, including the leader. Without such a quorum (a group
+//! growing from one replica to three, unreachable members, three different states) the correct state is unknown. That is
+//! only reported: in the log, a metric and the cluster status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

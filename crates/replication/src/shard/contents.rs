@@ -1,9 +1,10 @@
-//! What replicas hold of ended days is compared: their state hashes tell what was made of the log, not what a disk has kept of it.
+//! Compares the stored contents of completed days between replicas. State hashes cover what was applied, not what a disk has
+//! kept.
 //!
-//! Each node reads its days when it is their turn (`upkeep::scrub`) and remembers a digest of each, with the entries of the log between
-//! which the day was so. The leader of a shard compares those that were so at a common entry. Where a majority of at least three
-//! voters agrees, one that differs reads its day once more and, if it still does, steps out for a new copy. Else nobody knows which is
-//! right: that is said, and nothing is done.
+//! Each node reads its days on schedule (`maintenance::scrub`) and remembers a digest of each, with the range of log entries
+//! for which it is valid. The shard's leader compares digests that are valid at a common entry. If a quorum of at least
+//! three voters agrees, a replica that differs rereads the day and, if it still differs, is withdrawn and rebuilt. Otherwise
+//! the correct content is unknown, which is only reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! This node's copies whose data is damaged: what is wrong, and why they have not stepped out yet. Who has them step out is
-//! `membership::heal`.
+//! This node's corrupt replicas: the corruption, and why they are not withdrawn yet. `membership::heal` withdraws them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! What only the leader of a shard does besides taking writes: handing over, deleting, fencing. Asked for here, carried out there.
+//! Shard operations other than writes that run on the leader: leadership transfer, deletion and fencing. Any node may
+//! request them.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! This node's replicas of shards: writing, reading, catching up, and whether they are equal to the others.
+//! This node's shard replicas: writes, reads, catch-up and consistency checks.
 //!
-//! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (the way to a shard wherever it is), [`lead`] (what else only
-//! its leader does), [`catch_up`] (state from another node), [`compare`], [`contents`] and [`quarantine`] (replicas are equal), [`damages`], [`status`],
-//! [`tsdb_status`], [`ready`], [`restarts`].
+//! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`lead`] (other leader
+//! operations), [`catch_up`] (snapshot transfer), [`compare`], [`contents`] and [`quarantine`] (consistency), [`damages`],
+//! [`status`], [`tsdb_status`], [`ready`], [`restarts`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,15 +1,15 @@
-//! A replica whose state differs from the majority's serves no longer, and gets its state anew (I7, I17).
+//! Quarantine: a replica whose state differs from the quorum's stops serving and is rebuilt (I7, I17).
 //!
 //! ```text
 //! found ── noted on disk, no reads, leadership handed over ──► kept aside ──► fetched ──► replica starts again
 //!   ▲                                                                                            │
-//!   └───────────────────────────── still differs ◄── compared with a majority ◄──────────────────┘
+//!   └───────────────────────────── still differs ◄── compared with a quorum ◄────────────────────┘
 //!                                                      └── equal: the note goes, it serves
 //! ```
 //!
-//! Its log and votes are right, only what was made of them is not: it goes on voting and following, but is never elected.
-//! The log above the fetched state stays, so that nothing acknowledged gets fewer copies by this. The old state stays in
-//! `quarantine/` for people to look at, in the form in which states travel (`storage/src/transfer.rs`).
+//! Its log and votes are correct and only the applied state is not, so it keeps voting and following but is never elected.
+//! The log above the fetched state is kept, so no acknowledged write loses a replica. The old state stays in `quarantine/`
+//! for inspection, in the transfer format (`storage/src/transfer.rs`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,13 @@
-//! Whether this node is as good as any other for clients and for those who restart nodes one by one, once it has started.
+//! Readiness of a started node, for clients and for rolling restarts.
 //!
-//! It is not while its log or database has failed, one of its groups has stopped by itself or one of its replicas is in
-//! quarantine, nor while one is far behind its leader without a break for [`TOLERATED`]: then another node that is stopped may be
-//! the last one with what this one lacks. It stays ready without a leader or a majority: it cannot tell whether it is alone or all
-//! are, and if all were taken out of a service, clients would get nothing instead of 503 with the shard's name, and nobody a
-//! status or a stale read. Nor does it matter that the disk is full or much is to be done: others lead, or clients are told when
-//! to come again. A replica that is placed on a running node does not count until it has caught up for the first time.
+//! A node is not ready while its WAL or database has failed, a group has stopped on an error, or a replica is quarantined.
+//! Nor is it ready while a replica lags far behind its leader continuously for [`TOLERATED`]: the next node to be stopped
+//! might be the last one with the missing entries.
+//!
+//! It stays ready without a leader or quorum. It cannot know whether it alone is affected, and if all nodes were removed
+//! from a service, clients would get no response instead of a 503 that names the shard, and no status or stale read. A full
+//! disk or overload does not matter either: other nodes lead, or clients get a retry time. A replica that is placed on a
+//! running node counts only after it has caught up once.
 
 use std::collections::HashMap;
 use std::time::Duration;

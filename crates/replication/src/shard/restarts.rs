@@ -1,4 +1,4 @@
-//! What is known of this node's replicas that stopped by themselves and start again. Who starts them is `node::restart`.
+//! The state of local replicas that stopped on an error and are restarting. `node::restart` restarts them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,14 +1,14 @@
-//! The way to a shard wherever it is: writes to its leader, reads from a replica that is as fresh as asked, parts of
-//! queries to a node that has one.
+//! Routes requests to a shard: writes to its leader, reads to a sufficiently fresh replica, and query fragments to a node
+//! with a replica.
 //!
-//! Who leads is told by this node's replica where there is one, else remembered from the last answer, else asked: every
-//! node says whom it takes for the leader. A write or read index that hits the wrong node goes on to the one named, for
-//! as long as a request may wait, or until it is known that no majority can be reached (`context::quorum`); then it fails as
-//! unavailable, naming the shard. A leader on this node is a function call.
+//! The leader is taken from the local replica if there is one, else from the last response, else by querying the nodes. A
+//! write or read index request that reaches the wrong node is redirected to the leader that this node names. That continues
+//! until the request times out or no quorum is reachable (`context::quorum`); it then fails as unavailable and names the
+//! shard. A local leader is a function call.
 //!
-//! A linearizable read asks the leader for its read index, in one call for all shards and queries that wait for the same
-//! node, and then reads this node's replica once it has applied that much; or a replica elsewhere, and a second one when
-//! the first is slow. With a staleness bound a replica that heard its leader recently answers alone.
+//! A linearizable read requests the leader's read index, in one call for all shards and queries that wait for the same node.
+//! It then reads the local replica once that has applied the index, or a remote replica, hedged by a second one if the first
+//! is slow. With a staleness bound, a replica that recently heard from its leader responds on its own.
 
 use std::collections::HashMap;
 use std::sync::Arc;

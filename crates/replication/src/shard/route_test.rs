@@ -1,5 +1,5 @@
-//! Writes and reads through a node that has no replica of anything, and what it does when the leader is not where it
-//! was, is silent, or is gone.
+//! Tests of writes and reads through a node without replicas, including when the leader has moved, is unresponsive or is
+//! gone.
 
 use std::sync::Arc;
 use std::time::Duration;

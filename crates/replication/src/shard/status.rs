@@ -1,4 +1,4 @@
-//! What a node sees of its own replicas, for its metrics and for other nodes; and what these say of theirs.
+//! The status of a node's own replicas, for its metrics and its peers, and the status that peers report.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,10 +1,9 @@
-//! The leader's side of one shard: collects batches that wait, plans one entry of them, proposes it, answers each.
+//! The leader's write path for one shard: collects waiting batches, plans one entry, proposes it and responds to each batch.
 //!
-//! One proposal in flight as a rule, a second one only when a full one waits; while one is in flight others collect,
-//! so the busier the shard, the larger its entries. An idle shard proposes at once; busy ones propose when the node's
-//! batch timer ticks, all at the same moment: what an entry costs whatever is in it (an fsync, wake-ups of threads, frames to the
-//! other nodes) is then shared by the entries of all groups. Scrapes always wait for a tick: nobody waits for them, and many end at
-//! the same moment.
+//! Normally one proposal is in flight, and a second only when a full entry is waiting. Batches accumulate meanwhile, so a
+//! busier shard has larger entries. An idle shard proposes immediately. Busy shards propose together on the tick of the
+//! node's batch timer, so that all groups share the fixed cost of an entry (an fsync, thread wake-ups, frames to peers).
+//! Scrapes always wait for a tick: no client waits for them, and many end at the same moment.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

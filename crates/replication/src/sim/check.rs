@@ -1,13 +1,13 @@
-//! What must hold of the nodes after every tick (I8, I7).
+//! Invariants that the nodes must satisfy after every tick (I8, I7).
 //!
-//! | rule | how it is seen |
+//! | invariant | check |
 //! |---|---|
-//! | election safety | a term of a group has one leader, for good |
+//! | election safety | a term of a group never has more than one leader |
 //! | one vote | no replica votes for two in a term, also after a crash (`net`, from the messages) |
-//! | log matching, committed entries never change | the log entry at an applied index is the same on every replica that has it, for good |
-//! | leader completeness | who leads has the last entry that anybody has applied |
-//! | state machine safety | the state hash of a shard at an index is the same on every replica, for good |
-//! | monotonic | term, vote, and what is applied never go back in a life |
+//! | log matching, committed entries never change | an applied entry is always the same on every replica that has it |
+//! | leader completeness | a leader has the last entry that any replica has applied |
+//! | state machine safety | the state hash of a shard at an index is always the same on every replica |
+//! | monotonicity | term, vote and applied index never decrease within an incarnation |
 //! | order | purged ≤ applied ≤ last entry |
 
 use std::collections::BTreeMap;

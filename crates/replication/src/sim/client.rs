@@ -1,8 +1,8 @@
-//! What clients did, and whether what they read fits (I1 to I3, I5, I6).
+//! The history of simulated clients, and checks of their reads (I1 to I3, I5, I6).
 //!
-//! A write is acknowledged or unknown, never "failed": what was not acknowledged is sent again as it was, and may be
-//! there all along. A read must show what was acknowledged, or shown to anybody, before it began; each sample once; and
-//! nothing that nobody had sent.
+//! A write is acknowledged or unknown, never "failed": an unacknowledged write is resent unchanged and may already be
+//! stored. A read must return everything that was acknowledged or returned to any client before it began, each sample once,
+//! and nothing that was never sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Something of one node's data is lost or damaged: it comes back from the others, or stays as it is where there are none.
+//! Simulated loss or corruption of a node's data. The data is rebuilt from peers, or left as it is if there are none.
 
 use storage::kv::Family;
 

@@ -1,7 +1,7 @@
-//! A duty of simulated nodes: whoever has it counts on in one record.
+//! A lease on simulated nodes, whose holder increments a counter record.
 //!
-//! What must hold whatever happens: no number is acknowledged twice, be it that one was lost or that two nodes counted, and each turn
-//! goes on from all those before. So alerting tells nobody twice, and forgets nobody.
+//! Invariant: no number is acknowledged twice, whether through a lost write or two holders, and each holder continues from
+//! all earlier ones. This is why alerting neither repeats nor loses notifications.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

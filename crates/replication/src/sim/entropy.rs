@@ -1,8 +1,8 @@
-//! The only source of randomness of a simulated run: its seed.
+//! Makes the seed the only source of randomness in a simulated run.
 //!
-//! The standard library's hash keys, tokio's order of ready tasks, openraft's election timers and the ids of nodes all
-//! come from the system call `getrandom` in the end. This process answers it itself once a run has begun: so a run needs
-//! a process of its own, and one thread.
+//! The standard library's hash keys, tokio's task order, openraft's election timers and node ids all derive from the system
+//! call `getrandom`. This process intercepts the call once a run has begun, so a run needs its own process and a single
+//! thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

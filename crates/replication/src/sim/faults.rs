@@ -1,4 +1,4 @@
-//! What is broken in a run, when, and for how long; all of it decided by the seed.
+//! The fault schedule of a run: what breaks, when and for how long, as determined by the seed.
 
 use super::entropy::Rng;
 use super::node::{End, Pace};

@@ -1,4 +1,5 @@
-//! What nodes log, in a file, on demand. A subscriber of our own: one that draws hash keys would make another run of it.
+//! Optional logging of simulated nodes to a file. It has its own subscriber, because one that draws hash keys would change
+//! the run.
 
 use std::fmt::{Debug, Write as _};
 use std::fs::File;

@@ -1,11 +1,11 @@
-//! Whole clusters, simulated: the real nodes of this crate over a network, disks and clocks that a seed breaks.
+//! Deterministic simulation of whole clusters: real nodes over a network, disks and clocks with seeded faults.
 //!
-//! Everything of a run happens on one thread and in simulated time: each node has a runtime of its own whose clock stands
-//! still until the simulation lets it go on, a tick at a time. So a seed decides everything, and a run can be had again,
-//! message by message. What is real and what is not stands in docs/faults.md.
+//! A run uses one thread and simulated time: each node has its own runtime, whose clock advances only when the simulation
+//! ticks. A seed therefore reproduces a run message by message. docs/internals/faults.md lists what is real and what is
+//! simulated.
 //!
-//! Reading order: [`entropy`] (why a seed decides everything), [`net`], [`node`], [`client`], [`duty`] and [`check`] (what
-//! must hold), [`faults`], [`world`] (a run). A run is a process of its own; this file starts them, compares, and sums up.
+//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`duty`] and [`check`] (invariants), [`faults`],
+//! [`world`] (a run). Each run is a separate process; this file starts the runs, compares them and summarizes.
 
 mod check;
 mod client;

@@ -1,4 +1,4 @@
-//! A copy moves and somebody's power is cut at a step of it; a node is lost for good.
+//! Scenarios in which a node loses power at one step of a replica move, or is lost permanently.
 
 use model::{NodeId, ReplicaId, ShardId};
 

@@ -1,9 +1,9 @@
-//! The simulated network: calls between nodes as parcels on connections, which wait, are cut, torn and held up.
+//! The simulated network: calls between nodes are parcels on connections that can be delayed, partitioned and reset.
 //!
-//! Parcels of one connection arrive in order, as over TCP; those of different connections overtake each other. Behind a
-//! cut nothing arrives and nobody is told; after a second of that the connection is torn, as `rpc` does with a silent
-//! one. A node that was killed refuses at once, one without power says nothing, one that is frozen takes parcels in when
-//! it wakes. Nothing is doubled by the network itself; what is sent again while the first copy is under way is.
+//! Parcels of one connection arrive in order, as over TCP; those of different connections may overtake each other. A
+//! partition drops parcels silently, and after a second the connection is closed, as `rpc` does with a silent one. A killed
+//! node rejects connections immediately, a node without power is silent, and a frozen node receives its parcels when it
+//! resumes. The network itself duplicates nothing, but a retry sent while the original is in flight is a duplicate.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;

@@ -1,5 +1,5 @@
-//! A simulated node: the real one, put together over a log in memory, a store in memory, a clock set from outside and a
-//! runtime of its own whose time stands still unless it is told to go on.
+//! A simulated node: the real node over an in-memory WAL and store, an externally set clock, and its own runtime with paused
+//! time.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! A cluster is upgraded node by node: members of two versions serve together, and what only the newer one knows is written once all
-//! members say that they know it.
+//! Simulated rolling upgrade: members of two versions serve together, and new formats are written only once all members
+//! report support for them.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! A whole run: nodes form a cluster, clients write and read while things break, everything is healed, and all must be
-//! well.
+//! One simulated run: nodes bootstrap a cluster, clients write and read during faults, all faults are healed, and the
+//! invariants are checked.
 
 use std::collections::BTreeMap;
 use std::path::Path;

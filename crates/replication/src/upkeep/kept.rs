@@ -1,11 +1,11 @@
-//! What a cluster keeps: its retention floor, decided from settings and clocks. No clock, no disk, no network here.
+//! Computes the cluster's retention floor from settings and clock readings. No clock, disk or network access.
 //!
-//! Retention counts from a time that the cluster agrees on, which goes by itself no faster than monotonic clocks do. Wall
-//! clocks that are ahead of it, because they are wrong or because everything was off, move it only once they have been so
-//! without a break for a day. A shorter retention, and a smaller size, wait for as long as the setting `retention-delay`
-//! says. Until then nothing is lost by any of it; what keeps more holds at once.
+//! Retention counts from a time that the cluster agrees on, which by itself advances no faster than monotonic clocks. Wall
+//! clocks that are ahead of it, because they are wrong or because all nodes were down, move it only after being ahead
+//! continuously for a day. A shorter retention or a smaller size takes effect after `retention-delay`, and deletes nothing
+//! until then. A change that keeps more data applies immediately.
 //!
-//! The record lies in the meta state, so that a new leader of the meta group goes on where the last one stopped.
+//! The record is in the meta state, so a new leader of the meta group continues where the previous one stopped.
 
 use std::fmt::Display;
 use std::str::FromStr;

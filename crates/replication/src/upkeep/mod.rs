@@ -1,7 +1,7 @@
-//! What goes on besides reads and writes: the disk guard, flushes and purges, retention, eviction, merges.
+//! Background maintenance: the disk guard, flushes and purges, retention, eviction and compaction.
 //!
-//! The guard looks at the file system once a second. One thread decides about flushes once a second and carries them
-//! out; another one, of low priority, does background work in small steps, and one seals tiles. All end at the next step when told to.
+//! The guard checks the file system once a second. One thread schedules and runs flushes once a second, a low-priority
+//! thread does background work in small steps, and a third seals tiles. On shutdown each stops at its next step.
 
 use std::collections::HashMap;
 use std::sync::Arc;

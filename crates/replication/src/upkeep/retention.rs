@@ -1,8 +1,8 @@
-//! Retention at work: who leads the meta group decides what is kept (`kept`), every node sees to its own size, and who leads
-//! a shard has its floor follow.
+//! Applies retention: the meta group's leader sets the floor (`retention_state`), each node watches its own size, and shard
+//! leaders advance their shard's floor.
 //!
-//! All nodes refuse what is older than the record's floor. A shard's own floor, which hides samples and lets files go, moves
-//! by whole days, and only when one goes: hibernating shards are not woken for less.
+//! All nodes reject samples older than the record's floor. A shard's own floor hides samples and releases files. It moves by
+//! whole days, and only when a day expires, so that hibernating shards are not woken for less.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! Everything that is stored is read once in each interval (`--storage.scrub-interval`), slowly and in the background, so that damage is
-//! found while others still have what it hit.
+//! Scrubbing: slowly reads all stored data once per `--storage.scrub-interval`, to find corruption while peers still have
+//! the data.
 //!
-//! Each day of each shard, what is beside the days, and the node log have their moment in the interval, the same on all nodes: replicas
-//! of a day are read at about the same time, and what they hold is compared (`shard::contents`). What is kept over a restart is therefore
-//! no more than the time up to which all moments were heeded.
+//! Each day of each shard, the data outside the days, and the WAL have a fixed offset in the interval, the same on all
+//! nodes. Replicas of a day are thus read at about the same time and can be compared (`shard::contents`). The only state
+//! kept across a restart is the time up to which the schedule is done.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! State that goes to other nodes leaves writes alone: its rate follows what it does to their latency.
+//! Adapts the bandwidth of outgoing snapshot transfers to their effect on write latency.
 //!
-//! While writes take much longer than they do without it, half of what was sent is allowed, down to 1 MiB a second; else a tenth more
-//! each second, up to the limit (`--cluster.snapshot-rate`).
+//! While writes are much slower than without a transfer, the limit drops to half of what was sent, down to 1 MiB/s.
+//! Otherwise it grows by a tenth each second, up to `--cluster.snapshot-rate`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

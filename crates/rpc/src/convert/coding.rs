@@ -1,4 +1,4 @@
-//! Numbers, floats and byte strings: LEB128 varints, zigzag for signed ones, floats as what differs from another.
+//! Encoding of numbers, floats and byte strings: LEB128 varints, zigzag for signed values, floats relative to another float.
 
 use model::varint::{self, VarintError};
 

@@ -1,4 +1,4 @@
-//! A native histogram with every bit of it.
+//! Lossless encoding of a native histogram.
 
 use std::sync::Arc;
 

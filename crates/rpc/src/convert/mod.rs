@@ -1,9 +1,9 @@
-//! Model values ⇄ bytes of the wire.
+//! Wire encoding of model values.
 //!
-//! Where bytes and CPU matter (batches of samples, series of a select) the coding is by hand, in `batch`, `report`,
-//! `series` and `histogram` over the numbers of `coding`; the rest are messages of `proto/peer.proto`. Every hand-made
-//! coding begins with a version byte. Decoders take bytes from a peer that was checked, and still trust none of them:
-//! no length is allocated before as many bytes are there, and what contradicts itself is [`Malformed`], never a panic.
+//! Where size and CPU matter (batches of samples, series of a select), the encoding is hand-written: `batch`, `report`,
+//! `series` and `histogram`, over the primitives of `encoding`. Everything else is a message of `proto/peer.proto`. Every
+//! hand-written encoding begins with a version byte. Decoders do not trust even an authenticated peer: no length is
+//! allocated before that many bytes are present, and inconsistent input is [`Malformed`], never a panic.
 
 pub mod batch;
 pub mod report;

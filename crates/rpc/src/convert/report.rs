@@ -1,4 +1,4 @@
-//! What became of a batch ⇄ bytes: a report, or why nothing was committed.
+//! Encoding of the outcome of a batch: a report, or the reason why nothing was committed.
 
 use std::collections::BTreeMap;
 

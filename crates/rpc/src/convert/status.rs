@@ -1,6 +1,6 @@
-//! Failures ⇄ messages, bytes and gRPC statuses.
+//! Converts failures to and from messages, bytes and gRPC statuses.
 //!
-//! gRPC's code is for those who watch the wire; ours decides and travels in the status's details.
+//! The gRPC code is only for observers of the wire. Isobar's own code is authoritative and travels in the status details.
 
 use std::time::Duration;
 

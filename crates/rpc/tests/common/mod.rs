@@ -1,4 +1,4 @@
-//! A service that answers like a node would, and nodes of it on loopback.
+//! A mock peer service, and nodes that serve it on loopback.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]

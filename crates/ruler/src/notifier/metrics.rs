@@ -1,4 +1,4 @@
-//! Figures about alertmanagers outside, by upstream's names.
+//! Metrics of external Alertmanagers, with upstream's names.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

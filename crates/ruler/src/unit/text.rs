@@ -1,4 +1,4 @@
-//! How promtool prints what a test expected and what it got.
+//! Formats expected and actual test results as promtool does.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! The whole scraper over servers on this machine: it is driven by what reaches the sink, never by waiting a time.
+//! Tests of the whole scraper against local servers, driven by what reaches the sink and never by sleeping.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Which node finds the targets of a job: where that costs a service something, one node asks it for all.
+//! Selects the node that runs discovery for a job, so that only one node queries a costly service.
 //!
-//! All nodes agree on an order: first the one that divides the targets, then the others that have the job. The first of them
-//! that can find the targets does, and every other one has itself told what it may scrape. The second is told everything: so
-//! nothing is lost with the first. Who finds nobody to tell it keeps what it knows and looks for itself.
+//! All nodes agree on an order: first the node that assigns targets, then the others that have the job. The first one whose
+//! discovery works runs it, and every other node requests from it the targets that it may scrape. The second node receives
+//! all targets, so nothing is lost with the first. A node that reaches none of them keeps its targets and runs discovery
+//! itself.
 
 use std::collections::HashMap;
 use std::sync::Arc;

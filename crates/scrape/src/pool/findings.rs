@@ -1,7 +1,8 @@
-//! What the node that finds the targets of a job tells the others: to each only what it may scrape, and only what has changed.
+//! Target updates from the node that runs discovery: each peer receives only changes, and only for targets that it may
+//! scrape.
 //!
-//! Both sides know a target by a hash of what it is. They compare the sums of these first, then the hashes, so that nothing
-//! depends on who told it before.
+//! Both sides identify a target by a hash of its content. They compare the sums of the hashes first and then the hashes, so
+//! nothing depends on which node sent the previous update.
 
 use std::collections::HashSet;
 use std::sync::Arc;

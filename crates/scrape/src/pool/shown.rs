@@ -1,4 +1,4 @@
-//! What pages and other nodes are shown of a job's targets.
+//! Views of a job's targets for the web UI and for peers.
 
 use std::sync::Arc;
 

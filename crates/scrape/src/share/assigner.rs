@@ -1,4 +1,4 @@
-//! Dividing the targets: what the one node does that was elected for it.
+//! Assigns targets to nodes. Runs on the one node that was elected for it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

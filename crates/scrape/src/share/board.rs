@@ -1,4 +1,4 @@
-//! What the scrapers of a cluster need of it. `server` answers with the duties of `replication`.
+//! The scrapers' interface to the cluster. `server` implements it over the coordination store of `replication`.
 
 use model::seam::{BoxFuture, Fence};
 use model::{Failure, NodeId};

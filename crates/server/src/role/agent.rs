@@ -1,4 +1,4 @@
-//! An agent: a process that scrapes, and takes remote writes and OTLP, and only sends on. It has no store, belongs to no cluster
+//! Agent mode: scrapes, accepts remote write and OTLP, and only forwards samples. It has no storage, belongs to no cluster
 //! and evaluates nothing.
 
 use std::fs::File;

@@ -1,7 +1,9 @@
-//! Notices nodes that disagree: each publishes the settings that must agree in the meta group, and compares those of all (`compare`).
+//! Detects configuration mismatches: each node publishes the settings that must match in the meta group, and compares those
+//! of all nodes (`compare`).
 //!
-//! The key `settings/NODE` holds a node's settings as JSON and goes with the node. A difference that could mix tenants' data has
-//! the node reject the requests concerned; any other is drift, shown in the status, on every page and in a metric.
+//! The key `settings/NODE` holds a node's settings as JSON and is removed with the node. If a difference could mix tenants'
+//! data, the node rejects the affected requests. Any other difference is drift, shown in the status, the web UI and a
+//! metric.
 
 mod compare;
 

@@ -1,6 +1,6 @@
-//! Alerting of a node: reads alertmanager.yml and its templates, takes the alerts of rules in, sends notifications.
+//! Alerting on a node: reads alertmanager.yml and its templates, accepts the alerts of rules and sends notifications.
 //!
-//! `crates/alert` decides who is told what. Here it meets files and the HTTP client.
+//! `crates/alert` decides on notifications; this module connects it to files and the HTTP client.
 
 mod cluster;
 mod inbox;

@@ -1,7 +1,7 @@
-//! When the cluster accepted samples, and the banner for when it has lost its quorum.
+//! Tracks when the cluster accepted samples, and provides the banner for a lost quorum.
 //!
-//! Each node remembers when it was running and could store samples of every shard. Ingestion was available at a time if any node
-//! says so: the loss of one node is no outage, while a frozen single node and a lost quorum are.
+//! Each node records when it was running and could store samples of every shard. Ingestion was available at a time if any
+//! node says so: losing one node is no outage, but a frozen single node or a lost quorum is.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};

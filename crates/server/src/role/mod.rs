@@ -1,4 +1,4 @@
-//! What a process runs: a `node` of a cluster with some or all `roles`, or an `agent`, which only sends on.
+//! What a process runs: a cluster `node` with some or all `roles`, or an `agent`, which only forwards samples.
 
 mod agent;
 mod agreement;

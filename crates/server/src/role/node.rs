@@ -1,7 +1,8 @@
-//! A node of a cluster: what is built from what, and in which order it starts and stops.
+//! A cluster node: its wiring, and the order of startup and shutdown.
 //!
-//! Start: flags → configuration → listeners (so that a taken port fails at once) → data folder, log and groups → ingest,
-//! query, scraping → HTTP. Stop: not ready → scraping, which others take over → HTTP (requests under way end) → groups flush and close.
+//! Startup: flags → configuration → listeners (so that a port in use fails immediately) → data directory, WAL and groups →
+//! ingest, query, scraping → HTTP. Shutdown: not ready → scraping, which peers take over → HTTP (requests in flight finish)
+//! → groups flush and close.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! What the service manager is told: systemd's protocol for units with `Type=notify`.
+//! Notifies the service manager: systemd's protocol for units with `Type=notify`.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;

@@ -1,4 +1,4 @@
-//! Objects of the Prometheus Operator: follows those that the configuration names, and adds to it what they say.
+//! Watches the Prometheus Operator objects that the configuration selects, and merges them into it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! The port for other nodes: binding it, and the rules about what may be said in plain text.
+//! The peer port: binding it, and the rules for when plaintext is allowed.
 
 use anyhow::{Context as _, Result, bail};
 use config::flags::{Bytes, ClusterFlags, ServeFlags};

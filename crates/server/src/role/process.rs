@@ -1,5 +1,4 @@
-//! The process: its memory, and its metrics and those of the configuration, under the names that dashboards know, read when they
-//! are asked for.
+//! Process memory, and the process and configuration metrics under their conventional names, collected on request.
 
 use std::os::unix::process::CommandExt as _;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! `--role`: what a node does for its cluster. Every node answers queries.
+//! `--role`: a node's roles in its cluster. Every node serves queries.
 
 use config::flags::ServeFlags;
 

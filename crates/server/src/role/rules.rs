@@ -1,7 +1,7 @@
-//! Rules of a node: reads their files, answers their queries, writes their samples, hands their alerts to `alerting` and to
-//! `alertmanagers` outside.
+//! Rules on a node: reads their files, runs their queries, writes their samples, and passes their alerts to `alerting` and
+//! to external Alertmanagers.
 //!
-//! `crates/ruler` decides what a rule gives. Here it meets queries and storage, and the other nodes (`board`).
+//! `crates/ruler` evaluates rules; this module connects it to queries, storage and peers (`coordination`).
 
 mod board;
 mod identity;

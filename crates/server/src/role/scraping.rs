@@ -1,4 +1,4 @@
-//! Scraping among several nodes: what `scrape` needs of the cluster, over its duties (`replication`).
+//! Distributed scraping: implements the cluster interface of `scrape` over the coordination store of `replication`.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;

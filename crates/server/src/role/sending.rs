@@ -1,6 +1,6 @@
-//! Sending samples on (`remote_write`): the receivers of the configuration, and how requests get to them.
+//! Remote write: the configured endpoints and the transport to them.
 //!
-//! `crates/remote` decides who is sent what, and when again. Here it meets the HTTP client.
+//! `crates/remote` decides what to send and when to retry; this module connects it to the HTTP client.
 
 mod peers;
 

@@ -1,4 +1,4 @@
-//! What the HTTP interface of an agent answers where others ask a store or a cluster.
+//! An agent's responses to HTTP requests that need storage or a cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

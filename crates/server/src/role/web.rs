@@ -1,6 +1,6 @@
-//! The web configuration while serving: loaded at start, and again when its file, or a file that it names, changes.
+//! The web configuration at run time: loaded at startup, and reloaded when its file or a file that it names changes.
 //!
-//! A file that cannot be used any more changes nothing: what was loaded before stays in force, and the log says why.
+//! If a reload fails, the previous configuration stays in force and the reason is logged.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! A native histogram ⇄ bytes, against the histogram that its slot had before: the layout only where it differs, then
-//! zero count, count, sum and buckets like the values of a row.
+//! Encoding of a native histogram relative to the previous one of its slot: the layout only if it differs, then zero count,
+//! count, sum and buckets like the values of a row.
 
 use model::Histogram;
 use model::histogram::ResetHint;

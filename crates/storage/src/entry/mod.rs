@@ -1,10 +1,10 @@
-//! What a log entry of a shard says, and its byte coding: the log, the replication stream and what replay reads.
+//! A shard's log entries and their encoding, as used by the log, the replication stream and replay.
 //!
-//! An entry is {version, kind, checksum} and a body. The body of a *write* defines new sources and series in full, then
-//! gives for every batch its scrape mark, planned rejections, metadata, start timestamps, rows, histograms and exemplars,
-//! then a hash of all decoded values, so that an encoder and a decoder whose states differ are found out.
-//! The other kinds are single decisions: delete, retention floor, eviction, range, fence. What an entry does to the state is in
-//! `shard/apply.rs`; the bytes are drawn in `FORMAT.md`.
+//! An entry is {version, kind, checksum} and a body. The body of a *write* defines new sources and series in full. For every
+//! batch it then has the scrape mark, planned rejections, metadata, start timestamps, rows, histograms and exemplars. It
+//! ends with a hash of all decoded values, which detects an encoder and a decoder whose states differ. The other kinds are
+//! single decisions: delete, retention floor, eviction, range, fence. `shard/apply.rs` applies entries, and `FORMAT.md`
+//! specifies the bytes.
 
 mod histogram;
 mod records;

@@ -1,7 +1,7 @@
-//! What a batch of a write has besides rows of floats: start timestamps of rows, histograms, exemplars.
+//! The parts of a written batch other than rows of floats: start timestamps, histograms and exemplars.
 //!
-//! Start timestamps stand before the rows, so that a row is applied with them; a row that is not named has none.
-//! Histograms are coded against the newest histogram of their slot, or against the one before in the same entry.
+//! Start timestamps precede the rows, so that a row is applied together with them; a row that is not listed has none.
+//! Histograms are encoded relative to the newest histogram of their slot, or to the previous one in the same entry.
 
 use std::sync::Arc;
 

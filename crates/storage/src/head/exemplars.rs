@@ -1,9 +1,9 @@
-//! The exemplars of a shard, in the order in which they came.
+//! The exemplars of a shard, in arrival order.
 //!
-//! Two things are asked of them. Whether a further one is new, repeated or out of order (upstream's `tsdb/exemplar.go`, whose
-//! rules these are) is part of what replicas must agree on: it is judged by the last [`WINDOW`] of the tenant, whatever a
-//! node's memory. Which ones queries see is each node's own business: all shards share one number, and where that is used
-//! up, the source with the most gives up its oldest, so that a busy target does not push out those of others.
+//! Replicas must agree on whether an exemplar is new, a duplicate or out of order (by the rules of upstream's
+//! `tsdb/exemplar.go`), so that is decided from the tenant's last [`WINDOW`], regardless of a node's memory. Which exemplars
+//! queries see is local to each node: all shards share one limit, and at that limit the source with the most exemplars drops
+//! its oldest, so that a busy target does not evict those of others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! What samples of a source have besides a float: native histograms and start timestamps.
+//! The data of a source's samples other than floats: native histograms and start timestamps.
 //!
-//! A histogram has a cell in the tile like a float, which says that there is a sample and whose bits mean nothing; the
-//! histogram itself stands here. Start timestamps rarely change from sample to sample, so that only their changes are
-//! kept. Most sources have neither, and then none of this.
+//! A histogram has a cell in the tile like a float, but the cell only marks the sample's presence; the histogram itself is
+//! stored here. Start timestamps rarely change between samples, so only their changes are kept. Most sources have neither
+//! and do not have this structure.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Who may write what scrapes find: for each bucket of targets since when which owners are the newest.
+//! Fences for scrapers: for each bucket of targets, the newest owners and the times at which they took over.
 //!
-//! A scraper that was frozen or cut off may write long after another one has taken its targets over. What it writes is
-//! refused from the moment on at which the other one began; what was due before is still its own.
+//! A frozen or partitioned scraper may write long after another has taken over its targets. Its writes are rejected from the
+//! time at which the new owner began; scrapes that were due earlier are still accepted.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Late samples: those that came when their slot already had a newer one.
+//! Out-of-order samples: those that arrived when their slot already had a newer one.
 
 use std::sync::Arc;
 

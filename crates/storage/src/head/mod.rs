@@ -1,20 +1,20 @@
-//! What of a shard is in memory: series, slots, tiles, and sealed pages that are not flushed yet.
+//! The in-memory part of a shard: series, slots, tiles, and sealed pages that are not flushed yet.
 //!
-//! | file | story |
+//! | file | content |
 //! |---|---|
 //! | `series.rs` | series by hash, by ref, by slot |
 //! | `tile.rs` | open tiles |
-//! | `extras.rs` | what samples have besides floats: native histograms and start timestamps |
-//! | `late.rs` | samples that came late |
-//! | `exemplars.rs` | exemplars, and which of them give way |
+//! | `extras.rs` | native histograms and start timestamps |
+//! | `out_of_order.rs` | out-of-order samples |
+//! | `exemplars.rs` | exemplars and their eviction |
 //! | `slots.rs` | sets of slots |
-//! | `source.rs` | a source: slots, tiles, sealed pages, late rows; how a tile becomes pages |
-//! | `rows.rs` | what a row does to a source: accept, repeat, reject, late |
+//! | `source.rs` | a source: slots, tiles, sealed pages, out-of-order rows; how a tile becomes pages |
+//! | `rows.rs` | applying a row to a source: accepted, duplicate, rejected, out of order |
 //! | `targets.rs` | which slots a scrape target feeds, and staleness markers |
-//! | `fences.rs` | which scrapers may write no more |
+//! | `fences.rs` | which scrapers may no longer write |
 //!
 //! Everything here is a function of the log: nothing reads a clock, and no result depends on the order of a hash map.
-//! How it is stored and loaded is in `shard/persist.rs`.
+//! `shard/persist.rs` describes how it is stored and loaded.
 
 pub(crate) mod exemplars;
 pub(crate) mod extras;

@@ -1,4 +1,4 @@
-//! What a row or a histogram does to a source: each sample is accepted, found to be there already, rejected, or late.
+//! Applies a row or a histogram to a source: each sample is accepted, a duplicate, rejected, or out of order.
 
 use std::sync::Arc;
 

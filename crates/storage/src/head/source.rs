@@ -1,4 +1,4 @@
-//! A source: its append-only slots, its open tile, its closed tiles and pages that are not flushed yet, its late rows.
+//! A source: its append-only slots, its open tile, its unflushed closed tiles and pages, and its out-of-order rows.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,4 @@
-//! Figures of an index in memory for the status page.
+//! Cardinality statistics of an in-memory index, for the status page.
 
 use roaring::RoaringBitmap;
 

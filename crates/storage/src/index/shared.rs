@@ -1,8 +1,8 @@
-//! The index of the head, between queries and apply: writes do not wait for those who read it.
+//! Shares the head's index between queries and apply, so that writes do not wait for readers.
 //!
-//! A query may read for long (an expression tried on each value), and at a low priority. So the index has a lock apart from the
-//! shard's, which only new series need; and while it is taken they go into a backlog, which the next reader inserts first.
-//! Whoever holds a guard of it must not ask for the shard's lock.
+//! A query may read for a long time (a regular expression tried on each value) and at low priority. The index therefore has
+//! its own lock, which only new series need. While it is held they go into a backlog, which the next reader inserts first. A
+//! holder of this lock must not take the shard's lock.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! The key-value store beneath: ordered families of keys, atomic batches, durability only by an explicit flush.
+//! The underlying key-value store: ordered column families, atomic batches, and durability only by explicit flush.
 //!
-//! [`RocksKv`] is the only place that names RocksDB; [`MemoryKv`] is the same in memory for tests, with a durable and a
-//! visible copy, so that a power cut can be played, and with faults that tests inject.
+//! [`RocksKv`] is the only code that uses RocksDB. [`MemoryKv`] is its in-memory counterpart for tests, with injectable
+//! faults, and a durable and a visible copy to simulate power cuts.
 
 mod memory;
 mod rocks;

@@ -1,4 +1,4 @@
-//! When pages were last written: who keeps what it has read learns from this whether that is still what the store has.
+//! Tracks when pages were last written, so that caches can check whether their content is still current.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;

@@ -1,4 +1,4 @@
-//! What can go wrong with the node log, for those who must decide what to do about it.
+//! WAL errors, for callers that must decide how to react.
 
 use std::io;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The files under the node log: a small trait with two implementations, the disk and a faulty memory.
+//! The file layer of the WAL: a small trait, implemented for the disk and for memory with injected faults.
 //!
-//! Only what an append-only log needs is here: create with space reserved, write and read at a place,
-//! fsync of a file and of the folder, remove. Nothing here knows what the bytes mean.
+//! It offers only what an append-only log needs: create with reserved space, write and read at an offset, fsync of a file
+//! and of the directory, and remove. It does not interpret the bytes.
 
 use std::fs::{File, OpenOptions};
 use std::io;

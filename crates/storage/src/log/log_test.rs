@@ -1,5 +1,5 @@
-//! What the node log promises, on files in memory: order, reading back, marks, segments that go, damage that
-//! stays with its group, failures that are final.
+//! Tests of the WAL's guarantees on in-memory files: order, replay, marks, segment deletion, corruption confined to its
+//! group, and failures that are final.
 
 use std::sync::Arc;
 

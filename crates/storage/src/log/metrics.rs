@@ -1,4 +1,4 @@
-//! Metrics of the node log.
+//! WAL metrics.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;

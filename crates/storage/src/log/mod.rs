@@ -1,13 +1,13 @@
-//! The node log: one append-only, segmented log for all Raft groups of a node. It is the only write-ahead log.
+//! The WAL: one append-only, segmented log for all Raft groups of a node. There is no other write-ahead log.
 //!
-//! One flusher thread takes everything that waits, of all groups, writes it with one write and one `fdatasync`,
-//! and then calls each waiter back; so a callback with `Ok` means: on the disk. A failed write or fsync is final
-//! for the store: it is latched, and everything after it fails. Votes, truncations, purges and commit marks are
-//! records too. Each segment begins with a table of every group's vote, purged, committed and last index, so
-//! removing an old segment never removes the only copy; a segment goes when no group needs an entry in it.
+//! One flusher thread collects the waiting records of all groups, writes them with one write and one `fdatasync`, and then
+//! runs their callbacks, so `Ok` means durable. A failed write or fsync is final: the failure is latched, and every later
+//! operation fails. Votes, truncations, purges and commit marks are records too. Each segment begins with a table of every
+//! group's vote and its purged, committed and last index, so deleting an old segment never deletes their only copy. A
+//! segment is deleted when no group needs an entry in it.
 //!
-//! How reading back tells a torn tail from damage stands in `scan.rs`; the bytes in `record.rs` and `FORMAT.md`.
-//! Nothing here knows Raft's rules: entries are opaque, and appending index i drops everything at and after i.
+//! `scan.rs` distinguishes a torn tail from corruption; `record.rs` and `FORMAT.md` define the bytes. Nothing here knows
+//! Raft's rules: entries are opaque, and appending index i drops everything at and after i.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;

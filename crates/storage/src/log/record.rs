@@ -1,8 +1,7 @@
-//! Bytes of the node log: segment header, record header, body framing, and the table of groups.
+//! The WAL's encoding: segment header, record header, body framing and the table of groups.
 //!
-//! Only coding and checking lives here; which record means what to a group is told in `scan.rs`. Every
-//! number is little-endian. `FORMAT.md` ("Node log") draws the same bytes; its examples are decoded by
-//! a test of this module.
+//! This module only encodes and verifies; `scan.rs` interprets the records. All numbers are little-endian. `FORMAT.md`
+//! specifies the same bytes, and a test of this module decodes its examples.
 
 use model::seam::MAX_ENTRY_BYTES;
 

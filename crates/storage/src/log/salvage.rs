@@ -1,7 +1,8 @@
-//! Makes a damaged log usable again, on an operator's word: whole entries stay, the rest is given up and told.
+//! Makes a corrupt WAL usable again on an operator's request: intact entries are kept, and the rest is discarded and
+//! reported.
 //!
-//! A log that is whole is left as it is. The old segments are copied to the quarantine before anything is changed, and
-//! removed only after everything that is kept was written to new segments and fsynced.
+//! An intact WAL is left unchanged. The old segments are copied to the quarantine before any change, and removed only after
+//! everything kept has been written to new segments and fsynced.
 
 use std::sync::Arc;
 

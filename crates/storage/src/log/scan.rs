@@ -1,18 +1,17 @@
-//! Reads the log back at the start: finds its end, cuts a torn tail, and pins damage to the group it hits.
+//! Replays the WAL at startup: finds its end, truncates a torn tail, and attributes corruption to the affected group.
 //!
-//! How a torn tail is told from damage. Every record carries the number of the first record of its batch,
-//! the records that were written and fsynced together, and a batch is written only after the one before was
-//! fsynced. So a bad place that is followed by a record of a *later batch* had been fsynced: it is damage.
-//! A bad place in the last batch may be a write that never finished: it is cut, with all that follows in that
-//! batch (nobody was told that it is durable), but only if it looks like an unfinished write: files are
-//! reserved as zeros and disks write sectors whole, so some sector of the record is all zero, or its non-zero
-//! end mark and everything after it is. A flipped bit does neither, so it is damage there too. (A record body
-//! that holds a whole zero sector *and* is hit by a bit flip while it is the very last thing written would be
-//! taken for torn; batches after it, and the table written at a clean stop, rule that out.)
+//! A torn tail is distinguished from corruption as follows. Every record carries the number of the first record of its batch
+//! (the records written and fsynced together), and a batch is written only after the previous one was fsynced. A bad record
+//! that is followed by a record of a *later batch* was therefore fsynced, and is corrupt. A bad record in the last batch may
+//! be an unfinished write, which was never acknowledged. It is truncated with the rest of that batch, but only if it looks
+//! unfinished: files are preallocated with zeros and disks write whole sectors, so either a sector of the record is all
+//! zero, or its non-zero end mark and everything after it is. A flipped bit causes neither, so it is corruption there too.
+//! (A record body that contains a whole zero sector *and* suffers a bit flip while it is the very last write would be
+//! mistaken for torn; later batches, and the table written at a clean shutdown, rule that out.)
 //!
-//! Damage to a record's body names its group in its own header; one flipped bit in a header is turned back by
-//! the header's checksum; a header that is lost is named by the record after it. When even that fails, all
-//! groups are suspect until a later table of groups (each segment begins with one) accounts for them.
+//! A record with a corrupt body names its group in its header. One flipped bit in a header is corrected from the header's
+//! checksum, and a lost header is identified by the next record. If that fails too, all groups are suspect until a later
+//! table of groups (each segment begins with one) accounts for them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! What the log knows in memory about its groups: votes, marks, and where each entry stands.
+//! The WAL's in-memory state per group: votes, marks, and the position of each entry.
 //!
-//! Pure bookkeeping, the same for what is appended and for what is read back at the start: no files, no
-//! threads. A slot that is `Lost` stands for an entry that is known to have been there and is damaged.
+//! Pure bookkeeping without files or threads, the same for appends and for replay. A `Lost` slot is an entry that is known
+//! to have existed and is corrupt.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Reading everything that is stored, so that damage is found before somebody needs what it hit; and what a day holds as one number,
-//! which is the same on all replicas however their pages are cut.
+//! Reads all stored data to find corruption before the data is needed, and computes a digest of each day that is the same on
+//! all replicas however their pages are cut.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Deleted samples leave the disk: pages that still hold some are written again without them, and deletions of which
-//! nothing is left on any page are forgotten. As all background work, this is no part of the replicated state.
+//! Removes deleted samples from disk: rewrites the pages that still hold some, and drops deletions that no longer match any
+//! page. Like all background work, this is not part of the replicated state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

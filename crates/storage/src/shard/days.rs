@@ -1,8 +1,8 @@
-//! The days (partitions) of which a shard has pages, and the sealed label indexes of those that ended.
+//! The days (partitions) for which a shard has pages, and the sealed label indexes of completed days.
 //!
-//! A day is *live* until its index is sealed; then queries of that day ask the sealed index alone, and series that have
-//! nothing elsewhere may leave memory. A row or page that comes later makes the day live again until it is sealed anew;
-//! meanwhile both its old index and the head are asked.
+//! A day is *live* until its index is sealed. Queries of that day then use only the sealed index, and series without other
+//! data may be evicted from memory. A later row or page makes the day live again until it is resealed; meanwhile queries use
+//! both its old index and the head.
 
 use std::collections::{BTreeMap, BTreeSet};
 

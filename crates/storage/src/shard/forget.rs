@@ -1,9 +1,9 @@
-//! Evicted series leave memory: their samples are all on pages of the database, and the index of each day that has some
-//! names them. Of a day that goes on there is no index yet; where many series wait for one, it gets one that names them
-//! alone, and the head is asked beside it.
+//! Removes evicted series from memory, once all their samples are on stored pages and each day with samples has an index
+//! that lists them. The current day has no index yet; if many series wait for one, it gets an index of only those series,
+//! and queries also use the head.
 //!
-//! No part of the replicated state: what another replica still has in memory makes no difference to any entry, since a slot
-//! stays known by its newest sample.
+//! This is not part of the replicated state: what a replica still has in memory affects no entry, because a slot remains
+//! known by its newest sample.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! For the planner: the sample stored at a timestamp, and its neighbours. Whoever sends again what was stored long
-//! ago asks for many neighbours, so the pages of one group stay open from one sample to the next.
+//! Looks up the stored sample at a timestamp, and its neighbours, for the planner. A sender that resends old data causes
+//! many adjacent lookups, so the pages of one group stay open between samples.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

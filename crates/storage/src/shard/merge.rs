@@ -1,6 +1,7 @@
-//! Background work of a shard, in steps of bounded size: turn closed tiles into pages, drop what expired, merge small pages,
-//! seal the label indexes of ended days, forget series that left the head. Nothing of it changes what a query answers, and it is no part of the
-//! replicated state: replicas do it when they like.
+//! Background work of a shard, in bounded steps: turns closed tiles into pages, drops expired data, compacts small pages,
+//! seals the label indexes of completed days, and removes series that left the head.
+//!
+//! None of it changes query results or is part of the replicated state, so each replica does it on its own schedule.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,31 +1,31 @@
 //! One shard's state machine: plan (leader), apply (every replica), flush, read, background work.
 //!
-//! | file | story |
+//! | file | content |
 //! |---|---|
 //! | `planner.rs` | batches → one log entry |
-//! | `plan_batch.rs` | what of a batch belongs into it |
-//! | `plan_order.rs` | samples that are not newer than their series: repeated, out of order, or to wait for |
-//! | `plan_extras.rs` | what of a batch is more than floats: start timestamps, histograms, exemplars |
+//! | `plan_batch.rs` | the parts of a batch that go into the entry |
+//! | `plan_order.rs` | samples that are not newer than their series: duplicate, out of order, or waiting |
+//! | `plan_extras.rs` | start timestamps, histograms, exemplars |
 //! | `decide.rs` | deletions, retention, eviction, range, fences → an entry |
 //! | `apply.rs`, `apply_write.rs` | an entry → the head and verdicts |
 //! | `seal.rs` | closed tiles become pages |
 //! | `persist.rs`, `load.rs` | head ⇄ records of the database |
 //! | `keys.rs` | the database's keys |
-//! | `look_up.rs` | what is stored already, for plans |
-//! | `pick.rs` | which series a request is about |
+//! | `lookup.rs` | stored samples, for plans |
+//! | `pick.rs` | selection of a request's series |
 //! | `read.rs` | their samples |
 //! | `page_cache.rs` | stored pages that are kept open |
-//! | `spans.rs` | where among stored pages those of a time begin |
-//! | `present.rs` | which of them have samples in a range |
+//! | `spans.rs` | the first stored page for a time |
+//! | `present.rs` | which series have samples in a range |
 //! | `terms.rs` | the names and values of their labels |
-//! | `status.rs` | figures for the TSDB status page |
+//! | `status.rs` | statistics for the TSDB status page |
 //! | `days.rs` | partitions |
 //! | `day_index.rs` | their sealed indexes |
-//! | `merge.rs` | background work: merge pages, seal indexes, drop what expired |
-//! | `forget.rs` | background work: series that ended leave memory |
-//! | `clean.rs` | background work: deleted samples leave the disk |
-//! | `check.rs` | everything stored is read and compared with other replicas |
-//! | `transfer.rs` | the state given to another node, or taken over from one |
+//! | `merge.rs` | background work: compact pages, seal indexes, drop expired data |
+//! | `evict.rs` | background work: evict ended series from memory |
+//! | `clean.rs` | background work: remove deleted samples from disk |
+//! | `check.rs` | reads all stored data, for comparison with other replicas |
+//! | `transfer.rs` | snapshot export and import |
 
 mod apply;
 mod apply_write;

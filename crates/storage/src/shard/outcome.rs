@@ -1,4 +1,4 @@
-//! What becomes of a log entry, and what applying one works with.
+//! The outcome of a log entry, and the context for applying one.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,9 @@
-//! The stored pages of a group, by way of a cache that the shards of a node share.
+//! Access to a group's stored pages through a cache that all shards of a node share.
 //!
-//! A query that wants one series of each target spends most of its time on finding, verifying and opening pages of 64 series.
-//! Dashboards and rules ask for the same ones again and again, so they are kept open until their shard's day is written. Where
-//! few series of a group are wanted, only these are kept: memory for the others would take longer to get than their bytes to read.
+//! A query for one series of each target spends most of its time finding, verifying and opening pages of 64 series.
+//! Dashboards and rules repeat such queries, so the pages stay open until their shard's day is written to. If only a few
+//! series of a group are selected, only those are cached: allocating memory for the others would take longer than reading
+//! their bytes.
 
 use std::sync::Arc;
 

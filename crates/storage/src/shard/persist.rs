@@ -1,7 +1,7 @@
-//! Flushing a shard: what of a head stands in the database, record by record. Drawn in `FORMAT.md`; read by `load.rs`.
+//! Flushes a shard: the database records that represent a head. `FORMAT.md` specifies them, and `load.rs` reads them.
 //!
-//! A flush takes an image of what changed under a short lock ([`FlushImage::take`]), codes it outside, and afterwards
-//! takes out of the head what became durable ([`FlushImage::settle`]).
+//! A flush takes an image of the changes under a short lock ([`FlushImage::take`]), encodes it outside the lock, and then
+//! removes the data that became durable from the head ([`FlushImage::settle`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

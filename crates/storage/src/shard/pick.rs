@@ -1,7 +1,8 @@
-//! Which series a request is about: by the label index of the head and those of the sealed days of its range.
+//! Selects a request's series from the head's label index and the indexes of the sealed days in its range.
 //!
-//! The shard's lock is held only to look at the places of a few thousand series at a time: writes wait for it, also while the
-//! query's thread is stopped. Meanwhile none leaves memory (`Shard::picking`), so that positions go on to mean the same series.
+//! The shard's lock is held only to look up a few thousand series at a time, because writes wait for it even while the
+//! query's thread is descheduled. No series is evicted meanwhile (`Shard::picking`), so positions keep referring to the same
+//! series.
 
 use hashbrown::{HashMap, HashSet};
 use model::seam::{Projection, SelectRequest};

@@ -1,4 +1,4 @@
-//! Planning one batch: what of it belongs into the entry.
+//! Plans one batch: decides which of its parts go into the entry.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Planning what of a batch is more than floats: start timestamps, histograms, exemplars.
+//! Plans the parts of a batch other than floats: start timestamps, histograms and exemplars.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
-//! Planning a sample against the newest one of its series: it is in order, repeated, or out of order.
+//! Plans a sample against the newest one of its series: it is in order, a duplicate, or out of order.
 //!
 //! | a sample that is older than the newest one | becomes |
 //! |---|---|
-//! | is stored with the same value | a success, so that a request can be sent again |
+//! | is stored with the same value | a success, so that a request can be retried |
 //! | is outside the out-of-order time window | rejected |
 //! | is a staleness marker, and its series has continued | a success, but is not stored |
-//! | any other | a late sample; its batch waits for a flush if there are too many of them |
+//! | any other | an out-of-order sample; its batch waits for a flush if there are too many of them |
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

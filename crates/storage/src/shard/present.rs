@@ -1,7 +1,7 @@
-//! Which series have samples in a range that no deletion hides.
+//! Determines which series have undeleted samples in a range.
 //!
-//! Indexes answer first, with what is known of each series: the newest sample of those in the head, the day of those in a
-//! sealed index. Samples are read only of series of which neither tells.
+//! Indexes are consulted first: the newest sample of a series in the head, and the day of a series in a sealed index.
+//! Samples are read only if neither decides it.
 
 use std::sync::Arc;
 

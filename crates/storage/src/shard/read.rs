@@ -1,9 +1,9 @@
-//! Reading a shard: a select picks series by the label indexes, then walks them in the order of source and slot, so that
-//! each group of 64 neighbours is fetched from the database once, and joins what it finds there with sealed pages, open
-//! tile and late rows in memory. The first value at a timestamp stays.
+//! Reads a shard. A select picks series by the label indexes and visits them in order of source and slot, so each group of
+//! 64 neighbours is fetched from the database once. It joins the stored data with the sealed pages, the open tile and the
+//! out-of-order rows in memory. The first value at a timestamp wins.
 //!
-//! What is in memory is taken under one short lock when the select begins; the database is read afterwards. What a flush
-//! moves meanwhile is therefore seen twice, never missed, and the join makes it one again.
+//! The in-memory data is captured under one short lock when the select begins, and the database is read afterwards. Data
+//! that a flush moves meanwhile is therefore seen twice, never missed, and the join deduplicates it.
 
 use std::sync::Arc;
 

@@ -1,6 +1,5 @@
-//! Closed tiles become pages. That takes time and changes nothing that a query or the log could see, so it is done outside
-//! the shard's lock: by a thread for that, by whoever applies an entry where there is none or it is behind, by background work, and before
-//! a flush.
+//! Turns closed tiles into pages. This is slow and invisible to queries and the log, so it runs outside the shard's lock: on
+//! a dedicated thread, on the applying thread if there is none or it lags, during background work, and before a flush.
 
 use parking_lot::RwLockWriteGuard;
 

@@ -1,8 +1,7 @@
-//! Where among the stored pages of a group those of a time begin, so that reading the last minutes costs as much in the evening as
-//! in the morning.
+//! Finds the first stored page of a group for a given time, so that reading recent data costs the same at any time of day.
 //!
-//! Keys are in the order of a page's oldest sample, and pages may be of any length: the keys alone do not tell which of the earlier
-//! pages reach into a range, and the database reads a page to tell its key.
+//! Keys are ordered by a page's oldest sample, and pages may have any length. The keys alone therefore do not show which
+//! earlier pages reach into a range, and the database must read a page to return its key.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Label names and values of the series that have samples in a range.
 //!
-//! One such series is enough for a name or value, and the newest one of an index mostly is one: the work is in proportion to the
-//! answer. Only where this *witness* has no samples are the other series asked.
+//! One such series suffices for a name or value, and the newest series of an index usually is one, so the work is
+//! proportional to the result. The other series are checked only if this *witness* has no samples.
 
 use std::sync::Arc;
 

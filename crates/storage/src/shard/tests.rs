@@ -1,17 +1,17 @@
-//! A whole shard: what tests of several subjects need.
+//! Tests of a whole shard: shared helpers.
 //!
-//! | file | story |
+//! | file | content |
 //! |---|---|
-//! | `steps.rs` | random steps against an obvious model: batches, repeats, late samples, scrapes that lose series, deletions, eviction, flushes, merges, power cuts; equal logs give equal states |
+//! | `steps.rs` | random writes, scrapes, deletions and maintenance against a naive model, with power cuts; determinism |
 //! | `extras.rs` | histograms, start timestamps, exemplars, metadata |
 //! | `order.rs` | out-of-order samples: the window, staleness markers, interleaving, waiting for a flush |
 //! | `status.rs` | the TSDB status over several shards |
-//! | `pages.rs` | who makes pages, how many of them a read takes, and what of them is kept |
+//! | `pages.rs` | creation of pages, pages per read, and the page cache |
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
 //! | `refs.rs` | refs, epochs, ranges |
 //! | `fences.rs` | scrapes of former owners |
-//! | `damage.rs` | damaged records, and a database on disk |
+//! | `corruption.rs` | corrupt records, and a database on disk |
 //! | `format.rs` | the examples of FORMAT.md |
 
 mod damage;

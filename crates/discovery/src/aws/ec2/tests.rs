@@ -1,4 +1,4 @@
-//! Machines, and each way to the keys, against a server that plays all of Amazon's services.
+//! Tests of EC2 discovery and of each credential source, against a mock of the AWS services.
 
 use http_client::Secret;
 use http_client::test_server::{Answer, Asked, Server, answer};

@@ -1,4 +1,4 @@
-//! Three nodes and a service that knows which of them asks it.
+//! Tests of three nodes and a service that records which of them queries it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};

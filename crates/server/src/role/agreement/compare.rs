@@ -1,4 +1,4 @@
-//! What each node publishes of its configuration, and what follows from comparing all of them. No I/O.
+//! The settings that each node publishes, and their comparison. No I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Alerting in a cluster: questions to the node that does it, and alerts of rules on their way there.
+//! Alerting in a cluster: forwards API requests and the alerts of rules to the holder of the alerting lease.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Alerts of this node's rules on their way to the node that does the alerting. Rules wait for it
-//! for a moment at most; of an alert only the latest news counts.
+//! Queues the alerts of this node's rules for the holder of the alerting lease. Rules wait only briefly, and only the latest
+//! update of an alert is kept.
 //!
-//! Rules take turns in filling a batch, so the many or large alerts of one do not delay those of another.
+//! Rules fill a batch round-robin, so many or large alerts of one rule do not delay those of another.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};

@@ -1,4 +1,4 @@
-//! What alerting remembers, as a duty of the cluster: one node does it, the state is on all.
+//! The alerting state in the coordination store: one node holds the lease, and all nodes replicate the state.
 
 use std::time::Duration;
 

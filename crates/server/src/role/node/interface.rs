@@ -1,4 +1,4 @@
-//! What the HTTP interface of a node works on.
+//! The components behind a node's HTTP API.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! How the nodes of a cluster get each other's lists of rejected writes.
+//! Exchanges the lists of rejected writes between the nodes of a cluster.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Retention between flags, file, cluster and ingest: what this node asks for, and what the cluster has in force.
+//! Connects retention between flags, file, cluster and ingest: the value that this node requests and the value in force.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

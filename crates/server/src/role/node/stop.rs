@@ -1,4 +1,4 @@
-//! Stops a node in an order in which nothing is lost, and within 30 s whatever hangs: without a quorum every step may.
+//! Shuts a node down without data loss, and within 30 s even if steps hang, as any of them may without a quorum.
 
 use std::time::Duration;
 

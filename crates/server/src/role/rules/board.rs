@@ -1,6 +1,6 @@
-//! What nodes tell each other about rules, over the duties of the cluster.
+//! Rule coordination between nodes, through the coordination store.
 //!
-//! Many groups are due at about the same time: their changes are gathered for a moment and made by one entry of the log.
+//! Many groups are due at about the same time, so their changes are batched briefly into one log entry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

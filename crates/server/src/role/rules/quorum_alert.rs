@@ -1,5 +1,5 @@
-//! What a node does for alerting while the cluster has no quorum, and so evaluates no rules: it keeps their alerts firing, here and
-//! in external Alertmanagers, and sends the built-in alert `IsobarQuorumLost`. Nothing of it needs a lease or a write.
+//! Alerting while the cluster has no quorum and so evaluates no rules. The node keeps alerts firing, locally and in external
+//! Alertmanagers, and sends the built-in alert `IsobarQuorumLost`. None of this needs a lease or a write.
 
 use std::convert::Infallible;
 use std::sync::Arc;

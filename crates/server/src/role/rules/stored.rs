@@ -1,9 +1,9 @@
-//! Rule groups that were stored over HTTP: in the table of duties, so that all nodes have the same.
+//! Rule groups stored through the HTTP API. They are in the coordination store, so all nodes have the same groups.
 //!
 //! | key | value |
 //! |---|---|
 //! | `rules/stored/TENANT/NAMESPACE/GROUP` | the group as YAML |
-//! | `rules/version` | counts changes: each is made from the state that the one before left |
+//! | `rules/version` | a change counter: each change is based on the state that the previous one left |
 
 use std::time::Duration;
 

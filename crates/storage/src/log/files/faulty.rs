@@ -1,5 +1,5 @@
-//! Log files in memory that fail as disks do: they forget what was not fsynced, tear writes at sector
-//! borders, refuse to fsync, fill up. Used by tests; nothing here is random by itself, the seed decides.
+//! In-memory WAL files for tests that fail as disks do: they lose unsynced data, tear writes at sector boundaries, fail
+//! fsync and fill up. The seed determines all faults.
 
 use std::collections::BTreeMap;
 use std::io;

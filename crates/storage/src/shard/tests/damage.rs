@@ -1,4 +1,4 @@
-//! Damage is told, never served, and moved away by a salvage; and a shard comes back from a database on disk.
+//! Tests that corruption is reported, never served, and quarantined by a salvage; and that a shard reloads from disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What scrapers write that no longer own their targets.
+//! Tests of writes by scrapers that no longer own their targets.
 
 use model::TimeRange;
 use model::seam::{Fence, FencingToken, RejectReason, ScrapeMark};

@@ -1,4 +1,4 @@
-//! The example bytes of FORMAT.md are what this program writes, and it reads them.
+//! Tests that this crate writes and reads the example bytes of FORMAT.md.
 
 use model::seam::ScrapeMark;
 use model::{Exemplar, Labels, Matcher, TenantId, TimeRange};

@@ -1,4 +1,4 @@
-//! Label calls tell of what has samples in the asked range and was not deleted; and series that ended leave memory.
+//! Tests that label calls return only series with undeleted samples in the range, and that ended series leave memory.
 
 use std::collections::BTreeSet;
 
