@@ -8,8 +8,8 @@ use axum::routing::MethodRouter;
 use axum::{Router, middleware};
 use http::{HeaderValue, header};
 
-use crate::access::{self, Reach};
 use crate::error::{ApiError, ErrorKind};
+use crate::http::access::{self, Reach};
 use crate::state::ApiState;
 
 /// Where a parameter stands.

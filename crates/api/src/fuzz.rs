@@ -1,7 +1,7 @@
 //! Entry points for the fuzz targets (`fuzz/targets`) into decoders and encoders that are otherwise private to this crate.
 
 use crate::encode::push_string;
-use crate::form::decode_form;
+use crate::http::form::decode_form;
 use crate::params::{parse_duration_ns, parse_time};
 
 /// Reads a query string or form and, of each value, a time and a duration. Panics on a defect.

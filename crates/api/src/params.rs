@@ -10,11 +10,11 @@ use model::text::shortened;
 use model::{TenantId, TimeRange, number, time};
 use query::Origin;
 
-use crate::access::{Asked, Caller, NodeWide};
-use crate::body::read_limited;
 use crate::error::ApiError;
-use crate::form::{Form, decode_form, decode_parts};
-use crate::listen::ClientAddress;
+use crate::http::access::{Asked, Caller, NodeWide};
+use crate::http::body::read_limited;
+use crate::http::form::{Form, decode_form, decode_parts};
+use crate::http::listen::ClientAddress;
 use crate::state::{ApiState, TenancyConflict};
 
 /// Most `match[]` parameters of a request.

@@ -9,16 +9,17 @@ use axum::routing::{MethodFilter, MethodRouter, delete, get, post};
 use axum::{Router, middleware};
 use http::{StatusCode, header};
 
-use crate::access::{Journal, Reach};
-use crate::alertmanager::holder::at_holder;
 use crate::endpoints::{
     CHANGE, Endpoint, GET, Media, POST, Parameter, READ, Table, in_path, openapi, optional, required,
 };
-use crate::state::ApiState;
-use crate::{
-    absent, admin, alertmanager, backfill, cluster, explain, features, federate, guard, layers,
-    notifications, operate, otlp, query, read, region, rule_files, rules, search, status, targets, ui, write,
+use crate::handlers::alertmanager::holder::at_holder;
+use crate::handlers::{
+    absent, admin, alertmanager, backfill, cluster, explain, features, federate, notifications, operate,
+    otlp, query, read, region, rule_files, rules, search, status, targets, ui, write,
 };
+use crate::http::access::{Journal, Reach};
+use crate::http::{guard, layers};
+use crate::state::ApiState;
 
 /// The whole HTTP interface over `state`.
 pub fn router(state: ApiState) -> Router {
@@ -492,7 +493,7 @@ fn states(table: Table) -> Table {
             const { &[optional("all_tenants", "true")] },
             Media::Json,
             "Rejected writes and interleaved samples, of all nodes",
-            get(crate::rejections::list::list),
+            get(crate::handlers::rejections::list::list),
         )
         .add(
             "/api/v1/status/tsdb/blocks",

@@ -17,8 +17,8 @@ use query::Frontend;
 use tokio::sync::Semaphore;
 
 use crate::banner::Notifications;
+use crate::http::web::WebSource;
 use crate::metrics::ApiMetrics;
-use crate::web::WebSource;
 
 pub use rules::{Holder, Namespaces, RuleStore, Rules};
 pub use writes::WritePlaces;

@@ -5,30 +5,36 @@
 //! none, are replicas of each other: their series are transferred raw and merged by sample.
 
 pub(crate) mod config;
+pub(crate) mod digests;
 mod external;
 mod foreign;
 mod identity;
+pub(crate) mod labelled;
+pub(crate) mod lacks;
 mod link;
+pub(crate) mod local;
 mod metrics;
 pub(crate) mod regions;
+pub(crate) mod serve;
 pub(crate) mod tenancy;
+pub(crate) mod transport;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use digests::Digests;
 use engine::distribute::Fragment;
+use labelled::Labelled;
+use lacks::Warnings;
+use local::LocalRegion;
 use model::seam::{
     BoxFuture, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardReader,
 };
 use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId, TimeRange};
+use transport::{REGION_LABEL, RegionLink, RegionTransport};
 
-use crate::digests::Digests;
-use crate::labelled::Labelled;
-use crate::lacks::Warnings;
-use crate::local::LocalRegion;
-use crate::lookup::{LOOKUP, Lookup};
-use crate::transport::{REGION_LABEL, RegionLink, RegionTransport};
+use crate::distributed::lookup::{LOOKUP, Lookup};
 
 /// A region of a federation.
 #[derive(Clone)]

@@ -13,21 +13,21 @@ use prometheus_client::registry::Registry;
 use promql::ast::Expr;
 use tokio::time::Instant;
 
-use crate::active::{ActiveGuard, ActiveQuery, ActiveTable};
-use crate::candidates::{self, Need};
 use crate::config::Config;
+use crate::distributed::candidates::{self, Need};
+use crate::distributed::fan_out::{FanOut, Group, has_left, is_here};
+use crate::distributed::union::Union;
+use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
-use crate::explain;
-use crate::fan_out::{FanOut, Group, has_left, is_here};
 use crate::federation::Federation;
-use crate::lacks::Lacks;
-use crate::leaf::{Place, Pool};
+use crate::federation::lacks::Lacks;
 use crate::log::{Logged, Origin, QueryLog};
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
+use crate::scheduler::active::{ActiveGuard, ActiveQuery, ActiveTable};
+use crate::scheduler::pool::{Place, Pool};
+use crate::scheduler::threads::Priority;
 use crate::stats::{Between, QueryStats, StepSamples, Timings};
-use crate::threads::Priority;
-use crate::union::Union;
-use crate::{snapshot, syntax_tree};
+use crate::syntax_tree;
 
 /// Whose question, and under which limits.
 #[derive(Clone, Debug)]
@@ -256,7 +256,7 @@ impl Frontend {
         }
         let grid = StepGrid::range(start_ms, end_ms, step_ms);
         let expr = self.parse(text)?;
-        let budget = crate::threads::budget(self.inner.config.max_memory_bytes);
+        let budget = crate::scheduler::threads::budget(self.inner.config.max_memory_bytes);
         let context = self.context(options, end_ms, false, budget);
         let (groups, overlapping) = self.places(&expr, grid, &context);
         explain::explain(self.reader(), &expr, grid, &context, &groups, overlapping)
@@ -449,7 +449,7 @@ impl Frontend {
         context: EvalContext,
         call: &Call,
     ) -> Result<engine::Answer, QueryError> {
-        let may_be_small = source.announces_waits() && crate::small::may_be_small(&expr, &context);
+        let may_be_small = source.announces_waits() && crate::scheduler::small::may_be_small(&expr, &context);
         let work = move || {
             let answer = engine::evaluate(&expr, grid, &source, &context);
             answer.map_err(|e| QueryError::from(model::Failure::from(e)))
@@ -531,7 +531,7 @@ impl Frontend {
         let inner = &self.inner;
         let limit = inner.config.timeout;
         let started = Instant::now();
-        let budget = crate::threads::budget(inner.config.max_memory_bytes);
+        let budget = crate::scheduler::threads::budget(inner.config.max_memory_bytes);
         let now_ms = inner.clock.now_ms();
         let active = inner.active.enter(options.tenant.clone(), kind, text, now_ms, Arc::clone(&budget));
         Call {

@@ -87,7 +87,7 @@ impl Metrics {
         registry.register(
             "isobar_query_throttled_seconds",
             "Time for which long queries were throttled to keep the process below its CPU limit",
-            crate::throttle::waited_seconds(),
+            crate::scheduler::throttle::waited_seconds(),
         );
         registry.register(
             "prometheus_engine_query_log_failures",

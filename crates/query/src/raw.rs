@@ -1,11 +1,12 @@
 //! Raw samples for remote read and federation. The caller's function receives one series at a time on a pool thread and
 //! returns how many bytes it retains, which count against the query's memory limit.
 
-use model::seam::{SelectRequest, SeriesData, SeriesSource as _};
-use model::{MatchOp, Matcher, TimeRange};
 use std::sync::Arc;
 
-use crate::candidates::Need;
+use model::seam::{SelectRequest, SeriesData, SeriesSource as _};
+use model::{MatchOp, Matcher, TimeRange};
+
+use crate::distributed::candidates::Need;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options, until_stopped};
 

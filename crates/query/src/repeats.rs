@@ -10,7 +10,7 @@ use model::seam::{SelectRequest, SeriesData, SeriesExemplars, SeriesIter, Series
 use model::{Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};
 use parking_lot::Mutex;
 
-use crate::candidates::Need;
+use crate::distributed::candidates::Need;
 
 /// The most that is kept of all selectors together, bytes; what is more is read again.
 const MOST: usize = 16 << 20;

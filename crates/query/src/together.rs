@@ -12,13 +12,13 @@ use model::seam::{QueryBudget, SeriesSource};
 use model::{ShardId, StepGrid};
 use tokio::time::Instant;
 
-use crate::candidates::{self, Need};
+use crate::distributed::candidates::{self, Need};
+use crate::distributed::fan_out::is_here;
+use crate::distributed::snapshot;
+use crate::distributed::union::Union;
 use crate::error::QueryError;
-use crate::fan_out::is_here;
 use crate::frontend::{Frontend, Options, until_stopped};
 use crate::repeats::{Repeated, Repeats};
-use crate::snapshot;
-use crate::union::Union;
 
 /// The answer to one of several expressions, and how long its evaluation took.
 pub type Timed = (Result<Value, QueryError>, Duration);
@@ -92,8 +92,10 @@ impl Frontend {
                 Repeated { source: Union::new(sources, overlapping), repeats: Arc::clone(&repeats) }
             };
             let sources: Vec<Repeated<Union>> = needed.into_iter().map(source).collect();
-            let budgets: Vec<Arc<QueryBudget>> =
-                texts.iter().map(|_| crate::threads::budget(inner.config.max_memory_bytes)).collect();
+            let budgets: Vec<Arc<QueryBudget>> = texts
+                .iter()
+                .map(|_| crate::scheduler::threads::budget(inner.config.max_memory_bytes))
+                .collect();
             let _stop = Stop(budgets.clone());
             let metrics = inner.metrics.clone();
             let work = move || {

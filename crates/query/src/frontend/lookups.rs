@@ -7,11 +7,11 @@ use model::seam::{SelectRequest, SeriesExemplars, SeriesSource};
 use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, Texts, TimeRange};
 
 use super::{Call, Frontend, Options, selectors_text, until_stopped};
-use crate::candidates::Need;
+use crate::distributed::candidates::Need;
+use crate::distributed::fan_out::{has_left, is_here};
+use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::error::QueryError;
-use crate::fan_out::{has_left, is_here};
-use crate::leaf::Pool;
-use crate::lookup::{LookupRequest, LookupResponse};
+use crate::scheduler::pool::Pool;
 
 impl Frontend {
     /// The label sets of series that match any of `selectors` (sets of matchers) and may have samples in `range`,

@@ -27,35 +27,17 @@
 //! | `check.rs` | reads all stored data, for comparison with other replicas |
 //! | `transfer.rs` | snapshot export and import |
 
-mod apply;
-mod apply_write;
-mod check;
-mod clean;
+mod compact;
 mod day_index;
 mod days;
-mod decide;
-mod forget;
 mod keys;
 mod load;
-mod look_up;
-mod merge;
-mod outcome;
-mod page_cache;
 mod persist;
-mod pick;
-mod plan_batch;
-mod plan_extras;
-mod plan_order;
-mod planner;
-mod present;
 mod read;
-mod seal;
-mod spans;
-mod status;
-mod terms;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod write;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -73,17 +55,17 @@ use crate::out_of_order::OutOfOrder;
 use crate::{StorageError, StoreConfig};
 use day_index::DayIndexes;
 use days::Days;
-use look_up::LookUp;
-use outcome::{ApplyError, ApplyWork};
 use persist::{FlushImage, Mark};
-use planner::Planner;
-use spans::Spans;
+use read::spans::Spans;
+use write::look_up::LookUp;
+use write::outcome::{ApplyError, ApplyWork};
+use write::planner::Planner;
 
-pub use check::{CheckedUpTo, Digest, Digesting};
+pub use compact::check::{CheckedUpTo, Digest, Digesting};
 pub(crate) use keys::{PageKey, RecordName, describe_state};
 pub(crate) use load::source_of_series;
-pub(crate) use page_cache::PageCache;
 pub(crate) use persist::STATE_VERSION;
+pub(crate) use read::page_cache::PageCache;
 pub(crate) use transfer::{clear, ranges, replace, stored_replica};
 
 /// What the leader proposes for some batches.
@@ -156,7 +138,7 @@ pub struct Shard {
     exemplars: Arc<Budget>,
     page_cache: Arc<PageCache>,
     out_of_order: Arc<OutOfOrder>,
-    oldest: status::OldestSamples,
+    oldest: read::status::OldestSamples,
     state: RwLock<State>,
     planner: Mutex<Planner>,
     days: Days,
@@ -172,7 +154,7 @@ pub struct Shard {
     /// Who is woken for that, so that the write that closes tiles need not wait for it.
     sealer: OnceLock<Thread>,
     /// Held while background work is under way; where the next step begins.
-    merging: Mutex<merge::Position>,
+    merging: Mutex<compact::merge::Position>,
     /// Pages that flushes wrote since the last step of background work.
     fresh_pages: Mutex<Vec<PageKey>>,
     durable: Mutex<(u64, Vec<u8>)>,
@@ -241,8 +223,9 @@ impl Shard {
         days.revive(&head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect());
         metrics.series.inc_by(head.n_active() as i64);
         // Whether the files of deletions that are still there were written anew is not known.
-        let is_touched =
-            |day: &i64| head.tombstones.iter().any(|t| pick::overlaps(t.range, pick::times_of(*day)));
+        let is_touched = |day: &i64| {
+            head.tombstones.iter().any(|t| read::pick::overlaps(t.range, read::pick::times_of(*day)))
+        };
         let uncompacted: BTreeSet<i64> = days.known.read().keys().copied().filter(is_touched).collect();
         let durable = (mark.index, mark.bytes.clone());
         days.note_hidden((i64::MIN, i64::MAX), mark.index);
@@ -255,7 +238,7 @@ impl Shard {
             exemplars,
             page_cache,
             out_of_order,
-            oldest: status::OldestSamples::default(),
+            oldest: read::status::OldestSamples::default(),
             state: RwLock::new(state),
             planner: Mutex::default(),
             days,
@@ -347,7 +330,7 @@ impl Shard {
         let before = state.head.n_active();
         let is_behind = !state.head.closed.is_empty();
         let hidden = (state.head.tombstones.len(), state.head.floor);
-        let applied = match apply::apply(&mut state.head, index.0, entry, &mut state.work) {
+        let applied = match write::apply::apply(&mut state.head, index.0, entry, &mut state.work) {
             Ok(applied) => applied,
             Err(error) => {
                 state.broken = Some(error.to_string());
@@ -398,7 +381,8 @@ impl Shard {
         }
         let reports =
             self.planner.lock().applied(applied.head.incarnation, applied.head.plan, &applied.batches);
-        Ok(reports.unwrap_or_else(|| applied.batches.iter().map(outcome::BatchOutcome::report).collect()))
+        Ok(reports
+            .unwrap_or_else(|| applied.batches.iter().map(write::outcome::BatchOutcome::report).collect()))
     }
 
     /// Moves the mark past an entry that is no business of the state machine (blank, membership).
@@ -497,7 +481,7 @@ impl Shard {
 
     /// A view that sees everything applied before this call.
     pub fn reader(self: &Arc<Self>) -> Arc<dyn SeriesSource> {
-        Arc::new(read::Reader(Arc::clone(self)))
+        Arc::new(read::select::Reader(Arc::clone(self)))
     }
 
     /// Index and rolling hash over (entry, verdicts) of everything applied: equal on all replicas at the same index.

@@ -115,7 +115,7 @@ impl Shard {
         self.days.note_hidden((i64::MIN, i64::MAX), mark.index);
         *self.damage.lock() = None;
         self.fresh_pages.lock().clear();
-        *position = super::merge::Position::default();
+        *position = super::compact::merge::Position::default();
         *planner = super::Planner::default();
         *state = State { withheld, ..State::new(head, mark, &self.days) };
         Ok(())

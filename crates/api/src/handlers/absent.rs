@@ -1,0 +1,47 @@
+//! Endpoints of unimplemented features. Reads return an empty, well-formed 200, so that clients that call every endpoint
+//! keep working.
+
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use http::header;
+
+use crate::error::ApiError;
+use crate::http::body::{json_text, success};
+
+pub(crate) async fn empty_list() -> Response {
+    success(|out| out.push_str("[]"))
+}
+
+pub(crate) async fn blocks() -> Response {
+    success(|out| out.push_str(r#"{"blocks":[]}"#))
+}
+
+pub(crate) async fn cardinality_names() -> Response {
+    json_text(r#"{"label_values_count_total":0,"label_names_count":0,"cardinality":[]}"#.into())
+}
+
+pub(crate) async fn cardinality_values() -> Response {
+    json_text(r#"{"series_count_total":0,"labels":[]}"#.into())
+}
+
+/// What Go programs profile, by the names of `net/http/pprof`.
+const PROFILES: [&str; 7] = ["allocs", "block", "goroutine", "heap", "mutex", "profile", "threadcreate"];
+
+/// An index of profiles, and profiles without samples whose comment says so: `promtool debug all` collects them with all
+/// else. Any other path, such as that of Go's traces, answers 501.
+pub(crate) async fn profiles(request: Request) -> Response {
+    const COMMENT: &str = "Isobar does not collect profiles yet: this profile has no samples.";
+    let path = request.uri().path();
+    let name = path.strip_prefix("/debug/pprof").map(|name| name.trim_start_matches('/'));
+    match name {
+        Some("") => "Profiling is not implemented yet.\n".into_response(),
+        Some(name) if PROFILES.contains(&name) => {
+            // pprof's `Profile`: a table of two strings, the first empty, and a comment that is the second.
+            let mut profile = vec![6 << 3 | 2, 0, 6 << 3 | 2, COMMENT.len() as u8];
+            profile.extend_from_slice(COMMENT.as_bytes());
+            profile.extend_from_slice(&[13 << 3, 1]);
+            ([(header::CONTENT_TYPE, "application/x-protobuf")], profile).into_response()
+        }
+        _ => ApiError::not_implemented(path).into_text(),
+    }
+}

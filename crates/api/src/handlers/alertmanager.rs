@@ -1,0 +1,432 @@
+//! Alertmanager's API v2: alerts, their groups, silences, receivers. What amtool, Grafana's Alertmanager source, Prometheus
+//! and vmalert call works unchanged, with upstream's words for what is wrong.
+
+pub(crate) mod desk;
+pub(crate) mod holder;
+mod posted;
+pub(crate) mod silences;
+
+use std::collections::BTreeMap;
+
+use alert::{AlertStatus, Alerting, GroupStatus};
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, get};
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode, header};
+use model::regex::Regex;
+use model::text::shortened;
+use model::{Code, Failure, Labels, Matcher, time};
+use serde::de::DeserializeOwned;
+
+use self::holder::at_holder;
+use crate::encode::{push_labels, push_list, push_string, push_strings};
+use crate::endpoints::{GET, Media, Parameter, READ, Table, in_path, optional};
+use crate::error::ApiError;
+use crate::http::access::Reach;
+use crate::http::aside::compute;
+use crate::http::body::{json_text, read_limited};
+use crate::params::{Params, tenant};
+use crate::state::{ApiState, Rules, Shared};
+
+const FILTER: &[Parameter] = &[
+    optional("filter", "a=b"),
+    optional("receiver", "team"),
+    optional("receiver_matchers", "owner=x"),
+    optional("active", "true"),
+    optional("silenced", "true"),
+    optional("inhibited", "true"),
+];
+const GROUPS: &[Parameter] = &[
+    optional("filter", "a=b"),
+    optional("receiver", "team"),
+    optional("receiver_matchers", "owner=x"),
+    optional("active", "true"),
+    optional("silenced", "true"),
+    optional("inhibited", "true"),
+    optional("muted", "true"),
+];
+const RECEIVERS: &[Parameter] = &[optional("receiver_matchers", "owner=x")];
+const SILENCES: &[Parameter] = &[
+    optional("filter", "a=b"),
+    optional("active", "true"),
+    optional("pending", "true"),
+    optional("expired", "true"),
+];
+const ID: &[Parameter] = &[in_path("id", "00000000-0000-4000-8000-000000000000")];
+
+const READS: MethodFilter = MethodFilter::GET.or(MethodFilter::POST);
+
+/// Adds the paths of the API, and the same below `/alertmanager`, where Mimir's clients look for them.
+pub(crate) fn paths(table: Table) -> Table {
+    ["", "/alertmanager"].into_iter().fold(table, |table, prefix| {
+        let path = |path: &str| format!("{prefix}/api/v2/{path}");
+        table
+            .about(Reach::Changes)
+            .add(&path("status"), GET, &[], Media::Json, "The active Alertmanager configuration", get(status))
+            .add(&path("receivers"), GET, RECEIVERS, Media::Json, "Receivers", get(receivers))
+            .add(
+                &path("silences"),
+                READ,
+                SILENCES,
+                Media::Json,
+                "Silences; POST creates or updates one",
+                at_holder(READS, get(silences::list).post(silences::set)),
+            )
+            .add_with(
+                404,
+                &path("silence/{id}"),
+                &["GET", "DELETE"],
+                ID,
+                Media::Json,
+                "A silence; DELETE expires it",
+                at_holder(
+                    MethodFilter::GET.or(MethodFilter::DELETE),
+                    get(silences::show).delete(silences::expire),
+                ),
+            )
+            .add(
+                &path("alerts/groups"),
+                GET,
+                GROUPS,
+                Media::Json,
+                "Alerts by group and receiver",
+                at_holder(MethodFilter::GET, get(groups)),
+            )
+            .about(Reach::Stores)
+            .add(
+                &path("alerts"),
+                READ,
+                FILTER,
+                Media::Json,
+                "Firing alerts; POST accepts alerts, including those of Prometheus",
+                at_holder(READS, get(alerts).post(posted::take)),
+            )
+    })
+}
+
+/// Go's zero time in ms: what its programs send for "none".
+const ZERO_TIME: i64 = -62_135_596_800_000;
+
+/// What is wrong with a request.
+#[derive(Debug)]
+pub(crate) enum Refused {
+    /// With the whole interface's words: limits, tenants.
+    Api(ApiError),
+    /// Status and a text, which is a JSON string.
+    Said(StatusCode, String),
+    /// What the schema says; a code from 600 on answers 422.
+    Schema(u16, String),
+}
+
+impl Refused {
+    fn bad(message: impl Into<String>) -> Self {
+        Self::Said(StatusCode::BAD_REQUEST, message.into())
+    }
+
+    fn required(field: &str) -> Self {
+        Self::Schema(602, format!("{field} in body is required"))
+    }
+}
+
+impl From<ApiError> for Refused {
+    fn from(error: ApiError) -> Self {
+        Self::Api(error)
+    }
+}
+
+impl From<Failure> for Refused {
+    fn from(failure: Failure) -> Self {
+        match failure.code {
+            Code::Invalid => Self::bad(failure.message),
+            _ => Self::Api(failure.into()),
+        }
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        let mut out = String::new();
+        let status = match self {
+            Self::Api(error) => return error.into_response(),
+            Self::Said(status, text) => {
+                push_string(&mut out, &text);
+                status
+            }
+            Self::Schema(code, text) => {
+                out = format!(r#"{{"code":{code},"message":"#);
+                push_string(&mut out, &text);
+                out.push('}');
+                StatusCode::from_u16(code)
+                    .ok()
+                    .filter(|_| code < 600)
+                    .unwrap_or(StatusCode::UNPROCESSABLE_ENTITY)
+            }
+        };
+        let json = HeaderValue::from_static("application/json");
+        (status, [(header::CONTENT_TYPE, json)], out).into_response()
+    }
+}
+
+/// The alerting for a request; `None` where the request's tenant has none.
+fn alerting<'s>(state: &'s ApiState, params: &Params) -> Option<&'s Alerting> {
+    super::rules::of(state, params).map(|rules| &rules.alerting)
+}
+
+/// As [`alerting`], for requests that would change something.
+fn changed<'s>(state: &'s ApiState, request: &http::request::Parts) -> Result<&'s Alerting, Refused> {
+    let tenant = tenant(request, state)?;
+    let owned = !state.settings.tenancy || tenant == state.settings.default_tenant;
+    match state.rules.as_ref().filter(|_| owned) {
+        Some(Rules { alerting, .. }) => Ok(alerting),
+        None => Err(ApiError::not_implemented(&format!("alerting for tenant {tenant}")).into()),
+    }
+}
+
+/// A switch that is on unless it says otherwise; any other word means off.
+fn is_on(params: &Params, name: &str) -> bool {
+    let text = params.get(name).to_lowercase();
+    let on = ["", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled"];
+    on.contains(&text.as_str())
+}
+
+/// The matchers of a parameter that may be repeated.
+fn matchers(params: &Params, name: &str) -> Result<Vec<Matcher>, String> {
+    params.all(name).map(alert::parse_matcher).collect()
+}
+
+fn match_all(matchers: &[Matcher], label: impl Fn(&str) -> Option<String>) -> bool {
+    matchers.iter().all(|matcher| matcher.matches(&label(matcher.name()).unwrap_or_default()))
+}
+
+/// Which alerts are asked for.
+struct Wanted {
+    active: bool,
+    silenced: bool,
+    inhibited: bool,
+    filter: Vec<Matcher>,
+    receiver: Option<Regex>,
+    receiver_labels: Vec<Matcher>,
+}
+
+impl Wanted {
+    fn read(params: &Params) -> Result<Self, Refused> {
+        let receiver = match params.get("receiver") {
+            "" => None,
+            text => Some(
+                Regex::anchored(text)
+                    .map_err(|error| Refused::bad(format!("failed to parse receiver param: {error}")))?,
+            ),
+        };
+        let wrong = |why| Refused::bad(format!("failed to parse receiver_matchers param: {why}"));
+        Ok(Self {
+            active: is_on(params, "active"),
+            silenced: is_on(params, "silenced"),
+            inhibited: is_on(params, "inhibited"),
+            filter: matchers(params, "filter").map_err(Refused::bad)?,
+            receiver,
+            receiver_labels: matchers(params, "receiver_matchers").map_err(wrong)?,
+        })
+    }
+
+    /// Whether a receiver is one of those asked for.
+    fn tells(&self, name: &str, labels: &BTreeMap<String, BTreeMap<String, String>>) -> bool {
+        let labels = |label: &str| labels.get(name)?.get(label).cloned();
+        self.receiver.as_ref().is_none_or(|regex| regex.is_match(name))
+            && match_all(&self.receiver_labels, labels)
+    }
+
+    fn takes(&self, found: &AlertStatus) -> bool {
+        let (silenced, inhibited) =
+            (!found.suppressed.silenced_by.is_empty(), !found.suppressed.inhibited_by.is_empty());
+        (self.active || silenced || inhibited)
+            && (self.silenced || !silenced)
+            && (self.inhibited || !inhibited)
+    }
+
+    fn matches(&self, labels: &Labels) -> bool {
+        self.filter.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
+    }
+}
+
+fn push_name(out: &mut String, name: &str) {
+    out.push_str(r#"{"name":"#);
+    push_string(out, name);
+    out.push('}');
+}
+
+fn push_field(out: &mut String, name: &str, value: &str) {
+    out.push(',');
+    push_string(out, name);
+    out.push(':');
+    push_string(out, value);
+}
+
+/// A time with three digits of the second, as upstream's models have it.
+fn moment(ms: i64) -> String {
+    let text = time::format_rfc3339(ms - ms.rem_euclid(1000));
+    format!("{}.{:03}Z", text.trim_end_matches('Z'), ms.rem_euclid(1000))
+}
+
+fn push_alert(out: &mut String, found: &AlertStatus, muted_by: &[String]) {
+    let AlertStatus { alert, suppressed, receivers } = found;
+    out.push_str(r#"{"annotations":"#);
+    push_labels(out, &alert.annotations);
+    push_field(out, "endsAt", &moment(alert.ends_at));
+    push_field(out, "fingerprint", &format!("{:016x}", alert.fingerprint()));
+    out.push_str(r#","receivers":"#);
+    push_list(out, receivers, |out, name| push_name(out, name));
+    push_field(out, "startsAt", &moment(alert.starts_at));
+    out.push_str(r#","status":{"inhibitedBy":"#);
+    push_strings(out, suppressed.inhibited_by.iter().map(|by| format!("{by:016x}")));
+    out.push_str(r#","mutedBy":"#);
+    push_strings(out, muted_by);
+    out.push_str(r#","silencedBy":"#);
+    push_strings(out, &suppressed.silenced_by);
+    let is_active =
+        suppressed.silenced_by.is_empty() && suppressed.inhibited_by.is_empty() && muted_by.is_empty();
+    push_field(out, "state", if is_active { "active" } else { "suppressed" });
+    out.push('}');
+    push_field(out, "updatedAt", &moment(alert.updated_at));
+    if !alert.generator_url.is_empty() {
+        push_field(out, "generatorURL", &alert.generator_url);
+    }
+    out.push_str(r#","labels":"#);
+    push_labels(out, &alert.labels);
+    out.push('}');
+}
+
+pub(crate) async fn alerts(State(state): Shared, params: Params) -> Result<Response, Refused> {
+    let wanted = Wanted::read(&params)?;
+    let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
+    let snapshot = alerting.snapshot().await;
+    let text = compute(move || {
+        let receivers = alerting.receivers();
+        let mut found = snapshot.alerts(|labels| wanted.matches(labels));
+        found.retain(|found| {
+            let nobody = found.receivers.is_empty() && wanted.tells("", &receivers);
+            wanted.takes(found)
+                && (nobody || found.receivers.iter().any(|name| wanted.tells(name, &receivers)))
+        });
+        let mut out = String::new();
+        push_list(&mut out, &found, |out, found| push_alert(out, found, &[]));
+        out
+    });
+    Ok(json_text(text.await?))
+}
+
+fn push_group(out: &mut String, group: &GroupStatus) {
+    out.push_str(r#"{"alerts":"#);
+    push_list(out, &group.alerts, |out, found| push_alert(out, found, &group.muted_by));
+    out.push_str(r#","labels":"#);
+    push_labels(out, &group.labels);
+    out.push_str(r#","receiver":"#);
+    push_name(out, &group.receiver);
+    out.push_str(r#","routeLabels":"#);
+    push_labels(out, &Labels::from_pairs(&group.route_labels).unwrap_or_default());
+    out.push('}');
+}
+
+pub(crate) async fn groups(State(state): Shared, params: Params) -> Result<Response, Refused> {
+    let wanted = Wanted::read(&params)?;
+    let muted = is_on(&params, "muted");
+    let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
+    let snapshot = alerting.snapshot().await;
+    let text = compute(move || {
+        let receivers = alerting.receivers();
+        let mut groups = snapshot.groups(|labels| wanted.matches(labels));
+        groups.retain_mut(|group| {
+            group.alerts.retain(|found| wanted.takes(found));
+            !group.alerts.is_empty()
+                && (muted || group.muted_by.is_empty())
+                && wanted.tells(&group.receiver, &receivers)
+        });
+        let mut out = String::new();
+        push_list(&mut out, &groups, push_group);
+        out
+    });
+    Ok(json_text(text.await?))
+}
+
+pub(crate) async fn receivers(State(state): Shared, params: Params) -> Result<Response, Refused> {
+    let wrong = |why| Refused::bad(format!("failed to parse receiver_matchers param: {why}"));
+    let wanted = matchers(&params, "receiver_matchers").map_err(wrong)?;
+    let mut all = alerting(&state, &params).map(Alerting::receivers).unwrap_or_default();
+    all.retain(|_, labels| match_all(&wanted, |name| labels.get(name).cloned()));
+    let mut out = String::new();
+    push_list(&mut out, &all, |out, (name, labels)| {
+        out.push_str(r#"{"labels":"#);
+        push_labels(out, &Labels::from_pairs(labels).unwrap_or_default());
+        push_field(out, "name", name);
+        out.push('}');
+    });
+    Ok(json_text(out))
+}
+
+/// Versions and the configuration, secrets masked.
+pub(crate) async fn status(State(state): Shared, params: Params) -> Response {
+    let config = alerting(&state, &params).map(Alerting::config_text).unwrap_or_default();
+    let mut out = String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
+    push_string(&mut out, &config);
+    out.push('}');
+    push_field(&mut out, "uptime", &moment((state.runtime)().start_ms));
+    let build = &state.build;
+    out.push_str(r#","versionInfo":{"version":"#);
+    push_string(&mut out, &build.isobar_version);
+    for (name, value) in [
+        ("revision", &build.revision),
+        ("branch", &build.branch),
+        ("buildUser", &String::new()),
+        ("buildDate", &build.build_date),
+        ("goVersion", &build.compiler),
+    ] {
+        push_field(&mut out, name, value);
+    }
+    out.push_str("}}");
+    json_text(out)
+}
+
+/// A body of JSON. `what` names it in messages.
+async fn json_body<T: DeserializeOwned>(
+    state: &ApiState,
+    request: Request,
+    what: &str,
+) -> Result<T, Refused> {
+    parsed(&json_bytes(state, request).await?, what)
+}
+
+/// A body that is declared as JSON.
+async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, Refused> {
+    let media =
+        request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
+    let kind = media.split(';').next().unwrap_or("").trim();
+    // Also keeps forms of foreign pages out, which can send no JSON.
+    if !kind.is_empty() && !kind.eq_ignore_ascii_case("application/json") {
+        let message = format!("unsupported media type {media:?}, only [application/json] are allowed");
+        return Err(Refused::Schema(415, message));
+    }
+    let settings = &state.settings;
+    Ok(read_limited(request.into_body(), settings.max_write_bytes, settings.body_timeout).await?)
+}
+
+fn parsed<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, Refused> {
+    if body.is_empty() {
+        return Err(Refused::required(what));
+    }
+    let wrong = |why| Refused::Schema(400, format!("parsing {what} body from \"\" failed, because {why}"));
+    serde_json::from_slice(body).map_err(wrong)
+}
+
+/// A time as Go's clients write it, ms; none and Go's zero time are 0.
+fn moment_of(text: Option<&str>, what: &str) -> Result<i64, Refused> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(0) };
+    // Without a zone it is UTC; a blank may stand for the `T`.
+    let found = time::parse_rfc3339(text)
+        .or_else(|| time::parse_rfc3339(&format!("{}Z", text.replacen(' ', "T", 1))));
+    let Some(ms) = found else {
+        let shown = shortened(text);
+        let why = format!("parsing time {shown:?}: not in RFC 3339 format");
+        return Err(Refused::Schema(400, format!("parsing {what} body from \"\" failed, because {why}")));
+    };
+    Ok(if ms == ZERO_TIME { 0 } else { ms })
+}

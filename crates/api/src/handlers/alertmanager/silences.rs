@@ -1,0 +1,213 @@
+//! Lists, creates, updates and expires silences.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use alert::{Schedule, Silence, SilenceState};
+use axum::extract::{Path, Request, State};
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use model::text::shortened;
+use model::{Labels, MatchOp, Matcher};
+use serde::Deserialize;
+
+use super::{Refused, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field};
+use crate::encode::{push_labels, push_list, push_string};
+use crate::http::aside::compute;
+use crate::http::body::json_text;
+use crate::params::Params;
+use crate::state::Shared;
+
+fn push_silence(out: &mut String, silence: &Silence, now: i64) {
+    out.push_str(r#"{"id":"#);
+    push_string(out, &silence.id);
+    out.push_str(r#","status":{"state":"#);
+    push_string(out, silence.state(now).as_str());
+    out.push('}');
+    push_field(out, "updatedAt", &moment(silence.updated_at));
+    out.push_str(r#","annotations":"#);
+    push_labels(out, &Labels::from_pairs(&silence.annotations).unwrap_or_default());
+    push_field(out, "comment", &silence.comment);
+    push_field(out, "createdBy", &silence.created_by);
+    push_field(out, "endsAt", &moment(silence.ends_at));
+    out.push_str(r#","matchers":"#);
+    push_list(out, &silence.matchers, |out, matcher| {
+        let is_equal = matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
+        let is_regex = matches!(matcher.op(), MatchOp::Regex | MatchOp::NotRegex);
+        out.push_str(&format!(r#"{{"isEqual":{is_equal},"isRegex":{is_regex}"#));
+        push_field(out, "name", matcher.name());
+        push_field(out, "value", matcher.value());
+        out.push('}');
+    });
+    push_field(out, "startsAt", &moment(silence.starts_at));
+    if let Some(schedule) = &silence.schedule {
+        out.push_str(r#","timeIntervals":"#);
+        out.push_str(schedule.json());
+    }
+    out.push('}');
+}
+
+/// Those that mute first, by their end; then those to come, by their beginning; then those that are over, latest first.
+fn order(silence: &Silence, now: i64) -> (u8, i64, Reverse<i64>) {
+    match silence.state(now) {
+        SilenceState::Active => (0, silence.ends_at, Reverse(0)),
+        SilenceState::Pending => (1, silence.starts_at, Reverse(0)),
+        SilenceState::Expired => (2, 0, Reverse(silence.ends_at)),
+    }
+}
+
+pub(crate) async fn list(State(state): Shared, params: Params) -> Result<Response, Refused> {
+    let filter = matchers(&params, "filter").map_err(Refused::bad)?;
+    let states = [
+        (SilenceState::Active, is_on(&params, "active")),
+        (SilenceState::Pending, is_on(&params, "pending")),
+        (SilenceState::Expired, is_on(&params, "expired")),
+    ];
+    let now = state.clock.now_ms();
+    let Some(alerting) = alerting(&state, &params) else { return Ok(json_text("[]".into())) };
+    let mut silences = alerting.silences().await;
+    let text = compute(move || {
+        silences.retain(|silence| {
+            // A filter asks for the very matcher, not for what it matches.
+            states.contains(&(silence.state(now), true))
+                && filter.iter().all(|wanted| silence.matchers.contains(wanted))
+        });
+        silences.sort_by_key(|silence| order(silence, now));
+        let mut out = String::new();
+        push_list(&mut out, &silences, |out, silence| push_silence(out, silence, now));
+        out
+    });
+    Ok(json_text(text.await?))
+}
+
+/// Fails for what is no UUID.
+fn checked(id: &str) -> Result<(), Refused> {
+    let groups: Vec<usize> = id.split('-').map(str::len).collect();
+    if groups == [8, 4, 4, 4, 12] && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+    let shown = shortened(id);
+    Err(Refused::Schema(601, format!("silenceID in path must be of type uuid: {shown:?}")))
+}
+
+pub(crate) async fn show(
+    State(state): Shared,
+    Path(id): Path<String>,
+    params: Params,
+) -> Result<Response, Refused> {
+    checked(&id)?;
+    let Some(alerting) = alerting(&state, &params) else { return Ok(StatusCode::NOT_FOUND.into_response()) };
+    Ok(match alerting.silence(&id).await {
+        Some(silence) => {
+            let mut out = String::new();
+            push_silence(&mut out, &silence, state.clock.now_ms());
+            json_text(out)
+        }
+        None => StatusCode::NOT_FOUND.into_response(),
+    })
+}
+
+pub(crate) async fn expire(
+    State(state): Shared,
+    Path(id): Path<String>,
+    params: Params,
+) -> Result<Response, Refused> {
+    checked(&id)?;
+    let found = match alerting(&state, &params) {
+        Some(alerting) => alerting.expire_silence(&id).await?,
+        None => false,
+    };
+    Ok(if found { StatusCode::OK } else { StatusCode::NOT_FOUND }.into_response())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PostedSilence {
+    id: Option<String>,
+    matchers: Option<Vec<PostedMatcher>>,
+    starts_at: Option<String>,
+    ends_at: Option<String>,
+    created_by: Option<String>,
+    comment: Option<String>,
+    annotations: Option<BTreeMap<String, String>>,
+    /// Ours: the hours in which it mutes, in alertmanager.yml's words.
+    time_intervals: Option<serde_json::Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PostedMatcher {
+    name: Option<String>,
+    value: Option<String>,
+    is_regex: Option<bool>,
+    is_equal: Option<bool>,
+}
+
+impl PostedMatcher {
+    fn read(self, at: usize) -> Result<Matcher, Refused> {
+        let missing = |field: &str| Refused::required(&format!("matchers.{at}.{field}"));
+        let is_regex = self.is_regex.ok_or_else(|| missing("isRegex"))?;
+        let (name, value) =
+            (self.name.ok_or_else(|| missing("name"))?, self.value.ok_or_else(|| missing("value"))?);
+        let op = match (self.is_equal.unwrap_or(true), is_regex) {
+            (true, false) => MatchOp::Equal,
+            (false, false) => MatchOp::NotEqual,
+            (true, true) => MatchOp::Regex,
+            (false, true) => MatchOp::NotRegex,
+        };
+        Matcher::new(name, op, value.as_str()).map_err(|error| {
+            let shown = shortened(&value);
+            Refused::bad(format!(
+                "invalid silence: invalid label matcher {at} in set 0: invalid regular expression {shown:?}: {error}"
+            ))
+        })
+    }
+}
+
+/// Makes a silence, or changes the one whose id it has.
+pub(crate) async fn set(State(state): Shared, request: Request) -> Result<Response, Refused> {
+    let (parts, body) = request.into_parts();
+    let alerting = changed(&state, &parts)?.clone();
+    let posted: PostedSilence = json_body(&state, Request::from_parts(parts, body), "silence").await?;
+    let comment = posted.comment.ok_or_else(|| Refused::required("comment"))?;
+    let created_by = posted.created_by.ok_or_else(|| Refused::required("createdBy"))?;
+    let ends_at = posted.ends_at.ok_or_else(|| Refused::required("endsAt"))?;
+    let given = posted.matchers.ok_or_else(|| Refused::required("matchers"))?;
+    if given.is_empty() {
+        return Err(Refused::Schema(612, "matchers in body should have at least 1 items".into()));
+    }
+    let starts_at = posted.starts_at.ok_or_else(|| Refused::required("startsAt"))?;
+    let matchers: Result<Vec<Matcher>, Refused> =
+        given.into_iter().enumerate().map(|(at, matcher)| matcher.read(at)).collect();
+    let silence = Silence {
+        id: posted.id.unwrap_or_default(),
+        matchers: matchers?,
+        starts_at: moment_of(Some(&starts_at), "silence")?,
+        ends_at: moment_of(Some(&ends_at), "silence")?,
+        updated_at: 0,
+        created_by,
+        comment,
+        annotations: posted.annotations.unwrap_or_default(),
+        schedule: match posted.time_intervals {
+            Some(intervals) => Some(
+                Schedule::parse(&intervals.to_string())
+                    .map_err(|why| Refused::bad(format!("invalid silence: timeIntervals: {why}")))?,
+            ),
+            None => None,
+        },
+    };
+    if silence.starts_at >= silence.ends_at {
+        return Err(Refused::bad("Failed to create silence: start time must be before end time"));
+    }
+    if silence.ends_at < state.clock.now_ms() {
+        return Err(Refused::bad("Failed to create silence: end time can't be in the past"));
+    }
+    let id = alerting.set_silence(silence).await.map_err(|failure| match failure.message.as_str() {
+        "silence not found" => Refused::Said(StatusCode::NOT_FOUND, failure.message),
+        _ => failure.into(),
+    })?;
+    let mut out = String::from(r#"{"silenceID":"#);
+    push_string(&mut out, &id);
+    out.push('}');
+    Ok(json_text(out))
+}

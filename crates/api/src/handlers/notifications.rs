@@ -1,0 +1,72 @@
+//! The banners of the web UI: a list, and a stream of its changes (server-sent events).
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use http::{StatusCode, header};
+use model::time;
+use tokio::sync::broadcast::error::RecvError;
+
+use crate::banner::Notification;
+use crate::encode::{push_list, push_string};
+use crate::http::body::{Uncompressed, success};
+use crate::state::Shared;
+
+fn push(out: &mut String, notification: &Notification) {
+    out.push_str(r#"{"text":"#);
+    push_string(out, &notification.text);
+    out.push_str(r#","date":"#);
+    push_string(out, &time::format_rfc3339(notification.since_ms));
+    out.push_str(if notification.active { r#","active":true}"# } else { r#","active":false}"# });
+}
+
+pub(crate) async fn list(State(state): Shared) -> Response {
+    success(|out| push_list(out, state.notifications.list(), |out, n| push(out, &n)))
+}
+
+fn event(notification: &Notification) -> Bytes {
+    let mut out = String::from("data: ");
+    push(&mut out, notification);
+    out.push_str("\n\n");
+    out.into()
+}
+
+pub(crate) async fn live(State(state): Shared) -> Response {
+    let Some((now, receiver, subscriber)) = state.notifications.subscribe() else {
+        return StatusCode::NO_CONTENT.into_response();
+    };
+    // A comment first, so that the head of the answer goes out at once.
+    let first = futures::stream::iter(
+        std::iter::once(Bytes::from_static(b": notifications\n\n"))
+            .chain(now.iter().map(event).collect::<Vec<_>>()),
+    );
+    let notifications = Arc::clone(&state.notifications);
+    let rest = futures::stream::unfold(
+        (receiver, subscriber, notifications),
+        async |(mut receiver, subscriber, all)| {
+            let piece = match receiver.recv().await {
+                Ok(notification) => event(&notification),
+                Err(RecvError::Lagged(_)) => all
+                    .list()
+                    .iter()
+                    .map(event)
+                    .fold(Vec::new(), |mut out, e| {
+                        out.extend_from_slice(&e);
+                        out
+                    })
+                    .into(),
+                Err(RecvError::Closed) => return None,
+            };
+            Some((piece, (receiver, subscriber, all)))
+        },
+    );
+    let body = Body::from_stream(first.chain(rest).map(Ok::<_, std::convert::Infallible>));
+    let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-cache")];
+    let mut response = (headers, body).into_response();
+    response.extensions_mut().insert(Uncompressed);
+    response
+}

@@ -1,0 +1,218 @@
+//! Remote read (`/api/v1/read`): raw samples for other Prometheus servers, as samples in one block or as a stream of
+//! chunks (upstream: `storage/remote/read_handler.go`). Errors are plain text, as readers expect here.
+//!
+//! Series are encoded as they come and sorted by labels before they are sent; what is held encoded counts against the
+//! query's memory.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use formats::remote_read::{self, Chunk, ReadQuery, ResponseKind};
+use formats::{DecodeError, snappy};
+use http::header;
+use model::{Labels, MatchOp, Matcher};
+use query::{Frontend, Options, QueryError, Wanted};
+
+use crate::error::{ApiError, ErrorKind};
+use crate::http::aside::{Computed, compute};
+use crate::http::body::{Uncompressed, read_limited};
+use crate::params::{Params, tenant};
+use crate::state::{ApiState, Shared};
+
+/// Bytes of a streamed piece: the frames of several small series go together.
+const PIECE_BYTES: usize = 64 << 10;
+
+pub(crate) async fn read(State(state): Shared, request: Request) -> Response {
+    let (parts, body) = request.into_parts();
+    match answer(&state, &parts, body).await {
+        Ok(response) => response,
+        Err(error) => error.into_text(),
+    }
+}
+
+async fn answer(
+    state: &Arc<ApiState>,
+    parts: &http::request::Parts,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let settings = &state.settings;
+    let tenant = tenant(parts, state)?;
+    let asked = super::region::for_frontend(state, &Params::of_url(&parts.uri)?)?;
+    let own = asked.is_some();
+    // A frontend's own reads, which wait for this, may have all places here.
+    let _place = match own {
+        true => None,
+        false => Some(state.reads.acquire().await.map_err(|_| ApiError::stopping())?),
+    };
+    let limit = settings.max_form_bytes;
+    let packed = read_limited(body, limit, settings.body_timeout).await?;
+    let refused = |error: DecodeError| match error {
+        DecodeError::TooLarge { what: "decompressed body in bytes", .. } => ApiError::too_large(limit),
+        _ => ApiError::bad_data(error.to_string()),
+    };
+    let body = snappy::decompress(&packed, limit).map_err(refused)?;
+    let request = remote_read::decode(&body).map_err(refused)?;
+    let (frontend, external) = match asked {
+        Some(frontend) => (frontend, Labels::empty()),
+        None => (&state.frontend, (state.external_labels)()),
+    };
+    let question = Question::new(request.queries, external);
+    let options = Options { for_frontend: own, ..Options::of(tenant) };
+    match request.response {
+        ResponseKind::Samples => samples(state, frontend, &options, question).await,
+        ResponseKind::Chunks => chunks(state, frontend, &options, question).await,
+    }
+}
+
+/// What is asked for. External labels are not stored, and every series that has no such label of its own is shown, and
+/// matched, as if it had them.
+struct Question {
+    external: Labels,
+    /// For storage: all that may match.
+    wanted: Vec<Wanted>,
+    /// By query: what storage cannot tell.
+    left: Vec<Vec<Matcher>>,
+}
+
+impl Question {
+    fn new(queries: Vec<ReadQuery>, external: Labels) -> Self {
+        let (mut all, mut left) = (Vec::new(), Vec::new());
+        for ReadQuery { range, matchers } in queries {
+            let (mut stored, mut rest) = (Vec::new(), Vec::new());
+            for matcher in matchers {
+                match external.get(matcher.name()) {
+                    None => stored.push(matcher),
+                    Some(value) if matcher.matches(value) => rest.push(matcher),
+                    Some(_) => {
+                        // Only series with another value of their own.
+                        stored.extend(Matcher::new(matcher.name(), MatchOp::NotEqual, ""));
+                        stored.push(matcher);
+                    }
+                }
+            }
+            if stored.is_empty() {
+                stored.extend(Matcher::new(model::METRIC_NAME, MatchOp::Regex, ".*"));
+            }
+            all.push(Wanted { matchers: stored, range });
+            left.push(rest);
+        }
+        Self { external, wanted: all, left }
+    }
+}
+
+/// The labels that a series is shown with, when it matches all of `left` so.
+fn shown(labels: &Labels, external: &Labels, left: &[Matcher]) -> Option<Labels> {
+    if external.is_empty() {
+        return Some(labels.clone());
+    }
+    let all = Labels::from_pairs(remote_read::with_external(labels, external)).ok()?;
+    left.iter().all(|matcher| matcher.matches(all.get(matcher.name()).unwrap_or(""))).then_some(all)
+}
+
+/// Encoded series of each query, by labels.
+type Encoded<T> = Vec<Vec<(Labels, T)>>;
+
+fn sorted<T>(mut all: Encoded<T>) -> Encoded<T> {
+    for series in &mut all {
+        series.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    }
+    all
+}
+
+fn empty<T>(queries: usize) -> Encoded<T> {
+    std::iter::repeat_with(Vec::new).take(queries).collect()
+}
+
+async fn samples(
+    state: &Arc<ApiState>,
+    frontend: &Frontend,
+    options: &Options,
+    question: Question,
+) -> Result<Response, ApiError> {
+    let Question { external, wanted, left } = question;
+    let limit = state.settings.max_read_samples;
+    let mut count = 0u64;
+    let into: Encoded<Vec<u8>> = empty(wanted.len());
+    let each = move |all: &mut Encoded<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
+        let Some(labels) = shown(&data.labels, &external, &left[index]) else { return Ok(0) };
+        count += data.stamps.len() as u64;
+        if limit > 0 && count > limit {
+            let why = format!("exceeded sample limit ({limit}, --storage.remote.read-sample-limit)");
+            return Err(QueryError::Invalid(why));
+        }
+        let series = remote_read::time_series(data, &external);
+        let kept = series.len() + labels.as_bytes().len();
+        all[index].push((labels, series));
+        Ok(kept as u64)
+    };
+    let found = frontend.select("remote_read", wanted, options, into, each).await?;
+    let packed = compute(move || {
+        let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
+        let results: Vec<Vec<Vec<u8>>> = sorted(found).into_iter().map(strip).collect();
+        snappy::compress(&remote_read::response(&results))
+    })
+    .await?
+    .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the response is too large: {error}")))?;
+    let headers =
+        [(header::CONTENT_TYPE, remote_read::SAMPLES_CONTENT_TYPE), (header::CONTENT_ENCODING, "snappy")];
+    Ok((headers, packed).into_response())
+}
+
+async fn chunks(
+    state: &Arc<ApiState>,
+    frontend: &Frontend,
+    options: &Options,
+    question: Question,
+) -> Result<Response, ApiError> {
+    let Question { external, wanted, left } = question;
+    let into: Encoded<Vec<Chunk>> = empty(wanted.len());
+    let each = move |all: &mut Encoded<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
+        let Some(labels) = shown(&data.labels, &external, &left[index]) else { return Ok(0) };
+        let chunks = remote_read::chunks(data);
+        let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len() + size_of::<Chunk>()).sum();
+        let kept = bytes + labels.as_bytes().len();
+        all[index].push((labels, chunks));
+        Ok(kept as u64)
+    };
+    let found = frontend.select("remote_read", wanted, options, into, each).await?;
+    let frame_bytes = state.settings.max_read_frame_bytes;
+    let mut series =
+        compute(|| sorted(found)).await?.into_iter().enumerate().flat_map(|(index, series)| {
+            series.into_iter().map(move |(labels, chunks)| (index, labels, chunks))
+        });
+    let pieces = std::iter::from_fn(move || {
+        let mut piece = Vec::new();
+        while piece.len() < PIECE_BYTES {
+            let Some((index, labels, chunks)) = series.next() else { break };
+            let labels: Vec<(&str, &str)> = labels.iter().collect();
+            remote_read::put_frames(&mut piece, &labels, &chunks, index, frame_bytes);
+        }
+        (!piece.is_empty()).then(|| Ok::<_, std::convert::Infallible>(Bytes::from(piece)))
+    });
+    let body = Body::from_stream(futures::stream::iter(pieces));
+    let mut response = ([(header::CONTENT_TYPE, remote_read::CHUNKS_CONTENT_TYPE)], body).into_response();
+    response.extensions_mut().insert(Uncompressed);
+    response.extensions_mut().insert(Computed);
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn series_are_in_the_order_of_the_labels_that_they_are_shown_with() {
+        let labels = |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().copied()).unwrap();
+        let external = labels(&[("b", "0")]);
+        // By their own labels the first comes first.
+        let own = [labels(&[("b", "5"), ("n", "x")]), labels(&[("d", "1"), ("n", "x")])];
+        assert!(own[0] < own[1]);
+        let found = own.iter().map(|one| (shown(one, &external, &[]).unwrap(), ())).collect();
+        let order: Vec<Labels> =
+            sorted(vec![found]).remove(0).into_iter().map(|(labels, ())| labels).collect();
+        assert_eq!(order, [labels(&[("b", "0"), ("d", "1"), ("n", "x")]), own[0].clone()]);
+    }
+}

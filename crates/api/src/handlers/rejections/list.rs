@@ -1,0 +1,97 @@
+//! `/api/v1/status/rejections`: the rejected writes and out-of-order warnings of all nodes, for the tenants that the caller
+//! may see. Behind a load balancer a sender's requests go to any node.
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use model::seam::{BoxFuture, StorageView};
+use model::time::format_rfc3339;
+use model::{Failure, TenantId};
+use serde_json::json;
+
+use super::{Cause, Entry, Rejections};
+use crate::error::ApiError;
+use crate::http::access::Caller;
+use crate::http::body::success_with;
+use crate::params::{Params, named_tenant, tenant};
+use crate::state::{ApiState, Shared};
+
+/// Entries of a response.
+const MAX_SHOWN: usize = 500;
+
+/// A node's name, and what [`Rejections::export`] gave there.
+pub type NodeRejections = (String, Result<Vec<u8>, Failure>);
+
+/// The nodes of a cluster.
+pub trait RejectionPeers: Send + Sync {
+    /// The rejections of every node, this one too.
+    fn collect(&self) -> BoxFuture<'_, Vec<NodeRejections>>;
+}
+
+impl Rejections {
+    /// This node's entries with the warnings of its `storage`, for another node.
+    pub fn export(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
+        let mut entries: Vec<Entry> = self.entries.lock().values().cloned().collect();
+        entries.extend(storage.order_warnings().into_iter().map(|warning| Entry {
+            cause: Cause {
+                tenant: warning.tenant.to_string(),
+                reason: warning.reason.into(),
+                ..Cause::default()
+            },
+            requests: warning.writes,
+            samples: warning.samples,
+            first_ms: warning.first_ms,
+            last_ms: warning.last_ms,
+            example: warning.example,
+            ..Entry::default()
+        }));
+        serde_json::to_vec(&entries).map_err(|error| Failure::internal(error.to_string()))
+    }
+}
+
+/// The tenants whose entries are shown; `None` = all entries, also those of requests without a valid tenant.
+fn visible_tenants(
+    request: &http::request::Parts,
+    state: &ApiState,
+) -> Result<Option<Vec<TenantId>>, ApiError> {
+    // A proxy that sets the header decides what its users see.
+    let wants_all = Params::of_url(&request.uri)?.flag("all_tenants")?;
+    if wants_all && state.settings.tenancy && named_tenant(&request.headers)?.is_none() {
+        let own = request.extensions.get::<Caller>().and_then(|caller| caller.tenants.as_deref());
+        return Ok(own.map(<[TenantId]>::to_vec));
+    }
+    let tenant = tenant(request, state)?;
+    Ok(state.settings.tenancy.then(|| vec![tenant]))
+}
+
+pub(crate) async fn list(State(state): Shared, request: Request) -> Result<Response, ApiError> {
+    let tenants = visible_tenants(&request.into_parts().0, &state)?;
+    let nodes = match &state.rejections.peers {
+        Some(peers) => peers.collect().await,
+        None => vec![(String::new(), state.rejections.export(&*state.storage))],
+    };
+    let (mut all, mut warnings) = (Vec::new(), Vec::new());
+    for (node, exported) in &nodes {
+        let decode = |bytes: &Vec<u8>| serde_json::from_slice::<Vec<Entry>>(bytes).map_err(|e| e.to_string());
+        match exported.as_ref().map_err(Failure::to_string).and_then(decode) {
+            Ok(entries) => all.extend(entries.into_iter().map(|entry| (node, entry))),
+            Err(reason) => warnings.push(format!("the rejections of node {node} are missing: {reason}")),
+        }
+    }
+    if let Some(tenants) = tenants {
+        all.retain(|(_, entry)| tenants.iter().any(|tenant| tenant.as_str() == entry.cause.tenant));
+    }
+    all.sort_by(|(_, a), (_, b)| b.last_ms.cmp(&a.last_ms).then_with(|| a.cause.reason.cmp(&b.cause.reason)));
+    if all.len() > MAX_SHOWN {
+        warnings.push(format!("only the latest {MAX_SHOWN} of {} entries are shown", all.len()));
+    }
+    let shown = all.iter().take(MAX_SHOWN).map(|(node, entry)| {
+        let Cause { tenant, address, user, user_agent, protocol, reason } = &entry.cause;
+        json!({
+            "node": node, "tenant": tenant, "address": address, "user": user, "userAgent": user_agent,
+            "protocol": protocol, "reason": reason, "requests": entry.requests, "samples": entry.samples,
+            "firstSeen": format_rfc3339(entry.first_ms), "lastSeen": format_rfc3339(entry.last_ms),
+            "example": entry.example,
+        })
+    });
+    Ok(success_with(&warnings, |out| out.push_str(&shown.collect::<serde_json::Value>().to_string())))
+}

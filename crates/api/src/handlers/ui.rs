@@ -1,0 +1,143 @@
+//! The web UI: one document and its assets, embedded, without a build step. The last segment of the URL selects the view.
+//! All links are relative, so it works under any path prefix.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::{Arc, LazyLock};
+
+use axum::Router;
+use axum::extract::{RawQuery, State};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::get;
+use http::{HeaderMap, StatusCode, header};
+
+use crate::state::ApiState;
+
+const PAGE: &str = include_str!("../../ui/index.html");
+const ICON: &str = include_str!("../../ui/favicon.svg");
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const IMAGE: &str = "image/svg+xml";
+
+/// The pages: path, and what it is. `app.js` has the same paths, with what draws them.
+pub(crate) const PAGES: [(&str, &str); 14] = [
+    ("/graph", "Web UI: queries"),
+    ("/cluster", "Web UI: nodes, shards and replicas"),
+    ("/regions", "Web UI: regions"),
+    ("/alerts", "Web UI: alerts"),
+    ("/silences", "Web UI: silences"),
+    ("/notifications", "Web UI: notification log"),
+    ("/rules", "Web UI: rules"),
+    ("/targets", "Web UI: targets"),
+    ("/service-discovery", "Web UI: service discovery"),
+    ("/tsdb-status", "Web UI: TSDB status"),
+    ("/rejections", "Web UI: rejected writes"),
+    ("/config", "Web UI: configuration"),
+    ("/flags", "Web UI: flags"),
+    ("/status", "Web UI: runtime information"),
+];
+
+/// A script of the document: path, media type, text.
+macro_rules! script {
+    ($name:literal) => {
+        (concat!("/ui/", $name), SCRIPT, include_str!(concat!("../../ui/", $name)))
+    };
+}
+
+/// The files of the document: path, media type, text.
+const FILES: [(&str, &str, &str); 37] = [
+    ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
+    ("/favicon.svg", IMAGE, ICON),
+    script!("alert.js"),
+    script!("alerts.js"),
+    script!("app.js"),
+    script!("banner.js"),
+    script!("base.js"),
+    script!("chart.js"),
+    script!("cluster.js"),
+    script!("complete.js"),
+    script!("controls.js"),
+    script!("drop.js"),
+    script!("editor.js"),
+    script!("frame.js"),
+    script!("functions.js"),
+    script!("heat.js"),
+    script!("link.js"),
+    script!("live.js"),
+    script!("load.js"),
+    script!("matchers.js"),
+    script!("notifications.js"),
+    script!("pages.js"),
+    script!("panel.js"),
+    script!("parts.js"),
+    script!("promql.js"),
+    script!("query.js"),
+    script!("regions.js"),
+    script!("rejections.js"),
+    script!("relabel.js"),
+    script!("rules.js"),
+    script!("series.js"),
+    script!("silence.js"),
+    script!("silences.js"),
+    script!("targets.js"),
+    script!("time.js"),
+    script!("values.js"),
+    script!("why.js"),
+];
+
+/// The document. Its scripts import each other; since it names them all, they come at once and not one after the other.
+static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
+    let scripts = FILES.iter().filter(|(path, media, _)| *media == SCRIPT && *path != "/ui/load.js");
+    let links: String =
+        scripts.map(|(path, ..)| format!("<link rel=\"modulepreload\" href=\"{}\">\n", &path[1..])).collect();
+    PAGE.replace("</head>", &(links + "</head>"))
+});
+
+/// Scripts, styles and requests only from this server; nothing inline; no frames around the page from elsewhere.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
+
+/// The files that the pages are made of.
+pub(crate) fn files() -> Router<Arc<ApiState>> {
+    FILES.into_iter().chain([("/favicon.ico", IMAGE, ICON)]).fold(
+        Router::new(),
+        |router, (path, media, text)| {
+            let mut hasher = DefaultHasher::new();
+            text.hash(&mut hasher);
+            let tag = format!("W/\"{:x}\"", hasher.finish());
+            router.route(path, get(async move |headers: HeaderMap| file(&headers, media, text, tag)))
+        },
+    )
+}
+
+/// Sends the browser to page `name`, with the query string that it came with.
+pub(crate) fn to_page(state: &ApiState, name: &str, query: Option<&str>) -> Redirect {
+    let path = format!("{}/{name}", state.settings.external_path);
+    match query {
+        Some(query) => Redirect::to(&format!("{path}?{query}")),
+        None => Redirect::to(&path),
+    }
+}
+
+pub(crate) async fn home(State(state): State<Arc<ApiState>>, RawQuery(query): RawQuery) -> Redirect {
+    to_page(&state, "graph", query.as_deref())
+}
+
+pub(crate) async fn page() -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::REFERRER_POLICY, "same-origin"),
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
+    (headers, DOCUMENT.as_str()).into_response()
+}
+
+/// A file; browsers ask each time whether it is still the one with their `tag`, so that a new version is seen at once.
+fn file(request: &HeaderMap, media: &'static str, text: &'static str, tag: String) -> Response {
+    let known = request.get_all(header::IF_NONE_MATCH).iter().any(|tags| tags.as_bytes() == tag.as_bytes());
+    let headers = [
+        (header::CONTENT_TYPE, media.to_owned()),
+        (header::CACHE_CONTROL, "no-cache".into()),
+        (header::ETAG, tag),
+    ];
+    if known { (StatusCode::NOT_MODIFIED, headers).into_response() } else { (headers, text).into_response() }
+}

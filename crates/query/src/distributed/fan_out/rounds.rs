@@ -1,0 +1,113 @@
+//! The round trips of one query: first the small sides of its joins, then its fragments and the raw series of regions that
+//! replicate each other.
+
+use std::sync::Arc;
+
+use engine::distribute::{Part, Partial, Plan, Push, plan, run};
+use engine::{Answer, EvalContext};
+use model::{Failure, StepGrid};
+use promql::ast::Expr;
+
+use super::{FanOut, Given, Group, Question, joined};
+use crate::error::QueryError;
+use crate::scheduler::pool::Place;
+use crate::stats::Between;
+
+/// A query on its way.
+pub(super) struct Rounds<'r> {
+    pub(super) fan: &'r FanOut<'r>,
+    pub(super) expr: &'r Expr,
+    pub(super) grid: StepGrid,
+    pub(super) context: &'r EvalContext,
+    /// Places that evaluate parts.
+    pub(super) groups: Vec<Group>,
+    /// Places that share series with others among these.
+    pub(super) copies: Vec<Group>,
+    /// For the next work at the root.
+    pub(super) place: Option<Place>,
+    pub(super) between: Between,
+}
+
+impl Rounds<'_> {
+    /// The answer, or why less must be pushed. Nothing when the shard map changed meanwhile.
+    pub(super) async fn attempt(&mut self, push: Push) -> Result<Option<Result<Answer, String>>, QueryError> {
+        let mut plan = self.plan(push)?;
+        loop {
+            let Some(parts) = plan.inputs().next().map(|side| Arc::<[Part]>::from(side.parts())) else {
+                break;
+            };
+            let question = self.question(&parts);
+            let given = self.fan.gather(&question, self.groups.clone(), &mut self.between).await?;
+            let Some(given) = given else { return Ok(None) };
+            let taken = self.compute(move |context| {
+                let all = joined(&parts, given, context, &context.budget)?;
+                Ok(plan.give_input(all, context)?.then_some(plan))
+            });
+            let Some(next) = taken.await? else {
+                return Ok(Some(Err("failed to encode one side of a join".into())));
+            };
+            plan = next;
+        }
+        let raw = (!self.copies.is_empty()).then(|| self.plan(Push::Nothing)).transpose()?;
+        let (pushed, unpushed) =
+            (self.question(plan.parts()), self.question(raw.as_ref().map_or(&[], Plan::parts)));
+        let mut of_copies = Between::default();
+        let both = futures::future::try_join(
+            self.fan.gather(&pushed, self.groups.clone(), &mut self.between),
+            self.fan.gather(&unpushed, self.copies.clone(), &mut of_copies),
+        );
+        let (Some(given), Some(copied)) = both.await? else { return Ok(None) };
+        self.between.add(of_copies);
+        let copied = raw.map(|raw| (raw, copied));
+        let (answer, moved) = self.compute(move |context| finish(plan, given, copied, context)).await?;
+        self.between.add(moved);
+        Ok(Some(answer))
+    }
+
+    fn plan(&self, push: Push) -> Result<Plan, Failure> {
+        Ok(plan(self.expr, self.grid, self.context, push)?)
+    }
+
+    fn question(&self, parts: &[Part]) -> Question {
+        Question::Parts { parts: parts.into(), context: self.context.clone() }
+    }
+
+    async fn compute<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&EvalContext) -> Result<T, QueryError> + Send + 'static,
+    ) -> Result<T, QueryError> {
+        let FanOut { roots, deadline, budget, .. } = *self.fan;
+        let place = match self.place.take() {
+            Some(place) => place,
+            None => roots.place(deadline).await?,
+        };
+        let context = self.context.clone();
+        roots.run(place, deadline, budget, move || work(&context)).await
+    }
+}
+
+/// The answer (or an error of evaluation), and which series moved for it.
+fn finish(
+    plan: Plan,
+    given: Vec<Given>,
+    copied: Option<(Plan, Vec<Given>)>,
+    context: &EvalContext,
+) -> Result<(Result<Answer, String>, Between), QueryError> {
+    let moved_for = |partial: &Partial| {
+        let (moved_series, moved_bytes) = partial.moved();
+        Between { moved_series, moved_bytes, ..Between::default() }
+    };
+    let mut all = joined(plan.parts(), given, context, &context.budget)?;
+    let mut moved = moved_for(&all);
+    if let Some((raw, given)) = copied {
+        // Merged, the copies are one place more.
+        let series = joined(raw.parts(), given, context, &context.budget)?;
+        moved.add(moved_for(&series));
+        let source = raw.source(series).map_err(Failure::from)?;
+        all.absorb(run(plan.parts(), &source, context, 0)?).map_err(Failure::from)?;
+    }
+    if let Some(error) = all.error() {
+        return Ok((Err(error.to_owned()), moved));
+    }
+    Ok((Ok(plan.finish(all, context).map_err(Failure::from)?), moved))
+}

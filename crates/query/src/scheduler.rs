@@ -1,0 +1,8 @@
+//! When and where queries run: permits, threads, the CPU throttle, and the table of active queries.
+
+pub(crate) mod active;
+pub(crate) mod cpu_limit;
+pub(crate) mod pool;
+pub(crate) mod small;
+pub(crate) mod threads;
+pub(crate) mod throttle;

@@ -1,0 +1,7 @@
+//! Background work on stored data: compaction and retention, removal of deleted samples, eviction of inactive series,
+//! and checks for corruption.
+
+pub(super) mod check;
+pub(super) mod clean;
+pub(super) mod forget;
+pub(super) mod merge;

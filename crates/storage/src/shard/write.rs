@@ -1,0 +1,13 @@
+//! The write path. The leader plans batches into one log entry (`planner`, `plan_*`, `decide`); every replica applies it
+//! (`apply`) and seals closed tiles into pages (`seal`).
+
+pub(super) mod apply;
+pub(super) mod apply_write;
+pub(super) mod decide;
+pub(super) mod look_up;
+pub(super) mod outcome;
+pub(super) mod plan_batch;
+pub(super) mod plan_extras;
+pub(super) mod plan_order;
+pub(super) mod planner;
+pub(super) mod seal;

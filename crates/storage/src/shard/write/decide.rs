@@ -1,0 +1,121 @@
+//! Decisions of the leader that are not writes, each an entry of its own.
+
+use model::seam::Fence;
+use model::{Epoch, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
+
+use crate::StorageError;
+use crate::entry::Decision;
+use crate::head::Head;
+use crate::head::source::{NEVER, NO_SERIES, Slot};
+use crate::shard::Shard;
+
+impl Shard {
+    fn decide(&self, now_ms: i64, decision: impl FnOnce(&Head) -> Option<Decision>) -> Vec<u8> {
+        let mut planner = self.planner.lock();
+        let state = self.state.read();
+        match decision(&state.head) {
+            Some(decision) => decision.encode(&planner.head_of(state.head.epoch, now_ms)),
+            None => Vec::new(),
+        }
+    }
+
+    /// Leader: an entry that deletes samples in `range` of the series of `tenant` that match one of `selectors` (each a
+    /// list of matchers), as they are now. Empty when nothing matches.
+    pub fn plan_delete(
+        &self,
+        tenant: &TenantId,
+        selectors: &[Vec<Matcher>],
+        range: TimeRange,
+        now_ms: i64,
+    ) -> Result<Vec<u8>, StorageError> {
+        let refs = self.refs_matching(tenant, selectors, range)?;
+        Ok(self.decide(now_ms, |_| {
+            (!refs.is_empty()).then_some(Decision::Delete { refs, after: range.after, until: range.until })
+        }))
+    }
+
+    /// Leader: an entry that makes `floor_ms` the retention floor: older samples are no longer read or accepted, and days
+    /// that end before it may be dropped from the disk at once. A lower one than before shows again what is still there.
+    /// Empty when the floor is there already.
+    pub fn plan_retention(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
+        self.decide(now_ms, |head| {
+            (floor_ms != head.floor).then_some(Decision::Retention { floor: floor_ms })
+        })
+    }
+
+    /// The retention floor in force, ms; `i64::MIN` where there never was one.
+    pub fn floor(&self) -> i64 {
+        self.state.read().head.floor
+    }
+
+    /// Leader: an entry that takes series out of the head that had no sample since `idle_before_ms` (at most `limit`), or
+    /// one that settles earlier evictions, half a minute after them: before that nothing leaves memory for sure. Empty when
+    /// there is nothing of this to do.
+    pub fn plan_evict(&self, idle_before_ms: i64, limit: usize, now_ms: i64) -> Vec<u8> {
+        self.plan_evict_ended(idle_before_ms, i64::MIN, limit, now_ms)
+    }
+
+    /// The same, and those that ended (their newest sample is a staleness marker) before `ended_before_ms`.
+    pub fn plan_evict_ended(
+        &self,
+        idle_before_ms: i64,
+        ended_before_ms: i64,
+        limit: usize,
+        now_ms: i64,
+    ) -> Vec<u8> {
+        let leaves = |slot: &&Slot| {
+            slot.last != NEVER && (slot.last < idle_before_ms || has_ended(slot, ended_before_ms))
+        };
+        self.decide(now_ms, |head| {
+            if head.is_settling(now_ms) {
+                return Some(Decision::Evict { refs: Vec::new() });
+            }
+            let mut refs = Vec::new();
+            'all: for source in &head.sources {
+                for slot in source.slots.iter().filter(leaves) {
+                    if refs.len() >= limit {
+                        break 'all;
+                    }
+                    if slot.series != NO_SERIES && !head.series.is_evicted(slot.series) {
+                        refs.push(head.series.reference(slot.series));
+                    }
+                }
+            }
+            refs.sort_unstable();
+            (!refs.is_empty()).then_some(Decision::Evict { refs })
+        })
+    }
+
+    /// How many series that take samples ended before `before_ms`.
+    pub fn n_ended(&self, before_ms: i64) -> usize {
+        let head = &self.state.read().head;
+        let ended = head.sources.iter().flat_map(|source| &source.slots).filter(|slot| {
+            has_ended(slot, before_ms) && slot.series != NO_SERIES && !head.series.is_evicted(slot.series)
+        });
+        ended.count()
+    }
+
+    /// Leader: an entry that sets the shard's epoch and its range of placement keys (first and last, both included).
+    /// Until the first such entry the shard takes batches of any epoch.
+    pub fn plan_range(&self, epoch: Epoch, first_key: u64, last_key: u64, now_ms: i64) -> Vec<u8> {
+        self.decide(now_ms, |_| Some(Decision::Range { epoch: epoch.0, first: first_key, last: last_key }))
+    }
+
+    /// Leader: an entry that gives buckets of scrape targets another owner. From this call on what older ones write is left
+    /// out of plans. Empty when the fence is there already.
+    pub fn plan_fence(&self, fence: &Fence, now_ms: i64) -> Vec<u8> {
+        let mut planner = self.planner.lock();
+        let state = self.state.read();
+        if state.head.fences.has(fence) {
+            return Vec::new();
+        }
+        // Plans do not wait for it to be applied.
+        planner.fences.add(fence);
+        Decision::Fence(fence.clone()).encode(&planner.head_of(state.head.epoch, now_ms))
+    }
+}
+
+/// Whether the newest sample is a staleness marker from before `before_ms`.
+fn has_ended(slot: &Slot, before_ms: i64) -> bool {
+    slot.bits == STALE_NAN_BITS && slot.last < before_ms
+}

@@ -1,0 +1,199 @@
+//! Looks up the stored sample at a timestamp, and its neighbours, for the planner. A sender that resends old data causes
+//! many adjacent lookups, so the pages of one group stay open between samples.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use model::seam::SeriesData;
+use model::{LogIndex, TimeRange};
+
+use crate::head::source::Stored;
+use crate::head::{DAY_MS, Head, day_of};
+use crate::kv::Family;
+use crate::page::{MAX_SERIES, PageReader, PageScratch, Precedence};
+use crate::shard::Shard;
+use crate::shard::keys::{self, PageKey};
+use crate::shard::read::spans::Spans;
+
+/// The look-ups of one plan, in a state that stays as it is meanwhile.
+pub(in crate::shard) struct LookUp<'a> {
+    shard: &'a Shard,
+    head: &'a Head,
+    spans: &'a Spans,
+    /// Which `pages` these are.
+    of: Option<GroupDay>,
+    /// They are all that have samples after it, ms.
+    after: i64,
+    pages: Vec<OpenPage>,
+    /// The same three of the group or day that was open before.
+    before: (Option<GroupDay>, i64, Vec<OpenPage>),
+}
+
+/// Source, group and day.
+type GroupDay = (u32, u32, i64);
+
+struct OpenPage {
+    page: PageReader<Arc<[u8]>>,
+    scratch: PageScratch,
+    /// The series that was read last.
+    slot: Option<u32>,
+    data: SeriesData,
+}
+
+impl<'a> LookUp<'a> {
+    pub(in crate::shard) fn new(shard: &'a Shard, head: &'a Head, spans: &'a Spans) -> Self {
+        Self { shard, head, spans, of: None, after: i64::MAX, pages: Vec::new(), before: Default::default() }
+    }
+
+    /// The sample stored at (`source`, `slot`, `timestamp`). A damaged page is no answer: apply decides without it, and
+    /// readers say it.
+    pub(in crate::shard) fn get(&mut self, (source, slot): (u32, u32), timestamp: i64) -> Option<Stored> {
+        let state = self.head.sources.get(source as usize)?;
+        if let Some(stored) = state.stored(slot, timestamp) {
+            return Some(stored);
+        }
+        let reference = self.head.series.reference(state.slots.get(slot as usize)?.series);
+        let mut found: Option<(Precedence, Stored)> = None;
+        let mut consider = |precedence: Precedence, stored: Stored| {
+            if found.as_ref().is_none_or(|(best, _)| precedence < *best) {
+                found = Some((precedence, stored));
+            }
+        };
+        for closed in &state.closed {
+            if let Some(bits) = closed.tile.get(slot, timestamp)
+                && !self.head.hides(reference, closed.sequence, timestamp)
+            {
+                let histogram = closed.extras.as_deref().and_then(|extras| extras.at(slot, timestamp));
+                let stored = histogram.map_or(Stored::Float(bits), |h| Stored::Histogram(Arc::clone(h)));
+                consider(closed.meta().precedence(), stored);
+            }
+        }
+        self.open((source, slot / MAX_SERIES as u32), timestamp)?;
+        for open in &mut self.pages {
+            if !(open.page.min_time()..=open.page.max_time()).contains(&timestamp) {
+                continue;
+            }
+            let Some((bits, histogram)) = open.sample(slot, timestamp)? else { continue };
+            if !self.head.hides(reference, open.page.meta().last_sequence.0, timestamp) {
+                consider(open.page.meta().precedence(), histogram.unwrap_or(Stored::Float(bits)));
+            }
+        }
+        if let Some(late) = state.late.as_ref().and_then(|late| late.get(slot, timestamp)) {
+            let histogram = late.more.as_ref().and_then(|more| more.histogram.clone());
+            let stored = histogram.map_or(Stored::Float(late.bits), Stored::Histogram);
+            consider(Precedence::late(LogIndex(late.sequence)), stored);
+        }
+        found.map(|(_, stored)| stored)
+    }
+
+    /// Whether a slot has a sample in `range` that came in order. Late ones do not count, so that a backfill is judged the same
+    /// before and after a flush.
+    pub(in crate::shard) fn has_in_order(
+        &mut self,
+        (source, slot): (u32, u32),
+        range: RangeInclusive<i64>,
+    ) -> bool {
+        let head = self.head;
+        let state = &head.sources[source as usize];
+        let reference = head.series.reference(state.slots[slot as usize].series);
+        let is_visible =
+            |stamps: &[i64], sequence| stamps.iter().any(|t| !head.hides(reference, sequence, *t));
+        // A deletion removes samples from the open tile instead of hiding them.
+        let open = state.tile.iter().map(|tile| (tile, u64::MAX));
+        for (tile, sequence) in open.chain(state.closed.iter().map(|closed| (&closed.tile, closed.sequence)))
+        {
+            let mut stamps = Vec::new();
+            tile.series(slot, &range, &mut stamps, &mut Vec::new());
+            if is_visible(&stamps, sequence) {
+                return true;
+            }
+        }
+        let (first, last) = range.into_inner();
+        (day_of(first)..=day_of(last)).any(|day| {
+            let is_open = self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS)).is_some();
+            is_open
+                && self.pages.iter_mut().any(|open| {
+                    let meta = open.page.meta();
+                    if meta.late || open.page.max_time() < first || open.page.min_time() > last {
+                        return false;
+                    }
+                    let stamps = open.series(slot).map_or(&[][..], |data| &data.stamps);
+                    let within =
+                        stamps.partition_point(|t| *t < first)..stamps.partition_point(|t| *t <= last);
+                    is_visible(stamps.get(within).unwrap_or_default(), meta.last_sequence.0)
+                })
+        })
+    }
+
+    /// Opens the pages of a group, in memory and stored, from those with `timestamp` to the end of its day.
+    fn open(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
+        let day = day_of(timestamp);
+        let wanted = (source, group, day);
+        if self.of != Some(wanted) {
+            // A range across midnight goes back and forth between two days.
+            std::mem::swap(&mut self.of, &mut self.before.0);
+            std::mem::swap(&mut self.after, &mut self.before.1);
+            std::mem::swap(&mut self.pages, &mut self.before.2);
+        }
+        if self.of == Some(wanted) && timestamp > self.after {
+            return Some(());
+        }
+        self.of = None;
+        self.pages.clear();
+        let mut add = |bytes: Arc<[u8]>| {
+            let page = PageReader::open(bytes).ok()?;
+            self.pages.push(OpenPage {
+                page,
+                scratch: PageScratch::new(),
+                slot: None,
+                data: SeriesData::default(),
+            });
+            Some(())
+        };
+        let sealed = &self.head.sources.get(source as usize)?.sealed;
+        for page in sealed.iter().filter(|page| (page.group, page.day) == (group, day)) {
+            add(Arc::clone(&page.content.bytes))?;
+        }
+        let prefix = keys::group(day, self.shard.id, source, group);
+        // Made first: the spans then cover all that it sees.
+        let mut cursor = self.shard.kv.cursor(Family::Pages);
+        let start = self.spans.start(day, source, timestamp.saturating_sub(1));
+        if let Some(min_time) = start.min_time {
+            cursor.seek(&keys::pages_from(&prefix, false, min_time));
+            while let Some((key, value)) = cursor.entry() {
+                if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
+                    break;
+                }
+                add(value.into())?;
+                cursor.advance();
+            }
+        }
+        (self.of, self.after) = (Some((source, group, day)), start.passed);
+        Some(())
+    }
+}
+
+impl OpenPage {
+    /// The samples of `slot`; `None` when the page is damaged.
+    fn series(&mut self, slot: u32) -> Option<&SeriesData> {
+        if self.slot != Some(slot) {
+            self.slot = None;
+            self.data.clear();
+            if let Some(at) = self.page.find(slot) {
+                self.page.read(at, TimeRange::ALL, &mut self.scratch, &mut self.data).ok()?;
+            }
+            self.slot = Some(slot);
+        }
+        Some(&self.data)
+    }
+
+    /// Bits and, if it is one, histogram of the sample of `slot` at `timestamp`; `None` outside when the page is damaged.
+    #[allow(clippy::option_option, reason = "damage is not the same as no sample")]
+    fn sample(&mut self, slot: u32, timestamp: i64) -> Option<Option<(u64, Option<Stored>)>> {
+        let data = self.series(slot)?;
+        let Ok(row) = data.stamps.binary_search(&timestamp) else { return Some(None) };
+        let histogram = data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize).ok();
+        let histogram = histogram.map(|at| Stored::Histogram(Arc::clone(&data.histograms[at].1)));
+        Some(Some((data.values[row].to_bits(), histogram)))
+    }
+}
