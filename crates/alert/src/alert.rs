@@ -3,7 +3,7 @@
 use model::{Labels, LabelsBuilder};
 use serde::{Deserialize, Serialize};
 
-use crate::coding::labels;
+use crate::encoding::labels;
 
 /// Bytes of an alert's labels, with its link.
 const MAX_LABELS: usize = 64 << 10;

@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Http, Integration, Service};
 use crate::data::TemplateData;
 use crate::mail;
-use crate::memory::{Proven, Right};
 use crate::notify::{Message, Reply, Request, Verdict, build, judge, named};
 use crate::redact::Redactor;
 use crate::state::Notification;
+use crate::state_store::{Proven, Right};
 use crate::templates::Texts;
 
 /// How much longer than its timeout the transport may take: it may hold a status by then.

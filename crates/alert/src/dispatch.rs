@@ -20,11 +20,11 @@ use tokio_util::task::TaskTracker;
 use crate::config::Config;
 use crate::deliver::Courier;
 use crate::manager::Around;
-use crate::memory::{Lost, Memory, Proven, Unsaved};
 use crate::metrics::{Metrics, StateLabel};
+use crate::notification::{Stands, tell};
 use crate::silence::SilenceState;
 use crate::state::{Change, QuorumSpan, State};
-use crate::tell::{Stands, tell};
+use crate::state_store::{Lost, Memory, Proven, Unsaved};
 use crate::templates::Texts;
 
 /// While there are alerts, their expiry is checked this often.

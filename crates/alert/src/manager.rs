@@ -16,11 +16,11 @@ use crate::config::Config;
 use crate::deliver::Transport;
 use crate::dispatch::{Core, Loaded, RETRY, Shared};
 use crate::dropped::DropReason;
-use crate::memory::{Memory, Right, Volatile};
 use crate::metrics::{Metrics, StatusLabel};
 use crate::silence::Silence;
 use crate::snapshot::{Snapshot, Table};
 use crate::state::{Delivery, State};
+use crate::state_store::{Memory, Right, Volatile};
 use crate::templates::Texts;
 
 /// The alerting of a node. Must be used inside a tokio runtime.

@@ -9,9 +9,9 @@ use tokio::sync::mpsc;
 use super::*;
 use crate::config::Http;
 use crate::deliver::NoReply;
-use crate::memory::Unwritten;
 use crate::notify::{Reply, Request};
 use crate::state::Change;
+use crate::state_store::Unwritten;
 
 /// As where no majority of the nodes answers.
 struct Stuck;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::{Labels, MatchOp, Matcher};
 use serde::{Deserialize, Serialize};
 
-use crate::coding::matchers;
+use crate::encoding::matchers;
 use crate::matcher::matches;
 use crate::schedule::Schedule;
 

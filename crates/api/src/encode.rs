@@ -1,6 +1,6 @@
 //! JSON of results, written straight into text: no tree of values in between, numbers as Go prints them.
 
-pub(crate) mod pieces;
+pub(crate) mod chunked;
 
 use model::histogram::exponential_bound;
 use model::{Histogram, Labels, number};

@@ -1,6 +1,5 @@
 //! One module per family of endpoints.
 
-pub(crate) mod absent;
 pub(crate) mod admin;
 pub(crate) mod alertmanager;
 pub(crate) mod backfill;
@@ -8,8 +7,8 @@ pub(crate) mod cluster;
 pub(crate) mod explain;
 pub(crate) mod features;
 pub(crate) mod federate;
+pub(crate) mod management;
 pub(crate) mod notifications;
-pub(crate) mod operate;
 pub(crate) mod otlp;
 pub(crate) mod query;
 pub(crate) mod read;
@@ -21,4 +20,5 @@ pub(crate) mod search;
 pub(crate) mod status;
 pub(crate) mod targets;
 pub(crate) mod ui;
+pub(crate) mod unimplemented;
 pub(crate) mod write;

@@ -1,14 +1,14 @@
 //! What happens to a request before and after its handler: connections, TLS, authentication, middleware, bodies.
 
 pub(crate) mod access;
-pub(crate) mod aside;
 pub(crate) mod body;
 pub(crate) mod bucket;
+pub(crate) mod connections;
 pub(crate) mod form;
 pub(crate) mod guard;
 pub(crate) mod layers;
 pub(crate) mod linger;
 pub mod listen;
-pub(crate) mod open;
+pub(crate) mod offload;
 pub(crate) mod raw_urls;
 pub mod web;

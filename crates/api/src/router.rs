@@ -12,10 +12,10 @@ use http::{StatusCode, header};
 use crate::endpoints::{
     CHANGE, Endpoint, GET, Media, POST, Parameter, READ, Table, in_path, openapi, optional, required,
 };
-use crate::handlers::alertmanager::holder::at_holder;
+use crate::handlers::alertmanager::forward::at_holder;
 use crate::handlers::{
-    absent, admin, alertmanager, backfill, cluster, explain, features, federate, notifications, operate,
-    otlp, query, read, region, rule_files, rules, search, status, targets, ui, write,
+    admin, alertmanager, backfill, cluster, explain, features, federate, management, notifications, otlp,
+    query, read, region, rule_files, rules, search, status, targets, ui, unimplemented, write,
 };
 use crate::http::access::{Journal, Reach};
 use crate::http::{guard, layers};
@@ -321,7 +321,7 @@ fn queries(table: Table) -> Table {
             NONE,
             Media::Json,
             "Mimir's label name cardinality: always empty",
-            both(absent::cardinality_names),
+            both(unimplemented::cardinality_names),
         )
         .add(
             "/api/v1/cardinality/label_values",
@@ -329,7 +329,7 @@ fn queries(table: Table) -> Table {
             NONE,
             Media::Json,
             "Mimir's label value cardinality: always empty",
-            both(absent::cardinality_values),
+            both(unimplemented::cardinality_values),
         )
         .add(
             "/api/v1/read",
@@ -501,7 +501,7 @@ fn states(table: Table) -> Table {
             NONE,
             Media::Json,
             "TSDB blocks: always empty",
-            get(absent::blocks),
+            get(unimplemented::blocks),
         )
         .add(
             "/api/v1/status/self_metrics",
@@ -509,7 +509,7 @@ fn states(table: Table) -> Table {
             NONE,
             Media::Json,
             "The node's own metrics as JSON: always empty, see /metrics",
-            get(absent::empty_list),
+            get(unimplemented::empty_list),
         )
         .add(
             "/api/v1/status/active_queries",
@@ -715,8 +715,8 @@ fn always() -> Table {
             "Live stream of web UI notifications",
             get(notifications::live),
         )
-        .add("/-/healthy", GET, NONE, Media::Text, "Health check", get(operate::healthy))
-        .add("/-/ready", GET, NONE, Media::Text, "Readiness check", get(operate::ready))
+        .add("/-/healthy", GET, NONE, Media::Text, "Health check", get(management::healthy))
+        .add("/-/ready", GET, NONE, Media::Text, "Readiness check", get(management::ready))
         .about(Reach::Node)
         .add(
             "/-/reload",
@@ -724,7 +724,7 @@ fn always() -> Table {
             NONE,
             Media::Nothing,
             "Reloads the configuration (--web.enable-lifecycle)",
-            change(operate::reload).get(operate::only_post),
+            change(management::reload).get(management::only_post),
         )
         .add(
             "/-/quit",
@@ -732,9 +732,9 @@ fn always() -> Table {
             NONE,
             Media::Text,
             "Shuts the node down gracefully (--web.enable-lifecycle)",
-            change(operate::quit).get(operate::only_post),
+            change(management::quit).get(management::only_post),
         )
-        .add("/metrics", GET, NONE, Media::Text, "The node's own metrics", get(operate::metrics))
+        .add("/metrics", GET, NONE, Media::Text, "The node's own metrics", get(management::metrics))
         .about(Reach::Answers)
         .add(
             "/version",
@@ -742,7 +742,7 @@ fn always() -> Table {
             NONE,
             Media::Json,
             "Version information, without the response envelope",
-            get(operate::version),
+            get(management::version),
         )
         .about(Reach::Node)
         .add(
@@ -751,7 +751,7 @@ fn always() -> Table {
             PROFILE,
             Media::Protobuf,
             "Profiles: not collected yet, pprof profiles are empty",
-            get(absent::profiles),
+            get(unimplemented::profiles),
         )
         .about(Reach::Answers)
         .add("/", GET, NONE, Media::Page, "Redirects to the web UI", get(ui::home))

@@ -8,13 +8,13 @@
 //! Not here: reading files, TLS versions, cipher suites.
 
 mod chain;
-mod own;
+mod key_pair;
 mod parsed;
 #[cfg(test)]
 mod tests;
 mod verifiers;
 
 pub use chain::Roots;
-pub use own::own_certificate;
+pub use key_pair::own_certificate;
 pub use parsed::{alternative_names, name_of};
 pub use verifiers::{any_client, any_server, client_verifier, server_verifier};

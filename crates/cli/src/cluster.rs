@@ -4,9 +4,9 @@
 //! This module has the command line and the requests. `cluster/render.rs` and `cluster/targets.rs` format responses, and
 //! `cluster/moves.rs` waits for replica moves.
 
-mod draw;
 pub mod federation;
 mod moves;
+mod render;
 mod targets;
 
 use std::path::{Path, PathBuf};
@@ -205,7 +205,7 @@ async fn carry_out(what: &What) -> Result<String, String> {
     match what {
         What::Status { at, watch: true, .. } => loop {
             let picture = match call(at, &Method::GET, "cluster/status", "").await {
-                Ok(status) => draw::status(&status),
+                Ok(status) => render::status(&status),
                 Err(message) => format!("{message}\n"),
             };
             // Clears the screen and goes to its beginning.
@@ -214,7 +214,7 @@ async fn carry_out(what: &What) -> Result<String, String> {
         },
         What::Status { at, json, .. } => {
             let status = call(at, &Method::GET, "cluster/status", "").await?;
-            Ok(if *json { format!("{status:#}\n") } else { draw::status(&status) })
+            Ok(if *json { format!("{status:#}\n") } else { render::status(&status) })
         }
         What::Targets { at, unhealthy, job, json } => {
             let query = format!("targets?own=true&state=active&scrapePool={}", escape(job));
@@ -223,13 +223,13 @@ async fn carry_out(what: &What) -> Result<String, String> {
         }
         What::Settings { at, changes } if changes.is_empty() => {
             let status = call(at, &Method::GET, "cluster/status", "").await?;
-            Ok(draw::settings(&status))
+            Ok(render::settings(&status))
         }
         What::Settings { at, changes } => {
             let form: Vec<_> = changes.iter().map(|(k, v)| format!("{}={}", escape(k), escape(v))).collect();
             call(at, &Method::POST, "cluster/settings", &form.join("&")).await?;
             let status = call(at, &Method::GET, "cluster/status", "").await?;
-            Ok(draw::settings(&status))
+            Ok(render::settings(&status))
         }
         What::TransferLeader { at, shard, node } => {
             let form = format!("shard={shard}&node={}", escape(node));

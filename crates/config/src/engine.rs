@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::{OtlpPromote, OtlpSettings, OtlpStrategy};
 use model::relabel::NameScheme;
 
-use crate::out::Out;
+use crate::effective::Out;
 use crate::section::Section;
 
 /// `storage.tsdb.retention`, where the file has it; flags say nothing then. What is missing in it is 0.

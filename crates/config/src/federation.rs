@@ -5,8 +5,8 @@ use std::time::Duration;
 use http_client::{Secret, redact_url};
 use query::{RegionConfig, StoreKind};
 
+use crate::effective::Out;
 use crate::http;
-use crate::out::Out;
 use crate::sd_configs::ms;
 use crate::section::Section;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use http_client::{Auth, HttpConfig, OAuth2, Pem, ProxyConfig, Secret, Source, TlsConfig, TlsVersion};
 
-use crate::out::Out;
+use crate::effective::Out;
 use crate::section::Section;
 
 /// Headers that may not be set, as upstream's `ReservedHeaders`.

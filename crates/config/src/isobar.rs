@@ -7,8 +7,8 @@ use model::TenantId;
 use model::time::format_duration;
 use query::RegionConfig;
 
+use crate::effective::Out;
 use crate::operator::OperatorConfig;
-use crate::out::Out;
 use crate::section::Section;
 
 /// The block, checked. What is absent is `None` or empty: the flag or the default decides then.

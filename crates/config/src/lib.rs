@@ -8,6 +8,7 @@
 
 mod alerting;
 pub mod alertmanager;
+mod effective;
 mod engine;
 pub mod features;
 mod federation;
@@ -15,7 +16,6 @@ pub mod flags;
 mod http;
 mod isobar;
 mod operator;
-mod out;
 mod outgoing;
 mod relabel;
 mod remote_write;
@@ -46,7 +46,7 @@ pub use section::Problem;
 pub use watch::{fingerprint, reload_on_change};
 pub use web::{load_web, web_files};
 
-use out::Out;
+use effective::Out;
 use section::{Reader, Section, parse};
 
 /// The most bytes of a configuration file.

@@ -5,8 +5,8 @@ use http_client::Secret;
 use model::relabel::NameScheme;
 use ruler::notifier::{AlertmanagerSet, Outside};
 
+use crate::effective::Out;
 use crate::http;
-use crate::out::Out;
 use crate::relabel::rules;
 use crate::sd_configs::{discovery, ms};
 use crate::section::Section;

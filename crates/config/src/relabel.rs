@@ -2,7 +2,7 @@
 
 use model::relabel::{Action, DEFAULT_REGEX, NameScheme, RelabelConfig, Rule};
 
-use crate::out::Out;
+use crate::effective::Out;
 use crate::section::Section;
 
 /// The rules under `key`; `what` names them in messages.

@@ -7,8 +7,8 @@ use http_client::{Auth, HttpConfig, OAuth2, Secret, Source, TlsConfig};
 use model::Labels;
 use remote::{Settings, Version};
 
+use crate::effective::Out;
 use crate::http;
-use crate::out::Out;
 use crate::outgoing::{headers, sigv4, unique_name, url};
 use crate::relabel::rules;
 use crate::scrape_job::Global;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use model::relabel::NameScheme;
 use scrape::{Escaping, JobConfig, ScrapeProtocol};
 
-use crate::out::Out;
+use crate::effective::Out;
 use crate::relabel::rules;
 use crate::sd_configs::{discovery, ms};
 use crate::section::Section;

@@ -12,8 +12,8 @@ use discovery::{Discovery, Filter, Kind, Refreshed, TargetGroup};
 use http_client::{HttpConfig, Secret};
 use model::text::without_passwords;
 
+use crate::effective::Out;
 use crate::http;
-use crate::out::Out;
 use crate::section::Section;
 
 /// Kinds that Prometheus knows and that find nothing here.

@@ -16,7 +16,7 @@ use model::size;
 use model::time::{format_duration, parse_duration};
 
 use crate::Env;
-use crate::out::Out;
+use crate::effective::Out;
 
 /// More problems than this are not collected.
 const MAX_PROBLEMS: usize = 50;

@@ -10,7 +10,7 @@ use http_client::auth::environment::Environment;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port};
+use crate::meta_labels::{Found, join_host_port};
 
 /// Machines whose network interfaces are asked for at a time.
 const AT_ONCE: usize = 16;

@@ -9,7 +9,7 @@ use http_client::api::{Api, ApiError, escape, query, text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{Found, join_host_port, separated, texts};
 use crate::refresh::Parts;
 
 /// Services asked for at a time.

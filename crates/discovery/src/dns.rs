@@ -12,7 +12,7 @@ use futures::future::join_all;
 use http_client::api::ApiError;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port};
+use crate::meta_labels::{Found, join_host_port};
 use crate::refresh::Parts;
 use message::Record;
 pub use message::RecordType;

@@ -12,7 +12,7 @@ use http_client::api::{Api, ApiError, escape, text};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port};
+use crate::meta_labels::{Found, join_host_port};
 use crate::refresh::Filter;
 
 /// Where and what to ask.

@@ -5,7 +5,7 @@ use http_client::auth::environment::Environment;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, separated, texts};
+use crate::meta_labels::{Found, separated, texts};
 
 /// The service's server.
 const SERVER: &str = "https://compute.googleapis.com";

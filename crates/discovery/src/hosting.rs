@@ -11,7 +11,7 @@ pub mod vultr;
 use http_client::api::{Api, ApiError};
 use serde_json::Value;
 
-use crate::found::{Found, separated, texts};
+use crate::meta_labels::{Found, separated, texts};
 
 /// Takes the items called `name` out of an answer.
 fn take(page: &mut Value, name: &str) -> Vec<Value> {

@@ -10,7 +10,7 @@ use http_client::api::{Api, ApiError, Request, text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, texts};
+use crate::meta_labels::{Found, join_host_port, texts};
 use identity::Project;
 
 const PREFIX: &str = "__meta_openstack_";

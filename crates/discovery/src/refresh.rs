@@ -225,7 +225,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::Source;
     use crate::config::Discovery;
-    use crate::found::shown;
+    use crate::meta_labels::shown;
 
     /// A service that knows these paths (with their queries) and answers others with 404.
     pub(crate) async fn service(pages: &'static [(&'static str, &'static str)]) -> Server {

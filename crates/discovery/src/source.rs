@@ -4,9 +4,9 @@ use http_client::{ClientError, HttpClient};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::condition::Condition;
 use crate::config::{Discovery, TargetGroup};
 use crate::context::Context;
+use crate::source_health::Condition;
 use crate::{file, http, kubernetes, refresh};
 
 /// The groups of one source of a job.

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use model::Failure;
+use model::number::format_float_g as general;
+use model::time::format_rfc3339;
 use promql::ast::Span;
 use promql::quote::quote;
 
-use crate::coding::{Reader, Writer};
-use model::number::format_float_g as general;
-use model::time::format_rfc3339;
+use crate::encoding::{Reader, Writer};
 
 /// How serious an annotation is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -8,9 +8,9 @@
 //! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entry points are [`evaluate`] and [`distribute`].
 
 mod annotations;
-mod coding;
 mod column;
 pub mod distribute;
+mod encoding;
 mod error;
 mod eval;
 mod groups;

@@ -5,8 +5,8 @@
 
 use model::Failure;
 
-use crate::coding::{Reader, Writer};
 use crate::column::is_absent;
+use crate::encoding::{Reader, Writer};
 use crate::sum::{Exact, ExactSums, scale, two_product};
 
 /// Values from here on (2^300) have their squares summed apart.

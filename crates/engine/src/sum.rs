@@ -6,8 +6,8 @@
 
 use model::Failure;
 
-use crate::coding::{Reader, Writer};
 use crate::column::is_absent;
+use crate::encoding::{Reader, Writer};
 
 /// 2^(−1074) is the weight of bit 0 of the first limb. 2098 bits hold every float; 64 more take the carries of
 /// 2^63 additions, and the number is kept in two's complement.

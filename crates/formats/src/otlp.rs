@@ -11,12 +11,12 @@
 //!
 //! Not here: HTTP, compression, and whether storage takes what came out.
 
-pub mod answer;
 mod json;
 mod labels;
 mod names;
 mod point;
 mod request;
+pub mod response;
 mod schema;
 mod value;
 

@@ -8,7 +8,6 @@
 
 pub mod api;
 pub mod auth;
-mod caller;
 mod client;
 mod common;
 mod config;
@@ -16,6 +15,7 @@ mod error;
 mod no_proxy;
 mod proxy;
 mod redact;
+mod request_client;
 mod resolver;
 mod secret;
 mod session;
@@ -28,7 +28,6 @@ mod url;
 pub mod xml;
 
 pub use auth::sigv4::Sigv4;
-pub use caller::{Call, CallError, Caller, Reply};
 pub use client::{Answer, BodyBudget, Fetch, FetchError, HttpClient, Shared};
 pub use common::{Common, chain, user_agent};
 pub use config::{Auth, HttpConfig, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
@@ -36,6 +35,7 @@ pub use error::ClientError;
 pub use redact::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,
 };
+pub use request_client::{Call, CallError, Caller, Reply};
 pub use secret::{REDACTED, Secret, Source, redacted_address};
 pub use url::Url;
 

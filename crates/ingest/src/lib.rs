@@ -12,12 +12,12 @@
 mod cache;
 mod fingerprint;
 mod histogram;
-mod known;
 mod limits;
 mod metrics;
 mod part;
 mod plan;
 mod report;
+mod scrape_plan;
 mod send;
 mod targets;
 mod text;

@@ -12,9 +12,9 @@ use model::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesR
 use topology::{ShardMap, family_key, placement_key};
 
 use crate::cache::Hit;
-use crate::known::KnownScrape;
 use crate::part::{Origin, Part};
 use crate::report::Outcome;
+use crate::scrape_plan::KnownScrape;
 use crate::text::series_text;
 use crate::{Ingest, Rules, histogram, validate};
 

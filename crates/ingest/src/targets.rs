@@ -7,7 +7,7 @@ use std::sync::Arc;
 use model::{ShardId, TenantId};
 
 use crate::TargetKey;
-use crate::known::KnownScrape;
+use crate::scrape_plan::KnownScrape;
 
 /// Targets remembered; beyond it all are forgotten, which costs one round of marks to all shards.
 const MAX_TARGETS: usize = 100_000;

@@ -22,8 +22,8 @@ use topology::{KeyRange, MapVersion, ShardMap, family_key, placement_key};
 
 use super::*;
 
-mod known;
 mod retries;
+mod scrape_plan;
 
 const NOW: i64 = 1_700_000_000_000;
 

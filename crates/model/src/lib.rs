@@ -17,8 +17,8 @@ pub mod relabel;
 pub mod sample;
 pub mod seam;
 pub mod size;
+pub mod strings;
 pub mod text;
-pub mod texts;
 pub mod time;
 pub mod varint;
 
@@ -30,5 +30,5 @@ pub use log_limit::LogLimit;
 pub use matcher::{MatchOp, Matcher};
 pub use metadata::{MetricKind, MetricMetadata};
 pub use sample::{Exemplar, STALE_NAN_BITS, Sample, is_stale, stale_nan};
-pub use texts::{TextSet, Texts};
+pub use strings::{TextSet, Texts};
 pub use time::{StepGrid, TimeRange};

@@ -9,11 +9,11 @@ pub(crate) mod digests;
 mod external;
 mod foreign;
 mod identity;
-pub(crate) mod labelled;
-pub(crate) mod lacks;
 mod link;
 pub(crate) mod local;
 mod metrics;
+pub(crate) mod missing_regions;
+pub(crate) mod region_label;
 pub(crate) mod regions;
 pub(crate) mod serve;
 pub(crate) mod tenancy;
@@ -23,18 +23,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use digests::Digests;
 use engine::distribute::Fragment;
-use labelled::Labelled;
-use lacks::Warnings;
-use local::LocalRegion;
 use model::seam::{
     BoxFuture, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardReader,
 };
 use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId, TimeRange};
-use transport::{REGION_LABEL, RegionLink, RegionTransport};
 
 use crate::distributed::lookup::{LOOKUP, Lookup};
+use digests::Digests;
+use local::LocalRegion;
+use missing_regions::Warnings;
+use region_label::Labelled;
+use transport::{REGION_LABEL, RegionLink, RegionTransport};
 
 /// A region of a federation.
 #[derive(Clone)]

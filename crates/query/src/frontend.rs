@@ -20,7 +20,7 @@ use crate::distributed::union::Union;
 use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
 use crate::federation::Federation;
-use crate::federation::lacks::Lacks;
+use crate::federation::missing_regions::Lacks;
 use crate::log::{Logged, Origin, QueryLog};
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
 use crate::scheduler::active::{ActiveGuard, ActiveQuery, ActiveTable};

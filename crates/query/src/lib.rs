@@ -10,6 +10,7 @@
 //! Not here: HTTP and JSON (`api`), the internals of a shard (`storage` and `replication`, behind
 //! [`model::seam::ShardReader`]), and evaluation itself (`engine`).
 
+mod batch;
 mod config;
 mod distributed;
 mod error;
@@ -19,20 +20,20 @@ mod language;
 mod log;
 mod metrics;
 mod raw;
-mod repeats;
 mod scheduler;
+mod select_cache;
 mod stats;
 mod syntax_tree;
-mod together;
 
+pub use batch::Timed;
 pub use config::Config;
 pub use distributed::runner::Leaf;
 pub use engine::{Annotation, AnnotationKind, HistogramPoint, Point, Sample, SampleValue, Series, Value};
 pub use error::QueryError;
 pub use federation::config::{RegionConfig, StoreKind};
 pub use federation::digests::Digests;
-pub use federation::lacks::{Lacks, Warnings};
 pub use federation::local::LocalRegion;
+pub use federation::missing_regions::{Lacks, Warnings};
 pub use federation::regions::Regions;
 pub use federation::tenancy::Tenancy;
 pub use federation::transport::{LinkStatus, REGION_LABEL, RegionLink, RegionTransport, headers};
@@ -43,4 +44,3 @@ pub use raw::Wanted;
 pub use scheduler::active::ActiveQuery;
 pub use scheduler::threads::{begin_encoding, give_way_after_piece, spawn};
 pub use stats::{Between, QueryStats, RegionCost, StepSamples, Timings};
-pub use together::Timed;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use model::TenantId;
 use model::seam::{Clock, ScrapeMark, WriteBatch, WriteReport};
 
-use crate::last;
-use crate::put::put;
+use crate::append::put;
+use crate::last_scrape;
 use crate::record::{Item, Writer};
 use crate::segment::{self, FRAME, HEADER, Position};
 use crate::table::Table;
@@ -101,7 +101,7 @@ impl Journal {
         }
         // The one before the last may know of a target that the last one does not, see [`Journal::sent`].
         let known: Vec<u64> = segments.iter().rev().take(2).rev().map(|segment| segment.number).collect();
-        let table = Table::new(last::read(&limits.dir, &known)?);
+        let table = Table::new(last_scrape::read(&limits.dir, &known)?);
         let last =
             cursors.iter().map(|cursor| cursor.segment).chain(segments.back().map(|last| last.number)).max();
         let (number, now) = (last.unwrap_or(0) + 1, clock.now_ms());

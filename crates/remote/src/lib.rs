@@ -8,17 +8,17 @@
 //!
 //! Not here: HTTP clients and their credentials (see [`Transport`]), YAML.
 
+mod append;
 mod checkpoint;
 mod classic;
 mod config;
 mod cursor;
 mod intake;
 mod journal;
-mod last;
+mod last_scrape;
 mod lookahead;
 mod metrics;
 mod order;
-mod put;
 mod queue;
 mod reader;
 mod record;

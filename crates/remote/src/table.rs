@@ -11,7 +11,7 @@ use model::seam::{BatchSeries, MetSeries, ScrapeMark, WriteBatch};
 use model::{LabelError, Labels, LabelsBuilder, TenantId};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use crate::last::Last;
+use crate::last_scrape::Last;
 
 /// A target that was not scraped for so long is forgotten, ms: what it had has ended for every reader by then.
 const FORGET_TARGET: i64 = 60 * 60 * 1000;

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use crate::config::PeerSecret;
-use crate::folder::{Agreement, DataFolder, Standing};
+use crate::data_dir::{Agreement, DataFolder, Standing};
 use crate::meta::members::Member;
 use crate::node_test::{START, batch, config, expect, read, run};
 use crate::{Peering, Replication, ReplicationConfig};

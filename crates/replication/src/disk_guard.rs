@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::ReplicationConfig;
+use crate::data_dir::keep_reserve;
 use crate::error::RETRY;
-use crate::folder::keep_reserve;
 use crate::metrics::Metrics;
 
 /// For how long after the disk became full writes are tried again inside: by then a node with space leads, if there is one.

@@ -5,8 +5,8 @@ use openraft::raft::VoteRequest;
 
 use crate::messages::{Request, Response};
 use crate::meta::members::Member;
-use crate::raft::coding::{Mark, decode_membership, encode_membership, log_id};
 use crate::raft::command::Command;
+use crate::raft::encoding::{Mark, decode_membership, encode_membership, log_id};
 use crate::raft::types::RaftVote;
 use crate::raft::wire::{Answer, Message};
 

@@ -19,14 +19,13 @@
 //! | [`node`] | the whole node, as other crates see it |
 
 pub mod config;
-pub mod duties;
+pub mod coordination;
+pub mod data_dir;
 pub mod error;
-pub mod folder;
 pub mod meta;
 pub mod node;
 
 mod agreed_time;
-mod calls;
 #[cfg(test)]
 mod cluster_test;
 mod codec;
@@ -34,26 +33,27 @@ mod context;
 mod disk_guard;
 #[doc(hidden)]
 pub mod fuzz;
+mod maintenance;
 mod membership;
 mod messages;
 mod metrics;
 #[cfg(test)]
 mod node_test;
+mod peer_calls;
 mod raft;
 mod shard;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]
-mod standing_test;
-mod times;
-mod upkeep;
+mod stall_test;
+mod timeouts;
 
 #[cfg(feature = "seeded_bugs")]
 pub use storage::log::SeededBug;
 
 pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
 pub use context::Findings;
+pub use data_dir::DataFolder;
 pub use error::ReplicationError;
-pub use folder::DataFolder;
 pub use node::{Operator, Progress, Replication, SalvageLine};
 pub use storage::scheduling::ask_for_short_slices;

@@ -22,18 +22,18 @@
 
 pub mod convert;
 
-mod answer;
 mod connect;
 mod error;
 #[doc(hidden)]
 pub mod fuzz;
+mod grpc_handler;
 mod handshake;
 mod identity;
 mod io;
 mod lane;
 mod metrics;
-mod pace;
 mod peers;
+mod rate_limit;
 mod remote;
 mod secret;
 mod security;
@@ -47,8 +47,8 @@ pub(crate) mod wire;
 pub use error::{PeerError, SetupError};
 pub use identity::{Identity, Lane, Me, WIRE_VERSION};
 pub use metrics::Metrics;
-pub use pace::Pace;
 pub use peers::{Peers, PeersConfig, Runtimes, Snapshot};
+pub use rate_limit::Pace;
 pub use remote::RemoteReplica;
 pub use secret::Secret;
 pub use security::{Security, Tls, TlsFiles};

@@ -20,14 +20,14 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-use crate::answer::Answerer;
 use crate::connect::{CONNECTION_WINDOW, MAX_MESSAGE, On, PING_AFTER, PING_LIMIT, STREAM_WINDOW, refresh};
+use crate::grpc_handler::Answerer;
 use crate::handshake::{self, HandshakeError, Met};
 use crate::identity::{Lane, Me};
 use crate::io::{Counted, Stream};
 use crate::metrics::{Metrics, PeerLane};
-use crate::pace::Pace;
 use crate::peers::Runtimes;
+use crate::rate_limit::Pace;
 use crate::secret::SecretId;
 use crate::security::Security;
 use crate::service::{Entry, PeerService};

@@ -13,12 +13,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::assignment::Roster;
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, restore, wanted};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
 use crate::seam::{AlertSink, Answer, Board, Queries};
-use crate::share::Roster;
 use crate::step::{AlertState, Moment, Outcome, RuleState, Step, step};
 use crate::templates::{Answers, Surroundings};
 use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};

@@ -9,6 +9,7 @@
 //! Not here: query distribution, sample storage and alert delivery; see [`Queries`], [`AlertSink`] and
 //! `model::seam::SampleSink`.
 
+mod assignment;
 mod check;
 mod emit;
 mod file;
@@ -24,7 +25,6 @@ mod resume;
 mod rule;
 mod sample;
 mod seam;
-mod share;
 mod step;
 mod store;
 mod templates;
@@ -33,6 +33,7 @@ pub mod unit;
 mod view;
 mod wire;
 
+pub use assignment::Peer;
 pub use check::{Checked, check_files, check_text, problems};
 pub use emit::quoted as yaml_text;
 pub use file::{GroupSpec, RuleFile, RuleSpec, parse, parse_group};
@@ -42,7 +43,6 @@ pub use restore::{GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, restor
 pub use rule::{Defaults, Group, Rule, RuleKind};
 pub use sample::{Sample, SampleValue, vector};
 pub use seam::{AlertSink, Answer, Board, Queries};
-pub use share::Peer;
 pub use step::{Alert, AlertState, Moment, Notice, Outcome, RuleState, Step, step};
 pub use templates::{Answers, Surroundings, Text};
 pub use view::{AlertView, AlertingView, GroupView, Health, RuleView};

@@ -16,12 +16,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::assignment::{Roster, told};
 use crate::group::{Running, Settings, Shared};
 use crate::metrics::Metrics;
 use crate::restore::GroupState;
 use crate::rule::{Defaults, Group};
 use crate::seam::{AlertSink, Board, Queries};
-use crate::share::{Roster, told};
 use crate::templates::Surroundings;
 use crate::view::GroupView;
 use crate::wire;

@@ -5,12 +5,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::seam::BoxFuture;
 use model::{Failure, Matcher, TenantId, TimeRange};
-
 use tokio::sync::watch;
 
+use crate::assignment::Peer;
 use crate::restore::LastSample;
 use crate::sample::Sample;
-use crate::share::Peer;
 use crate::step::Notice;
 
 /// The answer to one of several expressions, and how long it took.

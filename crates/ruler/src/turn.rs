@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::assignment::{Progress, progress_key};
 use crate::group::{Due, Running};
 use crate::rule::Group;
-use crate::share::{Progress, progress_key};
 
 /// The most slots before a group was taken over that are made up for, and the most that come while that is done.
 const CATCH_UP: i64 = 40;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::share::Peer;
+use crate::assignment::Peer;
 use crate::templates::metric_text;
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;

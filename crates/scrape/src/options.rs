@@ -7,7 +7,7 @@ use model::TenantId;
 use model::seam::SampleSink;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::own::OwnMetrics;
+use crate::self_scrape::OwnMetrics;
 
 /// Memory for scrapes that wait for storage: about 15 million samples.
 const BUFFER_BYTES: usize = 256 << 20;

@@ -2,8 +2,8 @@
 //! `finder` selects that node and `target_updates` distributes its results.
 
 mod finder;
-pub(crate) mod findings;
-mod shown;
+pub(crate) mod target_updates;
+mod views;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::share::{Whose, job_id};
 use crate::shared::Shared;
 use crate::target::{Outcome, Target, targets_of};
 use crate::target_loop::{Health, TargetLoop, Tenure, end};
-use findings::Ended;
+use target_updates::Ended;
 
 /// A job's new configuration, with its clients made.
 pub(crate) struct Prepared {
@@ -92,7 +92,7 @@ struct Known {
     target: Arc<Target>,
     /// The bucket that says which node scrapes it; `None` when each node does.
     bucket: Option<u16>,
-    /// See [`findings::hash`].
+    /// See [`target_updates::hash`].
     hash: u64,
     /// Another node told of it, and this one has not found it itself.
     is_told: bool,
@@ -280,7 +280,7 @@ impl Pool {
         self.common.forced_error.store(over.then(text));
 
         for target in wanted.values() {
-            self.know(&mut state, Arc::clone(target), findings::hash(target), false);
+            self.know(&mut state, Arc::clone(target), target_updates::hash(target), false);
         }
         let is_whole = state.groups.iter().all(Option::is_some);
         state.is_whole |= is_whole;

@@ -8,7 +8,7 @@
 //! A scraper that does not share ([`crate::Manager::share`] was not called) owns all targets.
 
 mod assigner;
-mod board;
+mod coordination;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use assigner::{Loads, divide};
-pub use board::Board;
+pub use coordination::Board;
 use table::Table;
 pub(crate) use table::{LEAD_MS, Since};
 

@@ -8,7 +8,7 @@
 //! bytes), [`replicas`] (shards to nodes), [`moves`] (to other nodes), [`buckets`] (scrape targets to nodes).
 
 pub mod buckets;
-pub mod coding;
+pub mod encoding;
 pub mod moves;
 pub mod placement;
 pub mod replicas;

@@ -302,7 +302,7 @@ mod tests {
                 prop_assert_eq!(&map.versions()[at], version);
                 prop_assert!(range.contains(*stamp) || *stamp == i64::MIN);
                 prop_assert!(map.shards(TimeRange::closed(*stamp, *stamp)).contains(&expected));
-                let again = crate::coding::decode(&crate::coding::encode(&map)).unwrap();
+                let again = crate::encoding::decode(&crate::encoding::encode(&map)).unwrap();
                 prop_assert_eq!(&again, &map);
             }
         }

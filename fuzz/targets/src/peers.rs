@@ -20,7 +20,7 @@ fn again<T, E>(data: &[u8], decode: impl Fn(&[u8]) -> Result<T, E>, encode: impl
 
 /// The shard map.
 pub(crate) fn shard_map(data: &[u8]) {
-    again(data, topology::coding::decode, topology::coding::encode);
+    again(data, topology::encoding::decode, topology::encoding::encode);
 }
 
 /// The messages before any HTTP/2.

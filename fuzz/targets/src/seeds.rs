@@ -136,7 +136,7 @@ pub fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     all.push(("entry", "write", entry()));
     all.push(("state_transfer", "shard", stored::some_transfer(batch())));
     all.push(("log", "header_of_the_second_record", [&[0x20, 0x10, 4][..], &[0xff; 4]].concat()));
-    all.push(("shard_map", "eight_shards", topology::coding::encode(&ShardMap::initial(8))));
+    all.push(("shard_map", "eight_shards", topology::encoding::encode(&ShardMap::initial(8))));
     all.push(("handshake", "hello", peers::some_hello()));
     all.push(("peer_batch", "each_kind", convert::batch::encode(&batch())));
     all.push(("peer_series", "floats_and_a_histogram", series()));

@@ -1,7 +1,7 @@
 //! Parses alertmanager.yml as Alertmanager does: strictly, and with its error messages.
 
 mod extras;
-mod more;
+mod other_receivers;
 mod receiver;
 mod services;
 mod show;

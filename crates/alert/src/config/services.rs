@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use http_client::{Secret, Source};
 
-use super::more::{self, More};
+use super::other_receivers::{self, More};
 use super::receiver::{
     Discord, Email, EmailThreading, Http, Integration, Opsgenie, PagerDuty, Payload, Receiver, Service,
     Slack, SlackAction, SlackField, Teams, Telegram, Texts, Webhook,
@@ -176,16 +176,16 @@ const KINDS: [(&str, &str, bool, ReadService); 18] = [
     ("telegram_configs", "telegram.plain", true, telegram),
     ("opsgenie_configs", "opsgenie.plain", true, opsgenie),
     ("discord_configs", "discord.plain", true, discord),
-    ("pushover_configs", "pushover.plain", true, more::pushover),
-    ("victorops_configs", "config.plain", true, more::victorops),
-    ("sns_configs", "sns.plain", true, more::sns),
-    ("webex_configs", "config.plain", true, more::webex),
-    ("wechat_configs", "config.plain", false, more::wechat),
-    ("msteams_configs", "msteams.plain", true, more::old_teams),
-    ("jira_configs", "jira.plain", true, more::jira),
-    ("rocketchat_configs", "rocketchat.plain", false, more::rocketchat),
-    ("mattermost_configs", "mattermost.plain", true, more::mattermost),
-    ("incidentio_configs", "incidentio.plain", true, more::incidentio),
+    ("pushover_configs", "pushover.plain", true, other_receivers::pushover),
+    ("victorops_configs", "config.plain", true, other_receivers::victorops),
+    ("sns_configs", "sns.plain", true, other_receivers::sns),
+    ("webex_configs", "config.plain", true, other_receivers::webex),
+    ("wechat_configs", "config.plain", false, other_receivers::wechat),
+    ("msteams_configs", "msteams.plain", true, other_receivers::old_teams),
+    ("jira_configs", "jira.plain", true, other_receivers::jira),
+    ("rocketchat_configs", "rocketchat.plain", false, other_receivers::rocketchat),
+    ("mattermost_configs", "mattermost.plain", true, other_receivers::mattermost),
+    ("incidentio_configs", "incidentio.plain", true, other_receivers::incidentio),
 ];
 
 impl Receiver {

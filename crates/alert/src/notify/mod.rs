@@ -6,9 +6,9 @@ mod form;
 mod incidentio;
 mod jira;
 mod mattermost;
-#[cfg(test)]
-mod more_tests;
 mod opsgenie;
+#[cfg(test)]
+mod other_receivers_tests;
 mod pagerduty;
 mod pushover;
 mod rocketchat;
@@ -29,9 +29,9 @@ pub use email::Mail;
 
 use http_client::Secret;
 
-use crate::coding::hash;
 use crate::config::{Integration, Service};
 use crate::data::TemplateData;
+use crate::encoding::hash;
 use crate::templates::{Renderer, Texts};
 
 /// A request to a service; the answer decides whether the next one follows.

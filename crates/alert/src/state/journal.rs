@@ -6,7 +6,7 @@ use model::Labels;
 use serde::{Deserialize, Serialize};
 
 use super::{LogKey, Reason, State};
-use crate::coding::labels;
+use crate::encoding::labels;
 
 /// Deliveries that are remembered.
 const MOST: usize = 10_000;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::coding::fingerprints;
+use crate::encoding::fingerprints;
 
 /// Who was told of what: the group's key, the receiver, and its integration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,19 +5,19 @@
 //! notification is persisted before it is sent ([`State::flush`]) and again with its outcome ([`State::finish`]), so it is
 //! known which ones may have been sent.
 
+mod clock_rewind;
 mod expiry;
+mod failover;
 mod flush;
 mod inhibit;
 mod intake;
 mod journal;
-mod kept;
 mod log;
 mod record;
 mod silence_index;
-mod take_over;
 #[cfg(test)]
 pub(crate) mod tests;
-mod turn_back;
+mod tracked_map;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,10 +29,10 @@ pub use flush::Notification;
 pub(crate) use inhibit::Sources;
 pub use intake::Overflow;
 pub use journal::Delivery;
-pub use kept::Kept;
 pub use log::{Intent, LogEntry, LogKey, Reason};
 pub use record::Change;
 pub(crate) use silence_index::SilenceIndex;
+pub use tracked_map::Kept;
 
 use crate::alert::Alert;
 use crate::config::Config;

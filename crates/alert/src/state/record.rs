@@ -9,9 +9,9 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::kept::Kept;
+use super::tracked_map::Kept;
 use super::{GroupId, Intent, LogEntry, LogKey, State};
-use crate::coding::{hash, labels};
+use crate::encoding::{hash, labels};
 
 /// A record: its key, and its bytes or `None` when it is to be forgotten.
 pub type Change = (Vec<u8>, Option<Vec<u8>>);

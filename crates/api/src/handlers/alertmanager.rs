@@ -1,9 +1,9 @@
 //! Alertmanager's API v2: alerts, their groups, silences, receivers. What amtool, Grafana's Alertmanager source, Prometheus
 //! and vmalert call works unchanged, with upstream's words for what is wrong.
 
-pub(crate) mod desk;
-pub(crate) mod holder;
-mod posted;
+pub(crate) mod forward;
+pub(crate) mod forwarded;
+mod post_alerts;
 pub(crate) mod silences;
 
 use std::collections::BTreeMap;
@@ -19,13 +19,13 @@ use model::text::shortened;
 use model::{Code, Failure, Labels, Matcher, time};
 use serde::de::DeserializeOwned;
 
-use self::holder::at_holder;
+use self::forward::at_holder;
 use crate::encode::{push_labels, push_list, push_string, push_strings};
 use crate::endpoints::{GET, Media, Parameter, READ, Table, in_path, optional};
 use crate::error::ApiError;
 use crate::http::access::Reach;
-use crate::http::aside::compute;
 use crate::http::body::{json_text, read_limited};
+use crate::http::offload::compute;
 use crate::params::{Params, tenant};
 use crate::state::{ApiState, Rules, Shared};
 
@@ -100,7 +100,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 FILTER,
                 Media::Json,
                 "Firing alerts; POST accepts alerts, including those of Prometheus",
-                at_holder(READS, get(alerts).post(posted::take)),
+                at_holder(READS, get(alerts).post(post_alerts::take)),
             )
     })
 }

@@ -13,7 +13,7 @@ use model::{Histogram, Labels, TimeRange, is_stale};
 use query::{QueryError, Wanted};
 
 use crate::error::ApiError;
-use crate::http::aside::compute;
+use crate::http::offload::compute;
 use crate::options::options;
 use crate::params::Params;
 use crate::state::{ApiState, Shared};

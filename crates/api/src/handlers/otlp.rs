@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use formats::otlp::answer::{StatusCode as RpcCode, partial_success, status};
+use formats::otlp::response::{StatusCode as RpcCode, partial_success, status};
 use formats::otlp::{Coding, Context, Settings, Translated, coding_of, translate};
 use formats::{DecodeError, gzip};
 use http::{HeaderMap, HeaderValue, StatusCode, header};

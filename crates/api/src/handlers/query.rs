@@ -12,7 +12,7 @@ use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, Lacks, Options, Outcome, Value};
 
 use super::region::{for_frontend, success_lacking, with_missing};
-use crate::encode::pieces::{ListEncoder, ResultEncoder};
+use crate::encode::chunked::{ListEncoder, ResultEncoder};
 use crate::encode::{push_labels, push_list, push_string, push_time, push_unsigned, push_value};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json, success};

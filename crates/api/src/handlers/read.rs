@@ -17,8 +17,8 @@ use model::{Labels, MatchOp, Matcher};
 use query::{Frontend, Options, QueryError, Wanted};
 
 use crate::error::{ApiError, ErrorKind};
-use crate::http::aside::{Computed, compute};
 use crate::http::body::{Uncompressed, read_limited};
+use crate::http::offload::{Computed, compute};
 use crate::params::{Params, tenant};
 use crate::state::{ApiState, Shared};
 

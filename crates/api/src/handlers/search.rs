@@ -18,7 +18,7 @@ use model::{MetricMetadata, TimeRange, number};
 
 use crate::encode::{push_list, push_string};
 use crate::error::ApiError;
-use crate::http::aside::compute;
+use crate::http::offload::compute;
 use crate::options::{options, selectors};
 use crate::params::{Params, go_bool};
 use crate::state::{ApiState, Shared};

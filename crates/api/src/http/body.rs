@@ -15,8 +15,8 @@ use http::{HeaderValue, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use super::aside::Computed;
-use crate::encode::pieces::Pieces;
+use super::offload::Computed;
+use crate::encode::chunked::Pieces;
 use crate::encode::push_notes;
 use crate::error::{ApiError, ErrorKind};
 use crate::state::Settings;

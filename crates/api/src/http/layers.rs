@@ -10,10 +10,10 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use super::aside::computed_aside;
 use super::body::gzipped;
+use super::offload::computed_aside;
 use crate::error::{ApiError, ErrorKind};
-use crate::handlers::operate::unready;
+use crate::handlers::management::unready;
 use crate::metrics::{HandlerLabel, RequestLabels};
 use crate::params::accepted;
 use crate::state::ApiState;

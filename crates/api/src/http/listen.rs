@@ -26,8 +26,8 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use super::bucket::Bucket;
+use super::connections::{Answer, Connection, Connections, MinPace};
 use super::linger;
-use super::open::{Answer, Connection, Connections, MinPace};
 use super::raw_urls::RawUrls;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 

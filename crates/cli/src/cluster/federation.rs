@@ -6,7 +6,7 @@ use clap::Parser;
 use http::Method;
 use serde_json::Value;
 
-use super::draw::{list, size, table, text};
+use super::render::{list, size, table, text};
 use super::{At, call, run_as};
 
 #[derive(Parser, Debug)]

@@ -7,7 +7,7 @@ use http::Method;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 
-use super::draw::{list, size, table, text};
+use super::render::{list, size, table, text};
 use super::{At, call};
 use crate::query::escape;
 

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use super::draw::{list, table, text};
+use super::render::{list, table, text};
 
 /// How ill a target is: what comes first has the lowest number.
 fn rank(target: &Value) -> u8 {

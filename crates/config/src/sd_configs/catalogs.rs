@@ -9,7 +9,7 @@ use discovery::{Discovery, Kind, Refreshed};
 use http_client::{Auth, HttpConfig, Secret, Source};
 
 use super::{filters, ms, port, refreshed, role, server};
-use crate::out::Out;
+use crate::effective::Out;
 use crate::section::Section;
 
 /// Reads the items of these kinds.

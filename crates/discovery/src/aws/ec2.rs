@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, separated};
+use crate::meta_labels::{Found, join_host_port, separated};
 use crate::refresh::Filter;
 
 const VERSION: (&str, &str) = ("Version", "2016-11-15");

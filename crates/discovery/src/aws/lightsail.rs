@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{Found, join_host_port, separated, texts};
 
 /// Where to ask.
 #[derive(Clone, Debug, PartialEq)]

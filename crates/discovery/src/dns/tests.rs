@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::message::{question, reply};
 use super::*;
-use crate::found::shown;
+use crate::meta_labels::shown;
 
 /// The data of a record: its type and bytes; names are written out.
 type Data = (u16, Vec<u8>);

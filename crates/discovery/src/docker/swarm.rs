@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{ask, networks};
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, texts};
+use crate::meta_labels::{Found, join_host_port, texts};
 use crate::refresh::Filter;
 
 const PREFIX: &str = "__meta_dockerswarm_";

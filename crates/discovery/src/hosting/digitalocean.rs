@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{pages, set_list};
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, texts};
+use crate::meta_labels::{Found, join_host_port, texts};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.digitalocean.com";

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::pages;
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port};
+use crate::meta_labels::{Found, join_host_port};
 
 const PREFIX: &str = "__meta_hetzner_";
 

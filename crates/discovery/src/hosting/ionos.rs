@@ -6,7 +6,7 @@ use http_client::api::{Api, ApiError, escape, text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{Found, join_host_port, separated, texts};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.ionos.com";

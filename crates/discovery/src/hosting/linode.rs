@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::take;
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{Found, join_host_port, separated, texts};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.linode.com";

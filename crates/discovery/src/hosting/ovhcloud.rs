@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, texts};
+use crate::meta_labels::{Found, texts};
 
 /// The server that configurations call `name`; a URL is one.
 pub fn server(name: &str) -> Option<String> {

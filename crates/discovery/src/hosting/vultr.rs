@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{set_list, take};
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port};
+use crate::meta_labels::{Found, join_host_port};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.vultr.com";

@@ -8,7 +8,7 @@ use http_client::api::ApiError;
 use http_client::{Auth, HttpConfig, Pem, ProxyConfig, Secret, Source, TlsConfig};
 use serde::Deserialize;
 
-use crate::found::join_host_port;
+use crate::meta_labels::join_host_port;
 
 /// Where a pod finds the credentials of its service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

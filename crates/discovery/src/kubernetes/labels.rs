@@ -10,7 +10,7 @@ use super::cache::{Objects, key};
 use super::objects::{Bare, EndpointSlice, Endpoints, Ingress, Metadata, Node, Pairs, Pod, Service};
 use super::{Attach, Role};
 use crate::config::TargetGroup;
-use crate::found::{Found, Names, join_host_port, sanitized};
+use crate::meta_labels::{Found, Names, join_host_port, sanitized};
 
 const PREFIX: &str = "__meta_kubernetes_";
 

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::mock::Mock;
 use super::*;
 use crate::config::Discovery;
-use crate::found::shown;
+use crate::meta_labels::shown;
 use crate::{Source, Update};
 
 const PODS: &str = "/api/v1/pods";

@@ -5,7 +5,7 @@ use http_client::api::{Api, ApiError, Request, escape, text};
 use serde_json::{Value, json};
 
 use crate::config::TargetGroup;
-use crate::found::Found;
+use crate::meta_labels::Found;
 
 /// What is asked for.
 const ASSIGNMENT: &str = "type.googleapis.com/kuma.observability.v1.MonitoringAssignment";

@@ -6,7 +6,7 @@ use http_client::auth::environment::read;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port};
+use crate::meta_labels::{Found, join_host_port};
 
 /// Where to ask.
 #[derive(Clone, Debug, PartialEq)]

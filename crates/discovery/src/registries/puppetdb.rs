@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::super::hosting::set_list;
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port, sanitized};
+use crate::meta_labels::{Found, join_host_port, sanitized};
 
 /// Where and what to ask.
 #[derive(Clone, Debug, PartialEq)]

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::super::hosting::set_list;
 use crate::config::TargetGroup;
-use crate::found::Found;
+use crate::meta_labels::Found;
 
 /// Where and what to ask.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use http_client::xml::{self, escaped, items};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
-use crate::found::Found;
+use crate::meta_labels::Found;
 
 /// How long a session lasts, seconds.
 const SESSION: u32 = 600;

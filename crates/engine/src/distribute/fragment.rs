@@ -25,7 +25,7 @@ use promql::ast::Span;
 
 use super::text::PartText;
 use super::{Part, PartKind};
-use crate::coding::{Reader, Writer};
+use crate::encoding::{Reader, Writer};
 use crate::{EvalContext, Features, StepCounts};
 
 /// Version of the coding of fragments and partials.

@@ -23,8 +23,8 @@ use super::source::Moved;
 use super::{Part, PartKind, operator};
 use crate::EvalError;
 use crate::annotations::Annotations;
-use crate::coding::{Reader, Writer};
 use crate::column::{Charge, Column, Columns, histogram_bytes};
+use crate::encoding::{Reader, Writer};
 use crate::eval::{Found, FoundParts};
 use crate::groups::{Accumulator, Groups, State};
 use crate::histogram::ExactHistogram;
@@ -570,7 +570,7 @@ fn read_state(state: &mut State, steps: usize, from: &mut Reader<'_>) -> Result<
         }
         State::Values(values) => {
             for values in values {
-                *values = from.counted_floats(crate::coding::MAX_BUCKETS)?;
+                *values = from.counted_floats(crate::encoding::MAX_BUCKETS)?;
             }
             Ok(())
         }

@@ -8,7 +8,6 @@ mod binary;
 mod cells;
 mod classic;
 mod count_values;
-mod found;
 mod frames;
 mod functions;
 mod info;
@@ -19,14 +18,15 @@ mod merge;
 mod meter;
 mod pick;
 mod ranges;
+mod remote_results;
 mod select;
 mod shards;
 mod sorting;
 mod split;
 
-pub(crate) use found::{Found, FoundParts};
 pub(crate) use info::{info_matchers, info_shift};
 pub(crate) use ranges::subquery_grid;
+pub(crate) use remote_results::{Found, FoundParts};
 pub(crate) use select::Reading;
 
 use std::cell::{Cell, RefCell};

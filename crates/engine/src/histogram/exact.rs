@@ -15,7 +15,7 @@ use model::{Failure, Histogram};
 
 use super::buckets::{Layout, entries, target_index};
 use super::{add, bounds};
-use crate::coding::{MAX_BUCKETS, Reader, Writer};
+use crate::encoding::{MAX_BUCKETS, Reader, Writer};
 use crate::sum::Exact;
 
 /// The sum of histograms.

@@ -454,7 +454,7 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
 #[test]
 fn answers() {
     let text = |coding, rejected, message| {
-        String::from_utf8_lossy(&answer::partial_success(coding, rejected, message)).into_owned()
+        String::from_utf8_lossy(&response::partial_success(coding, rejected, message)).into_owned()
     };
     assert_eq!(text(Coding::Protobuf, 0, ""), "");
     assert_eq!(text(Coding::Json, 0, ""), "{}");
@@ -462,8 +462,8 @@ fn answers() {
         text(Coding::Json, 3, "why"),
         r#"{"partialSuccess":{"errorMessage":"why","rejectedDataPoints":"3"}}"#
     );
-    assert_eq!(answer::partial_success(Coding::Protobuf, 3, "why"), b"\x0a\x07\x08\x03\x12\x03why");
-    let status = |coding| answer::status(coding, answer::StatusCode::InvalidArgument, "no");
+    assert_eq!(response::partial_success(Coding::Protobuf, 3, "why"), b"\x0a\x07\x08\x03\x12\x03why");
+    let status = |coding| response::status(coding, response::StatusCode::InvalidArgument, "no");
     assert_eq!(status(Coding::Protobuf), b"\x08\x03\x12\x02no");
     assert_eq!(status(Coding::Json), br#"{"code":3,"message":"no"}"#);
 }

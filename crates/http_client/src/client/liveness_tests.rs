@@ -11,10 +11,9 @@ use tokio::sync::watch;
 
 use super::tests::{client, config};
 use super::*;
-use crate::caller::{Call, Caller};
 use crate::config::Auth;
-use crate::secret::Secret;
-use crate::secret::Source;
+use crate::request_client::{Call, Caller};
+use crate::secret::{Secret, Source};
 use crate::test_server::{Server, listen, stuck, text};
 
 /// An HTTP/2 server whose open connections can be made to stop reading, without being closed.

@@ -9,8 +9,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::caller::{Call, Caller};
 use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
+use crate::request_client::{Call, Caller};
 use crate::secret::{Secret, Source};
 use crate::test_server::{Server, gzip, listen, redirect, text};
 

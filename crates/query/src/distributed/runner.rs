@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::lookup::{LOOKUP, Lookup};
 use super::snapshot;
 use super::union::Union;
-use crate::federation::labelled::Labelled;
+use crate::federation::region_label::Labelled;
 use crate::frontend::Frontend;
 
 /// Runs fragments for other nodes. Cloning shares it with the frontend that it came from.

@@ -13,7 +13,7 @@ use model::{Epoch, Failure, Matcher, TenantId, TimeRange};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::lacks::Warnings;
+use super::missing_regions::Warnings;
 use super::transport::{REGION_LABEL, RegionTransport};
 use crate::distributed::lookup::{Lookup, LookupRequest, LookupResponse};
 

@@ -8,7 +8,7 @@ use engine::StepCounts;
 use engine::distribute::Fragment;
 use model::{Failure, TenantId, TimeRange};
 
-use super::lacks::Warnings;
+use super::missing_regions::Warnings;
 use crate::distributed::fan_out::{FanOut, Group, Question, joined};
 use crate::distributed::lookup::{LOOKUP, Lookup, LookupRequest, LookupResponse};
 use crate::error::QueryError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::seam::BoxFuture;
 use model::{Failure, TenantId};
 
-use super::lacks::Warnings;
+use super::missing_regions::Warnings;
 
 /// The label that says of which region a series is. It is never stored.
 pub const REGION_LABEL: &str = "__region__";

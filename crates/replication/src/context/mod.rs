@@ -16,24 +16,24 @@ use tokio::sync::watch;
 use topology::ShardMap;
 
 use crate::ReplicationError;
-use crate::calls::Calls;
 use crate::config::ReplicationConfig;
-use crate::context::fetching::Fetching;
+use crate::data_dir::{DataFolder, random};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY;
-use crate::folder::{DataFolder, random};
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::{Candidate, Facts, Member, said};
 use crate::metrics::Metrics;
+use crate::peer_calls::Calls;
 use crate::raft::command::Command;
 use crate::raft::group::{Group, GroupContext, LeadError};
 use crate::raft::last_contact::LastContact;
 use crate::raft::types::Applied;
-use crate::times::Times;
+use crate::timeouts::Times;
+use transfers::Fetching;
 
-pub(crate) mod fetching;
 mod quorum;
+pub(crate) mod transfers;
 
 /// Between two looks for the leader of the meta group.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);

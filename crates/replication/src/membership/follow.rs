@@ -7,9 +7,9 @@ use futures::future::join_all;
 use model::{ReplicaId, ShardId};
 use storage::log::GroupId;
 
-use super::{answer, bring, heal, leave};
+use super::{fetch_state, handlers, heal, leave};
 use crate::ReplicationError;
-use crate::folder::Standing;
+use crate::data_dir::Standing;
 use crate::membership::Membership;
 use crate::messages::Response;
 use crate::meta::{self, Cluster};
@@ -53,7 +53,7 @@ impl Membership {
         if cluster.map.epoch() != self.context.map.load().epoch() {
             self.context.map.store(Arc::new(cluster.map.clone()));
         }
-        if let Some(Response::Removed(reason)) = answer::removed(Some(&cluster), self.context.node) {
+        if let Some(Response::Removed(reason)) = handlers::removed(Some(&cluster), self.context.node) {
             self.shut_out(reason);
             return Ok(());
         }
@@ -115,7 +115,7 @@ impl Membership {
             let founders = placed.founder.then(|| founders(cluster, shard, replica.0));
             let membership = Arc::clone(self);
             self.context.raft.data.spawn(async move {
-                bring::bring_shard(&membership, shard, replica).await;
+                fetch_state::bring_shard(&membership, shard, replica).await;
                 while let Err(error) = start_shard(&membership.local, shard, replica, founders.clone()).await
                 {
                     if membership.is_over() || membership.context.is_gone(replica) {

@@ -24,28 +24,28 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::Context;
-use crate::folder::{Past, Standing};
+use crate::data_dir::{Past, Standing};
 use crate::membership::follow::start_meta;
-use crate::membership::forming::Forming;
 use crate::raft::machine::wait_for_space;
 use crate::shard::LocalShards;
 use crate::{ReplicationError, meta};
+use bootstrap_state::Forming;
 
-pub(crate) use answer::{agree, greeted, join, renew, replace_node};
 pub(crate) use follow::follow;
+pub(crate) use handlers::{agree, greeted, join, renew, replace_node};
 pub(crate) use notes::notes;
-pub(crate) use past::tell;
+pub(crate) use stale_dir::tell;
 
-mod answer;
-mod bring;
+mod bootstrap;
+mod bootstrap_state;
+mod fetch_state;
 mod follow;
-mod forming;
-mod found;
-mod greet;
+mod handlers;
 pub(crate) mod heal;
+mod hello;
 mod leave;
 mod notes;
-mod past;
+mod stale_dir;
 
 /// Pause between two looks for other nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -174,28 +174,28 @@ async fn run(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     let mut is_latest = context.folder.identity().standing == Standing::Empty;
     loop {
         match context.folder.identity().standing {
-            Standing::Empty => found::look_around(membership).await?,
+            Standing::Empty => bootstrap::look_around(membership).await?,
             Standing::Forming(agreement) if !is_latest => {
                 // The others may have formed it long ago.
                 let own = agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
-                past::settle(membership, own, agreement.founders).await?;
+                stale_dir::settle(membership, own, agreement.founders).await?;
                 is_latest = true;
             }
             Standing::Forming(agreement) if agreement.initiator == context.node => {
-                found::form(membership, &agreement).await?
+                bootstrap::form(membership, &agreement).await?
             }
-            Standing::Forming(agreement) => found::await_forming(membership, &agreement).await?,
+            Standing::Forming(agreement) => bootstrap::await_forming(membership, &agreement).await?,
             Standing::Member { cluster_id, meta_replica } if !is_latest => {
                 context.know_cluster(cluster_id);
                 match heal::damage_of(context, meta_replica)? {
                     Some(why) => heal::rejoin(membership, meta_replica, why).await?,
-                    None => past::settle(membership, meta_replica, BTreeMap::new()).await?,
+                    None => stale_dir::settle(membership, meta_replica, BTreeMap::new()).await?,
                 }
                 is_latest = true;
             }
             Standing::Member { cluster_id, meta_replica } => {
                 context.know_cluster(cluster_id);
-                bring::bring_meta(membership, ReplicaId(meta_replica)).await;
+                fetch_state::bring_meta(membership, ReplicaId(meta_replica)).await;
                 match start_meta(membership, meta_replica, None).await {
                     Err(error) if error.is_disk_full() => wait_for_space(meta_replica, &error).await,
                     started => {
@@ -238,7 +238,7 @@ async fn announce(membership: &Arc<Membership>) {
             .and_then(|cluster| meta::announce(cluster, &context.candidate(), context.facts()));
         let is_ready = membership.local.progress().is_ready();
         if is_ready && let Some(cluster) = &cluster {
-            past::tidy(membership, cluster);
+            stale_dir::tidy(membership, cluster);
         }
         let behind = command.is_some() || cluster.is_none() || !is_ready;
         if behind {

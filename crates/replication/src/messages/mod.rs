@@ -7,11 +7,11 @@ use model::seam::Fence;
 use model::{Matcher, NodeId, ShardId, TenantId, TimeRange};
 use storage::Digest;
 
-use crate::folder::Agreement;
+use crate::data_dir::Agreement;
 use crate::meta::members::{Candidate, Facts, Member};
 use crate::raft::hibernate::Hibernating;
 
-mod coding;
+mod encoding;
 mod request;
 mod response;
 pub(crate) mod status;

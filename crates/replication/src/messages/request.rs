@@ -4,7 +4,7 @@ use model::seam::Fence;
 use model::{NodeId, ShardId};
 
 use crate::codec::{Reader, Writer};
-use crate::folder::Agreement;
+use crate::data_dir::Agreement;
 use crate::messages::{Compared, Judged, Request, VERSIONS, Verdict};
 use crate::meta::members::Facts;
 use crate::raft::hibernate::Hibernating;

@@ -6,7 +6,7 @@ use model::seam::ReplicaView;
 use model::{NodeId, ShardId};
 
 use crate::codec::{Reader, Writer};
-use crate::context::fetching::Arriving;
+use crate::context::transfers::Arriving;
 
 const VERSION: u8 = 1;
 /// Flags of a row that is no replica: a node that is reached, or that others reach more. Set together with the flag of a

@@ -50,7 +50,7 @@ pub(crate) fn form(founding: &Founding<'_>) -> Command {
         replica += 1;
     }
     put(NEXT_REPLICA.to_vec(), replica.to_le_bytes().to_vec());
-    put(MAP.to_vec(), topology::coding::encode(&map));
+    put(MAP.to_vec(), topology::encoding::encode(&map));
     put(SETTINGS.to_vec(), founding.settings.encode());
     Command { expect: vec![(CLUSTER.to_vec(), None)], writes }
 }

@@ -258,7 +258,7 @@ fn parse(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, Replicat
     let (id, name) = cluster.split_once(' ').ok_or_else(|| damaged(CLUSTER))?;
     let id = u64::from_str_radix(id, 16).map_err(|_| damaged(CLUSTER))?;
     let map = pairs.get(MAP).ok_or_else(|| damaged(MAP))?;
-    let map = topology::coding::decode(map).map_err(|error| ReplicationError::Meta(error.to_string()))?;
+    let map = topology::encoding::decode(map).map_err(|error| ReplicationError::Meta(error.to_string()))?;
     let mut members = BTreeMap::new();
     for (key, value) in scan("member/") {
         let node = node_of_key(key, "member/").ok_or_else(|| damaged(key))?;

@@ -28,8 +28,9 @@ use topology::ShardMap;
 use crate::agreed_time::{self, AgreedClock};
 use crate::config::{Peering, ReplicationConfig};
 use crate::context::{Context, Setup};
-use crate::folder::damage::Part;
-use crate::folder::{DataFolder, Identity, Standing, secret};
+use crate::data_dir::corruption::Part;
+use crate::data_dir::{DataFolder, Identity, Standing, secret};
+use crate::maintenance::{Upkeep, scrub, throttle};
 use crate::membership::{self, Membership, heal};
 use crate::messages::{Deletion, Request};
 use crate::meta::Cluster;
@@ -37,14 +38,13 @@ use crate::metrics::Metrics;
 use crate::node::peer_service::{Answerer, Fragments};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
-use crate::shard::lead::ask_leader;
-use crate::shard::{LocalShards, ShardState, compare, lead, ready};
-use crate::times::Times;
-use crate::upkeep::{Upkeep, scrub, throttle};
-use crate::{ReplicationError, duties};
+use crate::shard::leader::{self, ask_leader};
+use crate::shard::{LocalShards, ShardState, compare, ready};
+use crate::timeouts::Times;
+use crate::{ReplicationError, coordination};
 
-mod answer;
 mod connectivity;
+mod handlers;
 mod health;
 mod hibernate;
 pub(crate) mod moves;
@@ -78,7 +78,7 @@ pub(crate) struct Parts {
     pub(crate) context: Arc<Context>,
     pub(crate) local: Arc<LocalShards>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) duties: Arc<duties::State>,
+    pub(crate) duties: Arc<coordination::State>,
     pub(crate) time: Arc<AgreedClock>,
     /// Held while a snapshot is made.
     pub(crate) snapshotting: tokio::sync::Mutex<()>,
@@ -90,8 +90,8 @@ impl Parts {
         let context = Context::new(setup)?;
         let local = LocalShards::new(&context)?;
         let time = Arc::new(AgreedClock::new(Arc::clone(&context.clock)));
-        let duties = duties::State::new(Arc::clone(&context), Arc::clone(&time));
-        crate::shard::tsdb_status::serve(&local, &duties::Duties(Arc::downgrade(&duties)));
+        let duties = coordination::State::new(Arc::clone(&context), Arc::clone(&time));
+        crate::shard::tsdb_status::serve(&local, &coordination::Duties(Arc::downgrade(&duties)));
         let (of_time, of_duties) = (Arc::clone(&time), Arc::clone(&duties));
         let tasks = move |membership: &Arc<Membership>| {
             let Membership { context, local, .. } = &**membership;
@@ -103,7 +103,7 @@ impl Parts {
             scrub::start(local);
             heal::start(membership);
             agreed_time::start(context, &of_time);
-            duties::start(&of_duties);
+            coordination::start(&of_duties);
         };
         let membership = Membership::new(&local, Box::new(tasks));
         let snapshotting = tokio::sync::Mutex::default();
@@ -342,7 +342,7 @@ impl Replication {
     /// Gives buckets of scrape targets another owner: when it returns every shard refuses what older ones write. After a
     /// failure some shards may refuse it; a retry is harmless.
     pub async fn fence(&self, fence: &Fence) -> Result<(), Failure> {
-        lead::fence(&self.parts.local, fence).await
+        leader::fence(&self.parts.local, fence).await
     }
 
     /// Frees the space of deleted samples of the shards on this node: flushes, writes pages anew, compacts. The other
@@ -391,8 +391,8 @@ impl Replication {
     }
 
     /// What one node of the cluster does for all.
-    pub fn duties(&self) -> duties::Duties {
-        duties::Duties(Arc::downgrade(&self.parts.duties))
+    pub fn duties(&self) -> coordination::Duties {
+        coordination::Duties(Arc::downgrade(&self.parts.duties))
     }
 
     /// The wall clock on which a majority of the nodes agrees; this node's own where that is right.

@@ -374,7 +374,7 @@ mod tests {
     use model::seam::ReplicaView;
 
     use super::*;
-    use crate::context::fetching::Arriving;
+    use crate::context::transfers::Arriving;
     use crate::meta::tests::cluster_of;
 
     #[test]

@@ -8,9 +8,9 @@ use model::seam::{BoxFuture, ClusterStatus, ClusterView, PlannedMove};
 use model::{Failure, ShardId};
 
 use crate::error::RETRY;
+use crate::maintenance::retention::notes;
 use crate::meta::set_settings;
 use crate::node::Replication;
-use crate::upkeep::retention::notes;
 
 /// How often a change is tried again that others got ahead of, and the pause before that.
 const TRIES: (usize, Duration) = (10, Duration::from_millis(200));

@@ -13,9 +13,10 @@ use openraft::raft::AppendEntriesResponse;
 use parking_lot::RwLock;
 use rpc::{Entry, Identity, Need, PeerService, ReadRefusal, SnapshotParts};
 
-use crate::duties;
+use super::handlers;
+use crate::coordination;
 use crate::error::RETRY;
-use crate::node::{Parts, answer};
+use crate::node::Parts;
 use crate::raft::group::LeadError;
 use crate::raft::types::RaftLogId;
 use crate::raft::wire::{Answer, Message};
@@ -163,7 +164,7 @@ impl PeerService for Answerer {
     fn fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let runner = self.fragments.read().clone();
         Box::pin(async move {
-            if let Some(answer) = duties::answer_peer(&self.parts()?.duties, &fragment).await {
+            if let Some(answer) = coordination::answer_peer(&self.parts()?.duties, &fragment).await {
                 return answer;
             }
             // A node that has just started, or is stopping: another replica may answer.
@@ -174,7 +175,7 @@ impl PeerService for Answerer {
 
     fn meta(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let from = from.clone();
-        Box::pin(async move { answer::answer(&*self.parts()?, &from, &body).await })
+        Box::pin(async move { handlers::answer(&*self.parts()?, &from, &body).await })
     }
 
     fn snapshot(&self, _from: NodeId, what: Bytes) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {

@@ -23,7 +23,7 @@ use crate::node::moves::Mover;
 use crate::raft::group::Group;
 use crate::raft::types::Peer;
 use crate::shard::LocalShards;
-use crate::shard::lead::transfer_led;
+use crate::shard::leader::transfer_led;
 
 /// Between two looks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -15,11 +15,11 @@ use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogId, NodeLog, Vote};
 use storage::{Store, StoreConfig};
 
-use crate::folder::{DataFolder, Identity, Standing, random};
+use crate::data_dir::{DataFolder, Identity, Standing, random};
 use crate::meta::members::Facts;
 use crate::meta::{self, Cluster};
 use crate::raft::apply::{ApplyPool, Job};
-use crate::raft::coding::Mark;
+use crate::raft::encoding::Mark;
 use crate::raft::log_store::{from_stored, place, raft_id};
 use crate::raft::target::Target;
 use crate::raft::types::{Membership, Peer, StoredMembership};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::maintenance::retention::{self, Horizon, STORE, ms};
+use crate::maintenance::retention_state::JITTER_MS;
 use crate::meta::members::said;
 use crate::meta::settings::words;
 use crate::node::Replication;
-use crate::upkeep::kept::JITTER_MS;
-use crate::upkeep::retention::{self, Horizon, STORE, ms};
 
 impl Replication {
     /// Takes note that this node's flags and file now ask for these settings, by key; where a key is missing they ask for

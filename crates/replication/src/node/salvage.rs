@@ -13,10 +13,10 @@ use storage::{StorageError, Store};
 use super::SalvageLine;
 use crate::ReplicationError;
 use crate::config::ReplicationConfig;
-use crate::folder::{DataFolder, Identity};
+use crate::data_dir::{DataFolder, Identity};
 use crate::meta::{self, Cluster};
 use crate::node::group_names;
-use crate::raft::coding::Mark;
+use crate::raft::encoding::Mark;
 use crate::raft::log_store::place;
 use crate::raft::target::Target;
 

@@ -12,13 +12,13 @@ use model::seam::{
 use model::{Failure, NodeId, ShardId};
 
 use crate::error::RETRY;
+use crate::maintenance::scrub;
 use crate::messages::Request;
 use crate::messages::status::OwnStatus;
 use crate::meta::settings::SettingError;
 use crate::node::{Replication, moves};
 use crate::shard::LocalShards;
-use crate::shard::lead::ask_leader;
-use crate::upkeep::scrub;
+use crate::shard::leader::ask_leader;
 use crate::{membership, meta};
 
 /// How often a change is tried again that others got ahead of.

@@ -17,8 +17,8 @@ use openraft::storage::ApplyResponder;
 use parking_lot::Mutex;
 use storage::StorageError;
 
+use super::encoding::Mark;
 use crate::ReplicationError;
-use crate::raft::coding::Mark;
 use crate::raft::target::Target;
 use crate::raft::types::{Applied, Proposal, RaftEntry, StoredMembership, Types};
 

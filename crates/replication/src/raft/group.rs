@@ -1,4 +1,4 @@
-//! One Raft group on this node: start, state and stop. Leader operations are in [`super::lead`].
+//! One Raft group on this node: start, state and stop. Leader operations are in [`super::leader`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,24 +14,24 @@ use storage::log::{GroupId, LogError, NodeLog};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::encoding::term_of;
+use super::lazy_replication::Thrift;
+use super::leader::answer_reads;
 use crate::ReplicationError;
-use crate::calls::Calls;
 use crate::error::RETRY;
 use crate::metrics::Metrics;
+use crate::peer_calls::Calls;
 use crate::raft::apply::ApplyPool;
-use crate::raft::coding::term_of;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::hibernate::Hibernation;
 use crate::raft::lazy_commit::LazyCommit;
-use crate::raft::lead::answer_reads;
 use crate::raft::log_store::{GroupLog, place};
 use crate::raft::machine::{Machine, Raft, applied_term};
 use crate::raft::network::Network;
 use crate::raft::purge::Cuts;
 use crate::raft::target::Target;
-use crate::raft::thrift::Thrift;
 use crate::raft::types::{Membership, Peer, RaftLogId};
-use crate::times::Times;
+use crate::timeouts::Times;
 
 /// Reads that may wait for one probe.
 pub(super) const READ_QUEUE: usize = 4096;

@@ -9,8 +9,8 @@ use model::ReplicaId;
 use storage::log::{GroupId, LogId, NodeLog};
 use storage::{Incoming, StorageError, Store, Subject};
 
+use super::encoding::Mark;
 use crate::ReplicationError;
-use crate::raft::coding::Mark;
 use crate::raft::log_store::place;
 
 /// State that was fetched and waits to be installed.

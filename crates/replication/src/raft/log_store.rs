@@ -15,7 +15,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use storage::log::{Flushed, GroupId, LogEntry, LogError, LogId, NodeLog, Vote};
 
-use crate::raft::coding::{self, decode_membership, encode_membership, term_of};
+use super::encoding::{self, decode_membership, encode_membership, term_of};
 use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
 
 /// Tags of entries in the node log.
@@ -62,7 +62,7 @@ pub(crate) fn place(id: &RaftLogId) -> LogId {
 }
 
 pub(crate) fn raft_id(id: LogId) -> RaftLogId {
-    coding::log_id(id.term, id.index)
+    encoding::log_id(id.term, id.index)
 }
 
 fn other(error: LogError) -> io::Error {

@@ -15,9 +15,9 @@ use storage::StorageError;
 use storage::log::NodeLog;
 use tokio::sync::watch;
 
+use super::encoding::{Mark, term_of};
 use crate::ReplicationError;
 use crate::raft::apply::{ApplyPool, Job, Unapplied};
-use crate::raft::coding::{Mark, term_of};
 use crate::raft::install::Fetched;
 use crate::raft::log_store::flushed;
 use crate::raft::target::Target;

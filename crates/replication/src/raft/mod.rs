@@ -4,15 +4,16 @@
 //! (committed entries), [`wire`] and [`network`] (messages), [`group`] (a running group), [`purge`] (log truncation).
 
 pub(crate) mod apply;
-pub(crate) mod coding;
 pub(crate) mod command;
+pub(crate) mod encoding;
 pub(crate) mod full_disks;
 pub(crate) mod group;
 pub(crate) mod hibernate;
 pub(crate) mod install;
 pub(crate) mod last_contact;
 pub(crate) mod lazy_commit;
-mod lead;
+pub(crate) mod lazy_replication;
+mod leader;
 pub(crate) mod log_store;
 pub(crate) mod machine;
 pub(crate) mod network;
@@ -22,6 +23,5 @@ pub(crate) mod seeded;
 #[cfg(test)]
 mod suite_test;
 pub(crate) mod target;
-pub(crate) mod thrift;
 pub(crate) mod types;
 pub(crate) mod wire;

@@ -27,14 +27,14 @@ use openraft::{AnyError, OptionalSend};
 use rpc::{Lane, PeerError};
 use tokio::time::Instant;
 
-use crate::calls::Calls;
+use super::lazy_replication::Thrift;
+use crate::peer_calls::Calls;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::machine::VirtualSnapshot;
 use crate::raft::purge::Cuts;
-use crate::raft::thrift::Thrift;
 use crate::raft::types::{Peer, RaftLogId, RaftVote, Types};
 use crate::raft::wire::{self, Answer, Message};
-use crate::times::Times;
+use crate::timeouts::Times;
 
 /// Bytes a second that the way to a peer carries at least, with its disk: entries have as much longer to get there. A slow
 /// way must not look like a dead peer, and never get an entry across; heartbeats tell those apart.
@@ -274,7 +274,7 @@ pub(super) mod tests {
     use openraft::entry::RaftEntry as _;
 
     use super::*;
-    use crate::raft::coding::log_id;
+    use crate::raft::encoding::log_id;
     use crate::raft::types::{RaftEntry, RaftLogId};
 
     /// An append after entry `prev` with so many entries, which says that entries up to `committed` are.

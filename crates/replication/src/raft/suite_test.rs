@@ -17,7 +17,7 @@ use openraft::{EntryPayload, OptionalSend, StorageError};
 use prometheus_client::registry::Registry;
 use storage::log::{FaultyFiles, GroupId, LogConfig, NodeLog};
 
-use crate::raft::coding::Mark;
+use super::encoding::Mark;
 use crate::raft::log_store::GroupLog;
 use crate::raft::types::{Applied, RaftLogId, SnapshotMeta, StoredMembership, Types};
 

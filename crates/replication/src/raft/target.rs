@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::LogIndex;
 use storage::{Shard, StorageError, Store, Subject};
 
-use crate::raft::coding::Mark;
+use super::encoding::Mark;
 use crate::raft::command;
 use crate::raft::types::Applied;
 

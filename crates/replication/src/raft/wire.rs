@@ -6,13 +6,12 @@
 
 use bytes::Bytes;
 use openraft::entry::RaftEntry as _;
-
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use crate::raft::coding::{decode_membership, encode_membership, log_id, term_of};
+use super::encoding::{decode_membership, encode_membership, log_id, term_of};
 use crate::raft::log_store::{from_stored, place, to_stored};
 use crate::raft::types::{RaftEntry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, Types};
 

@@ -24,7 +24,7 @@ use storage::{Incoming, Shard, Subject};
 
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::folder::write_synced;
+use crate::data_dir::write_synced;
 use crate::raft::group::Group;
 use crate::raft::install;
 use crate::raft::target::Target;

@@ -9,7 +9,7 @@ use model::{Failure, ShardId, TenantId};
 use storage::StatusSum;
 
 use crate::codec::{Reader, Writer};
-use crate::duties::{Duties, Responder};
+use crate::coordination::{Duties, Responder};
 use crate::error::RETRY;
 use crate::shard::LocalShards;
 

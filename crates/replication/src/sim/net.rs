@@ -22,8 +22,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::entropy::{Rng, fold};
-use crate::calls::{Calls, Pieces, ReadIndexes};
 use crate::node::peer_service::Answerer;
+use crate::peer_calls::{Calls, Pieces, ReadIndexes};
 use crate::raft::wire::{Answer, Message};
 
 /// How long a connection over which nothing arrives is kept, ms.

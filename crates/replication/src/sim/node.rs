@@ -16,18 +16,18 @@ use storage::log::{Fault, FaultyFiles, LogFiles, NodeLog};
 use storage::{Store, StoreConfig};
 use tokio::runtime::Runtime;
 
-use super::duty::{self, Counted};
 use super::entropy::Rng;
+use super::lease::{self, Counted};
 use super::net::Net;
 use crate::context::Setup;
-use crate::folder::{DataFolder, Standing};
+use crate::data_dir::{DataFolder, Standing};
+use crate::maintenance::Flushes;
 use crate::metrics::Metrics;
 use crate::node::Parts;
 use crate::node::peer_service::{Answerer, Fragments};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
-use crate::times::Times;
-use crate::upkeep::Flushes;
+use crate::timeouts::Times;
 use crate::{ReplicationConfig, membership};
 
 /// The clocks of a node, set by the simulation.
@@ -176,7 +176,7 @@ impl SimNode {
         parts.membership.trusts.store(self.trusts, Ordering::Relaxed);
         membership::start(&parts.membership);
         if let Some(counted) = &self.counted {
-            runtime.spawn(duty::count(Arc::downgrade(&parts.duties), Arc::clone(counted)));
+            runtime.spawn(lease::count(Arc::downgrade(&parts.duties), Arc::clone(counted)));
         }
         drop(entered);
         self.lives += 1;
@@ -435,7 +435,7 @@ impl SimNode {
             }
             if self.rng.chance(10) {
                 let parts = Arc::clone(parts);
-                runtime.spawn(async move { crate::upkeep::sweep(&parts.local).await });
+                runtime.spawn(async move { crate::maintenance::sweep(&parts.local).await });
             }
         }
         runtime.block_on(async {

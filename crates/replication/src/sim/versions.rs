@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::node::{End, SimNode};
 use super::world::World;
 use crate::node::moves;
-use crate::shard::lead::fence;
+use crate::shard::leader::fence;
 
 impl World {
     /// Whether a shard's log has an entry that the version before does not know.

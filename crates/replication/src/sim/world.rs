@@ -13,16 +13,16 @@ use storage::log::SeededBug;
 
 use super::check::Checker;
 use super::client::{History, Shown, read_all};
-use super::duty::Counted;
 use super::entropy::Rng;
 use super::faults::{self, Ends, Kind, Undo, strike};
+use super::lease::Counted;
 use super::net::Net;
 use super::node::{Backup, End, Pace, SimNode, config};
 use crate::messages::Request;
 use crate::meta::Cluster;
 use crate::node::moves;
 use crate::shard::ShardState;
-use crate::shard::lead::ask_leader;
+use crate::shard::leader::ask_leader;
 
 /// Milliseconds of one tick.
 pub(crate) const TICK: u64 = 5;

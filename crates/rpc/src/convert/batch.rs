@@ -2,14 +2,14 @@
 //!
 //! After the version byte: tenant (flag, text), epoch, incarnation, check of known refs (16 bytes), sample time bounds,
 //! scrape mark (flag, target, time), fencing token (flag, bucket, epoch, time due), flags for optional columns. Then the series, each a reference against the one
-//! before ([`super::coding`]) or labels and key; for each how many floats and whether histograms follow; then the
+//! before ([`super::encoding`]) or labels and key; for each how many floats and whether histograms follow; then the
 //! columns: timestamps against the sample before, floats against the sample before of the same series, starts,
 //! histograms and their starts, exemplars, metadata. A series known by its reference with one float takes about 8 bytes.
 
 use model::seam::{FencingToken, ScrapeMark, ShardBatch, ShardSeries};
 use model::{Epoch, Exemplar, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId};
 
-use super::coding::{ABSENT, In, Malformed, Out};
+use super::encoding::{ABSENT, In, Malformed, Out};
 
 const VERSION: u8 = 1;
 

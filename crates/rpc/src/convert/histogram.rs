@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use super::coding::{In, Malformed, Out};
+use super::encoding::{In, Malformed, Out};
 
 const INTEGER: u8 = 1;
 const CUSTOM: u8 = 2;

@@ -10,7 +10,7 @@ pub mod report;
 pub mod series;
 pub mod status;
 
-mod coding;
+mod encoding;
 mod histogram;
 
-pub use coding::Malformed;
+pub use encoding::Malformed;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::seam::{Counts, RejectReason, ShardReport, ShardWriteError};
 use model::{Epoch, NodeId, SeriesRef};
 
-use super::coding::{ABSENT, In, Malformed, Out};
+use super::encoding::{ABSENT, In, Malformed, Out};
 use super::status;
 
 const VERSION: u8 = 1;

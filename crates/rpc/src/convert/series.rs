@@ -6,7 +6,7 @@
 use model::seam::SeriesData;
 
 use super::batch::labels;
-use super::coding::{In, Malformed, Out};
+use super::encoding::{In, Malformed, Out};
 
 const BEGINS: u8 = 1;
 const ENDS: u8 = 2;

@@ -8,7 +8,7 @@ use model::{Code, Failure};
 use prost::Message;
 use tonic::Status;
 
-use super::coding::Malformed;
+use super::encoding::Malformed;
 use crate::wire;
 
 const CODES: [Code; 11] = [

@@ -14,7 +14,7 @@ use model::{Code, Failure, NodeId};
 use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
-use super::findings::{self, Changes, Ended, Reply, Wanted, hash_own, sum};
+use super::target_updates::{self, Changes, Ended, Reply, Wanted, hash_own, sum};
 use super::{Pool, State};
 use crate::peer_request::{Question, VERSION};
 use crate::share::Board;
@@ -266,7 +266,7 @@ impl Pool {
             }
         }
         for target in new {
-            let hash = findings::hash(&target);
+            let hash = target_updates::hash(&target);
             state.told.insert(hash, Some(target.key));
             self.know(state, target, hash, true);
         }

@@ -23,7 +23,7 @@ use super::node::{
 };
 use super::operator::{self, Operator};
 use super::process::{ProcessMetrics, ReloadState};
-use super::sending::Sending;
+use super::remote_write::Sending;
 use super::start::{self, Opened, load};
 use super::storeless::Storeless;
 use super::{notify, web};

@@ -22,7 +22,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::Replication;
-use replication::duties::{Duties, Participant, Responder};
+use replication::coordination::{Duties, Participant, Responder};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

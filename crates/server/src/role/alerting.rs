@@ -4,8 +4,8 @@
 
 mod cluster;
 mod inbox;
-mod memory;
 mod senders;
+mod state_store;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,13 +18,13 @@ use config::flags::ServeFlags;
 use model::seam::Clock;
 use model::{Failure, Labels, NodeId};
 use prometheus_client::registry::Registry;
-use replication::duties::Duties;
+use replication::coordination::Duties;
 use tokio_util::sync::CancellationToken;
 
 use self::cluster::There;
 use self::inbox::Inbox;
-use self::memory::Replicated;
 use self::senders::{Callers, Senders};
+use self::state_store::Replicated;
 
 /// The alerting of this node; cloning shares it.
 #[derive(Clone)]
@@ -132,9 +132,9 @@ impl Alerting {
     pub(super) async fn show_replica(&self) -> Result<(), Failure> {
         let duties = self.duties.clone();
         let read = move || {
-            let records = duties.read(memory::PREFIX)?.into_iter();
+            let records = duties.read(state_store::PREFIX)?.into_iter();
             Ok::<_, Failure>(
-                records.map(|(key, value)| (key[memory::PREFIX.len()..].to_vec(), value)).collect(),
+                records.map(|(key, value)| (key[state_store::PREFIX.len()..].to_vec(), value)).collect(),
             )
         };
         let records =
@@ -145,7 +145,7 @@ impl Alerting {
 
     /// Whether one of `nodes` has offered to do the alerting.
     pub(super) fn is_offered_by(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        self.duties.participants(memory::NAME).borrow().iter().any(|one| nodes.contains(&one.node))
+        self.duties.participants(state_store::NAME).borrow().iter().any(|one| nodes.contains(&one.node))
     }
 
     /// Takes alerts of rules. They get to the node that does the alerting, mostly before this returns.

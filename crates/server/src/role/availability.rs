@@ -13,7 +13,7 @@ use model::Failure;
 use model::seam::{BoxFuture, Clock};
 use parking_lot::Mutex;
 use replication::Replication;
-use replication::duties::Responder;
+use replication::coordination::Responder;
 
 /// The name under which nodes ask each other.
 const NAME: &str = "availability";

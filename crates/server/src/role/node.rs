@@ -23,7 +23,7 @@ use model::{Labels, TenantId};
 use prometheus_client::registry::Registry;
 use query::Frontend;
 use replication::Replication;
-use replication::folder::Standing;
+use replication::data_dir::Standing;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -31,10 +31,10 @@ use super::agreement::Agreement;
 use super::availability::Availability;
 use super::operator::Operator;
 use super::process::ReloadState;
+use super::remote_write::Sending;
 use super::roles::Roles;
 use super::rules::{Cluster, Rules};
 use super::scraping::Scraping;
-use super::sending::Sending;
 use super::start::{self, Opened, load};
 use super::web;
 

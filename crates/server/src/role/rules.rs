@@ -3,7 +3,7 @@
 //!
 //! `crates/ruler` evaluates rules; this module connects it to queries, storage and peers (`coordination`).
 
-mod board;
+mod coordination;
 mod identity;
 mod quorum_alert;
 mod stored;
@@ -21,12 +21,12 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
 use query::{Frontend, Options, Value, Wanted};
-use replication::duties::Duties;
+use replication::coordination::Duties;
 use ruler::notifier::Alertmanagers;
 use ruler::{Defaults, Group, LastSample, Notice, Sample, Settings, Surroundings, vector};
 use tokio::sync::watch;
 
-use self::board::Board;
+use self::coordination::Board;
 use self::identity::{RuleFile, Spellings};
 use self::stored::Stored;
 use super::agreement::digest;

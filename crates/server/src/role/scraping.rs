@@ -6,8 +6,8 @@ use std::time::Duration;
 use model::seam::{BoxFuture, Fence};
 use model::{Failure, NodeId};
 use replication::Replication;
-use replication::duties::{Duties, Lease, Participant, Responder};
-use replication::folder::Standing;
+use replication::coordination::{Duties, Lease, Participant, Responder};
+use replication::data_dir::Standing;
 use tokio::sync::watch;
 
 /// The duty of scraping, which all nodes share. Who holds it alone divides the targets.

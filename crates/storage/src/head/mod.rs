@@ -19,7 +19,7 @@
 pub(crate) mod exemplars;
 pub(crate) mod extras;
 pub(crate) mod fences;
-pub(crate) mod late;
+pub(crate) mod out_of_order;
 pub(crate) mod rows;
 pub(crate) mod series;
 pub(crate) mod slots;

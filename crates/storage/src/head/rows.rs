@@ -6,7 +6,7 @@ use model::histogram::ResetHint;
 use model::seam::RejectReason;
 use model::{Histogram, STALE_NAN_BITS};
 
-use super::late::{LateKind, LateSample};
+use super::out_of_order::{LateKind, LateSample};
 use super::source::{NEVER, Source};
 use super::tile::Cell;
 

@@ -7,7 +7,7 @@ use model::seam::SeriesData;
 use model::{Histogram, LogIndex, TimeRange};
 
 use super::extras::Extras;
-use super::late::{Late, LateSample};
+use super::out_of_order::{Late, LateSample};
 use super::slots::{has_bit, ones};
 use super::tile::Tile;
 use super::{DAY_MS, day_of};

@@ -6,7 +6,7 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::labels::push_pair;
 use model::seam::Terms;
-use model::texts::spread;
+use model::strings::spread;
 use model::{Labels, Matcher, Texts};
 use roaring::RoaringBitmap;
 

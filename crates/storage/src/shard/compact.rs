@@ -3,5 +3,5 @@
 
 pub(super) mod check;
 pub(super) mod clean;
-pub(super) mod forget;
+pub(super) mod evict;
 pub(super) mod merge;

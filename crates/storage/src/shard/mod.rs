@@ -57,7 +57,7 @@ use day_index::DayIndexes;
 use days::Days;
 use persist::{FlushImage, Mark};
 use read::spans::Spans;
-use write::look_up::LookUp;
+use write::lookup::LookUp;
 use write::outcome::{ApplyError, ApplyWork};
 use write::planner::Planner;
 

@@ -14,7 +14,7 @@ use crate::codec::{put_bytes, put_signed, put_varint, seal_record};
 use crate::entry::{encode_values, put_histogram};
 use crate::head::exemplars::Numbered;
 use crate::head::extras::Extras;
-use crate::head::late::{Late, LateSample};
+use crate::head::out_of_order::{Late, LateSample};
 use crate::head::source::{NEVER, Open, SealedPage, Slot, TileWork, build_pages};
 use crate::head::tile::Tile;
 use crate::head::{Changes, Head, Tombstone, day_of};

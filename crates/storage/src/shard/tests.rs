@@ -14,7 +14,7 @@
 //! | `corruption.rs` | corrupt records, and a database on disk |
 //! | `format.rs` | the examples of FORMAT.md |
 
-mod damage;
+mod corruption;
 mod extras;
 mod fences;
 mod format;

@@ -4,7 +4,7 @@
 pub(super) mod apply;
 pub(super) mod apply_write;
 pub(super) mod decide;
-pub(super) mod look_up;
+pub(super) mod lookup;
 pub(super) mod outcome;
 pub(super) mod plan_batch;
 pub(super) mod plan_extras;

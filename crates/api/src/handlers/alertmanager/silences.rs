@@ -13,8 +13,8 @@ use serde::Deserialize;
 
 use super::{Refused, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field};
 use crate::encode::{push_labels, push_list, push_string};
-use crate::http::aside::compute;
 use crate::http::body::json_text;
+use crate::http::offload::compute;
 use crate::params::Params;
 use crate::state::Shared;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use super::{Views, add_metadata};
 use crate::config::TargetGroup;
-use crate::found::{Found, join_host_port};
 use crate::kubernetes::objects::{
     Address, Endpoint, EndpointSlice, Endpoints, Pod, Reference, Service, SlicePort, SubsetPort,
 };
+use crate::meta_labels::{Found, join_host_port};
 
 /// The label that says which service a slice belongs to.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::found::shown;
+use crate::meta_labels::shown;
 
 fn view<T: DeserializeOwned>(objects: &Value) -> View<T> {
     let objects: Vec<Value> = serde_json::from_value(objects.clone()).unwrap_or_default();

@@ -9,10 +9,10 @@ use http::Method;
 use model::seam::BoxFuture;
 use model::text::beginning;
 use model::{Failure, time};
-use replication::duties::{Duties, Responder};
+use replication::coordination::{Duties, Responder};
 use serde::Serialize;
 
-use super::memory::NAME;
+use super::state_store::NAME;
 
 /// The node that does the alerting.
 pub(super) struct There(pub(super) Duties);

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use model::seam::BoxFuture;
 use model::{Code, Failure};
 use replication::Replication;
-use replication::duties::Responder;
+use replication::coordination::Responder;
 
 /// The name under which nodes ask each other.
 const TOPIC: &str = "rejections";

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use model::Failure;
-use replication::duties::Duties;
+use replication::coordination::Duties;
 
 const PREFIX: &str = "rules/file/";
 pub(super) const VERSION: &[u8] = b"rules/files-version";

@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use config::Loaded;
 use model::Labels;
 use model::seam::Clock;
-use replication::duties::{Duties, Quorum};
+use replication::coordination::{Duties, Quorum};
 use ruler::Notice;
 use ruler::notifier::Alertmanagers;
 use tokio::sync::watch;

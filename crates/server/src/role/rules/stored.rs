@@ -11,7 +11,7 @@ use api::{Namespaces, RuleStore};
 use model::seam::BoxFuture;
 use model::{Failure, TenantId};
 use promql::ParseOptions;
-use replication::duties::{Duties, DutyWrite};
+use replication::coordination::{Duties, DutyWrite};
 use ruler::{Defaults, Group, GroupSpec, RuleFile};
 
 const STORED: &str = "rules/stored/";

@@ -21,7 +21,7 @@ use super::pick::{Pick, Place, clip, overlaps};
 use crate::StorageError;
 use crate::head::Tombstone;
 use crate::head::extras::Extras;
-use crate::head::late::{Late, LateSample};
+use crate::head::out_of_order::{Late, LateSample};
 use crate::head::source::{ClosedTile, LazyPage, Open, SealedPage, Source};
 use crate::head::tile::Tile;
 use crate::page::{PageScratch, Precedence, SharedPage, join, slot_bit};

@@ -5,7 +5,7 @@ use std::ops::Range;
 use model::seam::{Counts, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use model::{Epoch, SeriesRef, TenantId};
 
-use super::look_up::LookUp;
+use super::lookup::LookUp;
 use super::plan_order::{BatchOrder, Candidate};
 use super::planner::{PendingBatch, PlanSample, PlanWork, Planner, Resolved, TIMES};
 use crate::entry::{BatchHead, MarkRecord, SlotId};

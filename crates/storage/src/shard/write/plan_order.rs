@@ -15,7 +15,7 @@ use model::seam::{RejectReason, ShardBatch, ShardSeries};
 use model::text::beginning;
 use model::{Failure, Histogram, STALE_NAN_BITS, TenantId};
 
-use super::look_up::LookUp;
+use super::lookup::LookUp;
 use super::planner::{PlanWork, Planner, Resolved};
 use crate::entry::SlotId;
 use crate::head::is_ahead;

@@ -13,7 +13,7 @@ use model::{Epoch, Labels, TenantId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::apply_write::previous_bases;
-use super::look_up::LookUp;
+use super::lookup::LookUp;
 use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasWork;
 use super::plan_order::PlannedTimes;

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use crate::ReplicationError;
 use crate::meta::members::Member;
 
-pub(crate) mod damage;
+pub(crate) mod corruption;
 mod node_file;
 pub(crate) mod secret;
 

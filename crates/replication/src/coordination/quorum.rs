@@ -6,7 +6,7 @@ use model::{NodeId, ShardId};
 
 use super::Duties;
 use crate::context::Context;
-use crate::folder::Standing;
+use crate::data_dir::Standing;
 
 /// What this node knows of the cluster's quorums just now.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use model::{Failure, NodeId};
 use rpc::Identity as PeerIdentity;
 
+use super::bootstrap_state::may_agree;
+use super::hello::KNOWN;
 use super::{ANSWER, CHECK_INTERVAL, heal};
 use crate::context::COMMITTED_ANSWER;
+use crate::data_dir::{Agreement, Standing};
 use crate::error::RETRY;
-use crate::folder::{Agreement, Standing};
 use crate::membership::Membership;
-use crate::membership::forming::may_agree;
-use crate::membership::greet::KNOWN;
 use crate::messages::{Hello, Phase, Request, Response};
 use crate::meta::members::{Candidate, Facts, Member};
 use crate::meta::{self, Cluster};

@@ -20,8 +20,8 @@ use crate::raft::group::Group;
 use crate::raft::target::Target;
 use crate::shard::LocalShards;
 
-pub(crate) mod kept;
 pub(crate) mod retention;
+pub(crate) mod retention_state;
 pub(crate) mod scrub;
 pub(crate) mod throttle;
 

@@ -8,13 +8,13 @@ use futures::future::join_all;
 use model::NodeId;
 use storage::log::GroupId;
 
+use super::bootstrap_state::Step;
 use super::{ANSWER, CHECK_INTERVAL};
 use crate::ReplicationError;
 use crate::context::COMMITTED_ANSWER;
-use crate::folder::{Agreement, Standing, random};
+use crate::data_dir::{Agreement, Standing, random};
 use crate::membership::Membership;
 use crate::membership::follow::start_meta;
-use crate::membership::forming::Step;
 use crate::messages::{Phase, Request, Response};
 use crate::meta::settings::ClusterSettings;
 use crate::meta::{self, Founding};

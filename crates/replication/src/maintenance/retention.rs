@@ -11,7 +11,7 @@ use futures::future::join_all;
 use model::{Failure, ShardId, size, time};
 use storage::{MetaWrite, Shard};
 
-use super::kept::{self, Asked, DAY_MS, JITTER_MS, KEY, Kept, LEAP_MS};
+use super::retention_state::{self, Asked, DAY_MS, JITTER_MS, KEY, Kept, LEAP_MS};
 use crate::agreed_time;
 use crate::context::Context;
 use crate::messages::{Request, Response};
@@ -65,7 +65,7 @@ impl Keeper {
         let stored = context.store.meta().get(KEY)?;
         let mut clocks = agreed_time::others(context, cluster).await;
         clocks.push(context.clock.now_ms());
-        let Some(time) = kept::majority(clocks, cluster.storing().count()) else {
+        let Some(time) = retention_state::majority(clocks, cluster.storing().count()) else {
             return Err(Failure::unavailable("too few members report their time", ANSWER));
         };
         let newest = data_days(local).last().copied();
@@ -228,7 +228,7 @@ fn too_much(local: &LocalShards, kept: &Kept, most: u64) -> Option<(i64, u64)> {
     let (days, used) = sizes(local, day_of(kept.floor()));
     let keep = day_of(kept.now).min(*days.last_key_value()?.0);
     let days: Vec<(i64, u64)> = days.into_iter().collect();
-    kept::days_over(&days, used, most, keep).map(|until| (until, used))
+    retention_state::days_over(&days, used, most, keep).map(|until| (until, used))
 }
 
 /// Has the oldest days go, on all nodes, while this one's data exceeds the limit in force.

@@ -11,9 +11,9 @@ use model::text::shortened;
 use model::{Failure, Labels};
 use serde::Deserialize;
 
-use super::holder::FromRules;
+use super::forward::FromRules;
 use super::{Refused, changed, json_bytes, moment_of, parsed};
-use crate::http::aside::compute;
+use crate::http::offload::compute;
 use crate::state::Shared;
 
 /// When a sender may try again that found the table of alerts full.

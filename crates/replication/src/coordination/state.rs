@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use model::NodeId;
 use storage::{MetaTable, MetaWrite};
 
+use super::Participant;
 use crate::ReplicationError;
-use crate::duties::Participant;
 use crate::raft::command::Command;
 
 const HERE: &str = "duty/here/";

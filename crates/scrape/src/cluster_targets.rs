@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Manager;
 use crate::peer_request::{Question, VERSION};
-use crate::pool::findings::{Reply as Findings, Wanted};
+use crate::pool::target_updates::{Reply as Findings, Wanted};
 use crate::share::Board;
 use crate::wire::{Wire, decode, encode};
 

@@ -8,8 +8,8 @@ use std::time::UNIX_EPOCH;
 
 use model::NodeId;
 
+use super::{Agreement, Identity, Past, Standing, refused};
 use crate::ReplicationError;
-use crate::folder::{Agreement, Identity, Past, Standing, refused};
 use crate::meta::members::Member;
 
 /// Version of the folder's layout.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::duties::{Duties, Refused, State};
+use crate::coordination::{Duties, Refused, State};
 
 const NAME: &str = "count";
 const KEY: &[u8] = b"count";

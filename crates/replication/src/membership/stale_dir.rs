@@ -25,10 +25,10 @@ use model::{Failure, NodeId, ReplicaId};
 use openraft::EntryPayload;
 use storage::log::GroupId;
 
-use super::{ANSWER, CHECK_INTERVAL, answer};
+use super::{ANSWER, CHECK_INTERVAL, handlers};
 use crate::ReplicationError;
 use crate::context::{COMMITTED_ANSWER, Context};
-use crate::folder::{Past, Standing};
+use crate::data_dir::{Past, Standing};
 use crate::membership::Membership;
 use crate::messages::{PeerRecord, ReplicaRecord, Request, Response};
 use crate::meta::members::Member;
@@ -328,7 +328,7 @@ pub(crate) fn tell(context: &Context, from: NodeId, replicas: &[u64]) -> Result<
         Some(cluster) => Some(cluster),
         None => meta::read(context.store.meta())?.map(Arc::new),
     };
-    if let Some(removed) = answer::removed(committed.as_deref(), from) {
+    if let Some(removed) = handlers::removed(committed.as_deref(), from) {
         return Ok(removed);
     }
     // An age that was announced is true, committed or not.

@@ -11,7 +11,7 @@ use crate::messages::{Request, Response};
 use crate::node::{Parts, hibernate, moves, snapshot};
 use crate::raft::command::Command;
 use crate::raft::group::LeadError;
-use crate::shard::lead::carry_out_led;
+use crate::shard::leader::carry_out_led;
 use crate::shard::{LocalShards, compare, contents, status};
 
 /// Answers a question of the node `from` about the cluster.

@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use model::{Code, Failure};
 use tower::ServiceExt as _;
 
-use super::holder::{Answered, Asked, Brought, FromRules, PAUSE, framed, unframed};
+use super::forward::{Answered, Asked, Brought, FromRules, PAUSE, framed, unframed};
 use crate::router::alerting_paths;
 use crate::state::ApiState;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use model::NodeId;
 
-use crate::folder::Agreement;
+use crate::data_dir::Agreement;
 use crate::messages::{Hello, Phase};
 use crate::meta::members::{Candidate, Member};
 

@@ -29,12 +29,12 @@ use crate::agreed_time::AgreedClock;
 use crate::context::Context;
 use crate::error::RETRY;
 use crate::raft::command::Command;
-use board::{Board, Here, Holder, here_key, lease_key};
+use state::{Board, Here, Holder, here_key, lease_key};
 
 const DATA: &[u8] = b"duty/data/";
 
-mod board;
 mod quorum;
+mod state;
 
 pub use quorum::Quorum;
 

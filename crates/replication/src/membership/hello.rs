@@ -7,7 +7,7 @@ use futures::future::join_all;
 use rpc::PeerError;
 
 use super::ANSWER;
-use crate::folder::Standing;
+use crate::data_dir::Standing;
 use crate::membership::Membership;
 use crate::messages::{Hello, Phase, Request, Response};
 

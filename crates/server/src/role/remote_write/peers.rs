@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
 use remote::Remote;
-use replication::duties::{Duties, Responder};
+use replication::coordination::{Duties, Responder};
 use replication::{Operator, Replication};
 
 /// The name under which queues exchange their status.

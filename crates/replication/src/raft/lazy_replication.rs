@@ -57,7 +57,7 @@ impl Thrift {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::coding::log_id;
+    use crate::raft::encoding::log_id;
 
     #[tokio::test(start_paused = true)]
     async fn one_follower_pauses_and_only_while_it_is_not_needed() {

@@ -1,11 +1,10 @@
 //! Tests of leases on one node and on three. `sim` tests failover under faults.
 
+use super::state::{decode_live, encode_live};
+use super::*;
 use crate::cluster_test::{TIMEOUT, three, until};
 use crate::node_test::{config, peering, run};
 use crate::{Replication, ReplicationConfig};
-
-use super::board::{decode_live, encode_live};
-use super::*;
 
 const SENDER: &str = "sender";
 

@@ -18,7 +18,7 @@ use crate::distributed::snapshot;
 use crate::distributed::union::Union;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options, until_stopped};
-use crate::repeats::{Repeated, Repeats};
+use crate::select_cache::{Repeated, Repeats};
 
 /// The answer to one of several expressions, and how long its evaluation took.
 pub type Timed = (Result<Value, QueryError>, Duration);

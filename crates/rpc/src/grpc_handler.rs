@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::convert::{batch, report, series, status};
 use crate::identity::Identity;
-use crate::pace::Pace;
+use crate::rate_limit::Pace;
 use crate::remote::{need_of, request_of};
 use crate::service::{Entry, PeerService, ReadRefusal};
 use crate::wire;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use alert::{Change, Unwritten};
 use model::seam::BoxFuture;
 use parking_lot::Mutex;
-use replication::duties::{Duties, Lease, Refused};
+use replication::coordination::{Duties, Lease, Refused};
 use tokio::sync::watch;
 
 /// The duty's name.

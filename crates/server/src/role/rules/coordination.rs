@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
-use replication::duties::{Duties, Participant, Responder};
+use replication::coordination::{Duties, Participant, Responder};
 use ruler::Peer;
 use tokio::sync::{mpsc, oneshot, watch};
 
