@@ -331,16 +331,16 @@ fn what_isobar_alerts_about_itself_is_explained() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |path: &str| std::fs::read_to_string(root.join(path)).with_context(|| path.to_owned());
     let (rules, runbooks, metrics) =
-        (read("deploy/rules/isobar.yml")?, read("docs/runbooks.md")?, read("docs/metrics.md")?);
+        (read("deploy/rules/isobar.yml")?, read("docs/operate/runbooks.md")?, read("docs/reference/metrics.md")?);
     let mut alerts = 0;
     for line in rules.lines() {
         if let Some(name) = line.strip_prefix("  - alert: ") {
             alerts += 1;
             ensure!(
                 runbooks.contains(&format!("\n## {name}\n")),
-                "docs/runbooks.md says nothing about {name}"
+                "docs/operate/runbooks.md says nothing about {name}"
             );
-            let link = format!("docs/runbooks.md#{}\n", name.to_lowercase());
+            let link = format!("docs/operate/runbooks.md#{}\n", name.to_lowercase());
             ensure!(rules.contains(&link), "{name} has no link");
         }
         let Some(expr) = line.trim().strip_prefix("expr: ") else { continue };

@@ -1,5 +1,5 @@
 //! Configuration files that cannot be used: a reload is answered with the reason and its place, and everything stays as it
-//! was. `docs/bad-input.md` has these rows; a test compares them.
+//! was. `docs/internals/bad-input.md` has these rows; a test compares them.
 
 use std::process::Command;
 
@@ -225,5 +225,5 @@ fn the_documentation_has_every_row() -> Result<()> {
     let line = |Row(name, _, words): &Row| format!("| {name} | `{words}` |");
     let named = OF_TARGETS.iter().chain(&OF_THE_WEB);
     let named = named.map(|Named(name, _, _, words)| format!("| {name} | `{words}` |"));
-    tests::documented("bad-input.md", rows().iter().map(line).chain(named))
+    tests::documented("internals/bad-input.md", rows().iter().map(line).chain(named))
 }

@@ -1,6 +1,6 @@
 //! Bad input over HTTP against a running node: each row says what is sent, which code and words come back, and that
 //! nothing of it is stored. After each row the node's memory has grown by less than 64 MiB at its highest, and the next
-//! good request works. `docs/bad-input.md` has these rows; a test compares them.
+//! good request works. `docs/internals/bad-input.md` has these rows; a test compares them.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -719,5 +719,5 @@ fn the_documentation_has_every_row() -> Result<()> {
         let words = if words.is_empty() { String::new() } else { format!("`{words}`") };
         format!("| {name} | {code} | {words} |")
     };
-    tests::documented("bad-input.md", rows(0).iter().map(line))
+    tests::documented("internals/bad-input.md", rows(0).iter().map(line))
 }

@@ -1,4 +1,4 @@
-//! Hostile targets: each costs only its own scrapes, which fail with a reason. `docs/bad-input.md` has these rows; a test
+//! Hostile targets: each costs only its own scrapes, which fail with a reason. `docs/internals/bad-input.md` has these rows; a test
 //! compares them.
 
 use std::io::{Read as _, Write as _};
@@ -232,5 +232,5 @@ fn what_ordinary_targets_do_is_no_failure() -> Result<()> {
 #[test]
 fn the_documentation_has_every_row() -> Result<()> {
     let line = |target: &Target| format!("| {} | `up` 0 | `{}` |", target.name, target.error);
-    tests::documented("bad-input.md", targets().iter().map(line))
+    tests::documented("internals/bad-input.md", targets().iter().map(line))
 }

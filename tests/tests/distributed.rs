@@ -86,7 +86,7 @@ fn the_page_shows_the_table() {
             row.example.replace('|', "\\|")
         );
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/promql-distributed.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/promql-distributed.md");
     let page = std::fs::read_to_string(path).expect("the page");
     let shown = page.split("<!-- table -->\n").nth(1).and_then(|rest| rest.split("\n<!-- end").next());
     assert_eq!(shown.map(str::trim), Some(expected.trim()), "the table of {path} should be:\n{expected}");

@@ -5,7 +5,7 @@
 //! Each hundred queries have data of their own, and so a Prometheus of their own. `ISOBAR_DIFF_QUERIES` and
 //! `ISOBAR_DIFF_SEED` choose how many queries are asked (400) and which; with `ISOBAR_DIFF_FORM` (`query=up&time=600`)
 //! both answers to that one request are shown, over the data of the first seed. What is known to differ stands in
-//! `docs/promql.md`.
+//! `docs/reference/promql.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -139,7 +139,7 @@ fn close(a: f64, b: f64) -> bool {
 }
 
 /// Why Prometheus 3.14 may answer `text` otherwise than 3.16, or than this program, in the way `what`. All of these are
-/// explained in `docs/promql.md`.
+/// explained in `docs/reference/promql.md`.
 fn known(text: &str, what: &str) -> Option<&'static str> {
     let has = |names: &[&str]| names.iter().any(|name| text.contains(name));
     if what.starts_with("notes") {

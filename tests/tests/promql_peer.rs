@@ -3,7 +3,7 @@
 //!
 //! Only the language of Prometheus 2.42 is asked, in ways in which it has not changed since: samples lie off the grid
 //! of evaluation, and subquery steps off the ends of their ranges, since ranges were closed on the left then. What
-//! else differs stands in `docs/promql.md`. `ISOBAR_DIFF_QUERIES` and `ISOBAR_DIFF_SEED` choose how many queries are
+//! else differs stands in `docs/reference/promql.md`. `ISOBAR_DIFF_QUERIES` and `ISOBAR_DIFF_SEED` choose how many queries are
 //! asked (400) and which.
 
 use std::collections::BTreeMap;

@@ -40,7 +40,7 @@ struct Panel {
 }
 
 fn panels() -> Result<Vec<Panel>> {
-    let runbooks = std::fs::read_to_string(repository("docs/runbooks.md"))?.to_lowercase();
+    let runbooks = std::fs::read_to_string(repository("docs/operate/runbooks.md"))?.to_lowercase();
     let mut panels = Vec::new();
     for file in std::fs::read_dir(repository("deploy/grafana"))? {
         let path = file?.path();
@@ -52,7 +52,7 @@ fn panels() -> Result<Vec<Panel>> {
                 let anchor = url.strip_prefix("${runbooks}").with_context(|| format!("{title}: {url}"))?;
                 let heading =
                     anchor.strip_prefix('#').map_or("# ".to_owned(), |name| format!("\n## {name}\n"));
-                ensure!(runbooks.contains(&heading), "{title}: docs/runbooks.md has no section {anchor}");
+                ensure!(runbooks.contains(&heading), "{title}: docs/operate/runbooks.md has no section {anchor}");
             }
             let defaults = &panel["fieldConfig"]["defaults"];
             ensure!(panel["description"].is_string(), "{title} does not say what it shows");
@@ -145,7 +145,7 @@ fn every_panel_has_an_answer() -> Result<()> {
     })?;
     make_trouble(&node)?;
 
-    let listed = std::fs::read_to_string(repository("docs/metrics.md"))?;
+    let listed = std::fs::read_to_string(repository("docs/reference/metrics.md"))?;
     let mut asked = 0;
     for panel in &panels {
         for query in panel.queries.iter().map(|query| filled_in(query)) {

@@ -244,7 +244,7 @@ pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
     out
 }
 
-/// The paths as the table of `docs/api.md`.
+/// The paths as the table of `docs/reference/api.md`.
 pub fn markdown(endpoints: &[Endpoint]) -> String {
     let mut out = String::from("| path | methods | parameters | description |\n|---|---|---|---|\n");
     for endpoint in endpoints {

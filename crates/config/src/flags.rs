@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn the_page_about_flags_lists_them_all() {
         use clap::CommandFactory as _;
-        let page = include_str!("../../../docs/flags.md");
+        let page = include_str!("../../../docs/reference/flags.md");
         let command = ServeFlags::command();
         let known: Vec<&str> = command.get_arguments().filter_map(clap::Arg::get_long).collect();
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `--"));

@@ -1,6 +1,6 @@
 //! The list of faults, and what each needs, puts to the test and cannot be together with.
 
-/// What can go wrong. Names of the list in docs/faults.md.
+/// What can go wrong. Names of the list in docs/internals/faults.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
     /// F1: SIGKILL of the node that leads most.

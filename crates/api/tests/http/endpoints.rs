@@ -122,8 +122,8 @@ async fn openapi_has_every_path_and_method() {
 
 #[test]
 fn the_documentation_has_the_table() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/api.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/api.md");
     let text = std::fs::read_to_string(&file).unwrap();
     let table = markdown(&endpoints());
-    assert!(text.contains(&table), "docs/api.md does not have this table; put it in:\n\n{table}");
+    assert!(text.contains(&table), "docs/reference/api.md does not have this table; put it in:\n\n{table}");
 }

@@ -21,7 +21,7 @@ use crate::raft::command::{Command, apply};
 
 const TARGETS: u32 = 1_000_000;
 const SERIES_A_TARGET: u64 = 1_000;
-/// What a series takes in memory, as measured (docs/sizing.md).
+/// What a series takes in memory, as measured (docs/operate/sizing.md).
 const SERIES_BYTES: u64 = 1_800;
 
 struct Size {
