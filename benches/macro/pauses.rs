@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, QueryBudget, SelectRequest, SeriesData, ShardBatch, ShardSeries, SystemClock};
 use model::{Labels, LogIndex, Matcher, ReplicaId, STALE_NAN_BITS, Sample, ShardId, TenantId, TimeRange};
 use prometheus_client::registry::Registry;
-use storage::{Planned, Shard, Store, StoreConfig};
+use storage::{PlannedBatch, Shard, Store, StoreConfig};
 
 const MINUTE: i64 = 60_000;
 const DAY: i64 = 24 * 60 * MINUTE;
@@ -93,7 +93,7 @@ impl World {
         let batch = Arc::new(batch);
         self.commit(|shard| {
             let plan = shard.plan(&[Arc::clone(&batch)], timestamp);
-            ensure!(!matches!(plan.verdicts[..], [Planned::Refused(_)]), "the write is refused");
+            ensure!(!matches!(plan.verdicts[..], [PlannedBatch::Refused(_)]), "the write is refused");
             Ok(plan.entry)
         })?;
         Ok(())

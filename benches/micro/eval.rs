@@ -145,7 +145,8 @@ fn by_parts(c: &mut Criterion) {
         let ctx = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
         group.bench_function(query, |b| {
             b.iter(|| {
-                let plan = distribute::plan(&expr, grid, &ctx, distribute::Push::Everything).expect("a plan");
+                let plan =
+                    distribute::plan(&expr, grid, &ctx, distribute::Pushdown::Everything).expect("a plan");
                 let mut joined = plan.nothing(&ctx.budget);
                 for place in &places {
                     let bytes = distribute::run(plan.parts(), place, &ctx, 0).expect("a partial").encode();

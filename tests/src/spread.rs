@@ -1,8 +1,8 @@
 //! A query over series spread over shards and places, as a cluster does it but in one process and through the same
 //! bytes; and the comparison with an evaluation over all series at once.
 
-use engine::distribute::{Fragment, Partial, Plan, Push, plan, run};
-use engine::{Annotation, Answer, EvalContext, SampleValue, Value, evaluate};
+use engine::distribute::{Fragment, Partial, Plan, Pushdown, plan, run};
+use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate};
 use model::seam::fake::MemorySource;
 use model::seam::{
     Projection, QueryBudget, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
@@ -19,7 +19,7 @@ pub struct Spread {
 }
 
 /// What came of a query: the answer or the text of its error.
-pub type Outcome = Result<Answer, String>;
+pub type Outcome = Result<EvalResult, String>;
 
 impl Spread {
     /// The series of `source` in `shards` shards, by their placement keys, on `places` places in turn.
@@ -65,9 +65,9 @@ impl Spread {
     ///
     /// # Errors
     /// The text of the error of evaluation.
-    pub fn evaluate(&self, expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<Answer, String> {
+    pub fn evaluate(&self, expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<EvalResult, String> {
         // With three places as between regions, else as between nodes.
-        let pushes = [Push::Joins, Push::Everything, Push::Nothing];
+        let pushes = [Pushdown::Joins, Pushdown::Everything, Pushdown::Nothing];
         for push in pushes.into_iter().skip(usize::from(self.places.len() != 3)) {
             if let Some(answer) = self.by_parts(expr, grid, ctx, push)? {
                 return Ok(answer);
@@ -85,7 +85,7 @@ impl Spread {
         expr: &Expr,
         grid: StepGrid,
         ctx: &EvalContext,
-        push: Push,
+        push: Pushdown,
     ) -> Result<(usize, usize), String> {
         let plan = plan(expr, grid, ctx, push).map_err(|e| e.to_string())?;
         let mut bytes = (0, 0);
@@ -130,8 +130,8 @@ impl Spread {
         expr: &Expr,
         grid: StepGrid,
         ctx: &EvalContext,
-        push: Push,
-    ) -> Result<Option<Answer>, String> {
+        push: Pushdown,
+    ) -> Result<Option<EvalResult>, String> {
         let mut plan = plan(expr, grid, ctx, push).map_err(|e| e.to_string())?;
         let sides: Vec<_> = plan.inputs().map(|side| self.gathered(expr, side, ctx)).collect();
         for side in sides {
@@ -140,7 +140,7 @@ impl Spread {
             }
         }
         let all = self.gathered(expr, &plan, ctx)?;
-        if all.error().is_some() && push != Push::Nothing {
+        if all.error().is_some() && push != Pushdown::Nothing {
             return Ok(None);
         }
         plan.finish(all, ctx).map(Some).map_err(|e| e.to_string())
@@ -189,7 +189,7 @@ pub fn same(local: &Outcome, spread: &Outcome, text: &str) -> Result<(), String>
         (Err(a), Err(b)) if a == b => Ok(()),
         (Ok(a), Ok(b)) => {
             same_value(&a.value, &b.value)?;
-            let notes = |answer: &Answer| {
+            let notes = |answer: &EvalResult| {
                 answer.annotations.iter().map(|n: &Annotation| (n.kind, n.render(text))).collect::<Vec<_>>()
             };
             let (a, b) = (notes(a), notes(b));

@@ -330,8 +330,11 @@ fn isobar_alert_does_what_amtool_does_and_more() -> Result<()> {
 fn what_isobar_alerts_about_itself_is_explained() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |path: &str| std::fs::read_to_string(root.join(path)).with_context(|| path.to_owned());
-    let (rules, runbooks, metrics) =
-        (read("deploy/rules/isobar.yml")?, read("docs/operate/runbooks.md")?, read("docs/reference/metrics.md")?);
+    let (rules, runbooks, metrics) = (
+        read("deploy/rules/isobar.yml")?,
+        read("docs/operate/runbooks.md")?,
+        read("docs/reference/metrics.md")?,
+    );
     let mut alerts = 0;
     for line in rules.lines() {
         if let Some(name) = line.strip_prefix("  - alert: ") {

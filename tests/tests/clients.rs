@@ -368,14 +368,14 @@ fn secrets_of_the_configuration_are_in_no_answer_and_no_log() -> Result<()> {
     })?;
     let mut looked = 0;
     for endpoint in api::endpoints() {
-        if endpoint.media == api::Media::Events || !endpoint.methods.contains(&"GET") {
+        if endpoint.media == api::ResponseMedia::Events || !endpoint.methods.contains(&"GET") {
             continue;
         }
         let mut path = endpoint.path.replace("{*", "{");
         let mut query = Vec::new();
         for parameter in endpoint.parameters {
             let example = if parameter.name == "scrapePool" { "job1" } else { parameter.example };
-            if parameter.place == api::Place::Path {
+            if parameter.place == api::ParameterLocation::Path {
                 path = path.replace(&format!("{{{}}}", parameter.name), example);
             } else if parameter.required {
                 query.push(format!("{}={}", encoded(parameter.name), encoded(example)));

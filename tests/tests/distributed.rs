@@ -5,7 +5,7 @@
 
 #![allow(clippy::print_stdout, reason = "a random run prints its seed")]
 
-use engine::distribute::{Push, TABLE, plan};
+use engine::distribute::{Pushdown, TABLE, plan};
 use engine::{EvalContext, Features};
 use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
@@ -53,7 +53,7 @@ fn every_row_of_the_table_pushes_what_it_says_and_gives_the_local_answer() {
             let grid =
                 if instant { StepGrid::instant(60_000) } else { StepGrid::range(60_000, 840_000, 30_000) };
             let ctx = context(grid.end(), instant, Features::default());
-            let plan = plan(&expr, grid, &ctx, Push::Everything).unwrap();
+            let plan = plan(&expr, grid, &ctx, Pushdown::Everything).unwrap();
             let pushed: Vec<&str> = plan
                 .parts()
                 .iter()
@@ -137,7 +137,7 @@ fn random_queries_by_parts_give_the_local_answer() {
                         engine::Value::Matrix(all) => all.is_empty(),
                         _ => false,
                     });
-                    let plan = plan(&expr, grid, &ctx, Push::Everything).unwrap();
+                    let plan = plan(&expr, grid, &ctx, Pushdown::Everything).unwrap();
                     let is_pushed =
                         |p: &engine::distribute::Part| p.kind() != engine::distribute::PartKind::Series;
                     pushed += usize::from(plan.parts().iter().any(is_pushed));
@@ -189,8 +189,8 @@ fn pushing_an_aggregation_sends_far_fewer_bytes_than_moving_its_series() {
     let grid = StepGrid::range(300_000, 3_600_000, 15_000);
     let ctx = context(3_600_000, false, Features::default());
     let expr = parse("sum by (job) (rate(c_total[5m]))", &ParseOptions::ALL).unwrap();
-    let (fragments, partials) = spread.bytes(&expr, grid, &ctx, Push::Everything).unwrap();
-    let (_, moved) = spread.bytes(&expr, grid, &ctx, Push::Nothing).unwrap();
+    let (fragments, partials) = spread.bytes(&expr, grid, &ctx, Pushdown::Everything).unwrap();
+    let (_, moved) = spread.bytes(&expr, grid, &ctx, Pushdown::Nothing).unwrap();
     println!(
         "sum by (job) of 200 series, {} steps, 3 places: {fragments} bytes of fragments, {partials} of partials; \
          {moved} bytes when the series move",
@@ -221,8 +221,8 @@ fn joins_send_their_small_side_where_that_is_exact() {
         let expr = parse(text, &ParseOptions::ALL).unwrap();
         for delayed_name_removal in [false, true] {
             let ctx = context(grid.end(), false, Features { delayed_name_removal, ..Features::default() });
-            let has_input = plan(&expr, grid, &ctx, Push::Joins).unwrap().inputs().len() > 0;
-            let sent = has_input && spread.by_parts(&expr, grid, &ctx, Push::Joins).unwrap().is_some();
+            let has_input = plan(&expr, grid, &ctx, Pushdown::Joins).unwrap().inputs().len() > 0;
+            let sent = has_input && spread.by_parts(&expr, grid, &ctx, Pushdown::Joins).unwrap().is_some();
             assert_eq!(sent, is_sent, "{text}");
             assert_eq!(
                 same(&local(&expr, grid, &source, &ctx), &spread.evaluate(&expr, grid, &ctx), text),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use model::seam::SystemClock;
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, NodeLog, SeededBug, Vote};
+use storage::log::{DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal};
 use tests::power::{self, Disk};
 use tests::tier;
 
@@ -21,10 +21,10 @@ const DIR: &str = "POWER_CUT_DIR";
 /// Which bug the child's log shall have.
 const BUG: &str = "POWER_CUT_BUG";
 
-fn open(dir: &Path, bug: Option<SeededBug>) -> Result<Arc<NodeLog>> {
+fn open(dir: &Path, bug: Option<SeededBug>) -> Result<Arc<Wal>> {
     let files = Arc::new(DiskFiles::new(&dir.join("log"))?);
     let config = LogConfig { segment_bytes: 1 << 20, seeded_bug: bug, ..LogConfig::default() };
-    Ok(NodeLog::open(files, config, Arc::new(SystemClock::new()), &mut Registry::default())?)
+    Ok(Wal::open(files, config, Arc::new(SystemClock::new()), &mut Registry::default())?)
 }
 
 fn entry(group: u64, index: u64) -> LogEntry {

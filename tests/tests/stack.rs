@@ -52,7 +52,10 @@ fn panels() -> Result<Vec<Panel>> {
                 let anchor = url.strip_prefix("${runbooks}").with_context(|| format!("{title}: {url}"))?;
                 let heading =
                     anchor.strip_prefix('#').map_or("# ".to_owned(), |name| format!("\n## {name}\n"));
-                ensure!(runbooks.contains(&heading), "{title}: docs/operate/runbooks.md has no section {anchor}");
+                ensure!(
+                    runbooks.contains(&heading),
+                    "{title}: docs/operate/runbooks.md has no section {anchor}"
+                );
             }
             let defaults = &panel["fieldConfig"]["defaults"];
             ensure!(panel["description"].is_string(), "{title} does not say what it shows");

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use api::{Endpoint, Media, Place, endpoints};
+use api::{Endpoint, ParameterLocation, ResponseMedia, endpoints};
 use benches::http::encoded;
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
@@ -57,7 +57,7 @@ fn widest(endpoint: &Endpoint, now: i64) -> String {
             // Anything narrower could hide what must not be there.
             _ => continue,
         };
-        if parameter.place == Place::Path {
+        if parameter.place == ParameterLocation::Path {
             path = path.replace(&format!("{{{}}}", parameter.name), &value);
         } else {
             query.push(format!("{}={}", encoded(parameter.name), encoded(&value)));
@@ -99,7 +99,7 @@ fn no_path_shows_or_changes_another_tenants_data() -> Result<()> {
     // What each tenant sees of itself, so that the look for canaries below is known to find them.
     let mut shown = 0;
     for endpoint in endpoints() {
-        if endpoint.media == Media::Events
+        if endpoint.media == ResponseMedia::Events
             || endpoint.path.contains("admin")
             || endpoint.path.starts_with("/-/")
         {
@@ -203,7 +203,7 @@ fn a_user_with_a_tenant_sees_and_changes_no_other_by_any_path() -> Result<()> {
         ensure!(status == expected, "{tenant}: {status} {text}");
     }
     let mut own = 0;
-    for endpoint in endpoints().iter().filter(|endpoint| endpoint.media != Media::Events) {
+    for endpoint in endpoints().iter().filter(|endpoint| endpoint.media != ResponseMedia::Events) {
         for method in endpoint.methods {
             let path = widest(endpoint, now);
             let body = match endpoint.path.as_str() {

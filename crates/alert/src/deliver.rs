@@ -6,14 +6,14 @@ use std::time::Duration;
 use model::seam::{BoxFuture, Clock};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Http, Integration, Service};
+use crate::config::{HttpConfigYaml, Integration, Service};
 use crate::data::TemplateData;
 use crate::mail;
-use crate::notify::{Message, Reply, Request, Verdict, build, judge, named};
+use crate::notify::{Message, Request, RetryDecision, ServiceResponse, build, judge, named};
 use crate::redact::Redactor;
 use crate::state::Notification;
-use crate::state_store::{Proven, Right};
-use crate::templates::Texts;
+use crate::state_store::{LeaseCheckedStore, LeaseState};
+use crate::templates::NotificationTemplates;
 
 /// How much longer than its timeout the transport may take: it may hold a status by then.
 const OVERRUN: Duration = Duration::from_secs(1);
@@ -28,15 +28,15 @@ pub trait Transport: Send + Sync {
     /// Sends a request and reads the start of the answer, whatever its status, within `timeout`.
     fn send<'a>(
         &'a self,
-        http: &'a Http,
+        http: &'a HttpConfigYaml,
         request: &'a Request,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Reply, NoReply>>;
+    ) -> BoxFuture<'a, Result<ServiceResponse, TransportFailure>>;
 }
 
 /// Why there is no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NoReply {
+pub struct TransportFailure {
     /// Worded for people; never shows more of the URL than its host.
     pub reason: String,
     /// Whether the server may have got the request.
@@ -45,7 +45,7 @@ pub struct NoReply {
 
 /// What became of a notification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct DeliveryOutcome {
     /// How often it was tried.
     pub(crate) attempts: u32,
     /// Why it was not delivered.
@@ -60,7 +60,7 @@ pub(crate) struct Outcome {
     pub(crate) message: String,
 }
 
-impl Outcome {
+impl DeliveryOutcome {
     /// Whether the service has the notification.
     pub(crate) fn is_delivered(&self) -> bool {
         self.error.is_none() || self.accepted
@@ -77,11 +77,11 @@ struct Progress {
 }
 
 /// How a notification is delivered.
-pub(crate) struct Errand<'a> {
+pub(crate) struct DeliveryAttempt<'a> {
     pub(crate) notification: &'a Notification,
     pub(crate) receiver: &'a str,
     pub(crate) integration: &'a Integration,
-    pub(crate) texts: &'a Arc<Texts>,
+    pub(crate) texts: &'a Arc<NotificationTemplates>,
     /// Until when it is tried, ms.
     pub(crate) until: i64,
     /// It is not tried again when it may have arrived.
@@ -91,21 +91,25 @@ pub(crate) struct Errand<'a> {
 }
 
 /// What deliveries share.
-pub(crate) struct Courier {
+pub(crate) struct DeliveryContext {
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) memory: Arc<Proven>,
+    pub(crate) memory: Arc<LeaseCheckedStore>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) external_url: String,
     pub(crate) stop: CancellationToken,
 }
 
 /// What an attempt came to, and whether the message may have arrived when it failed.
-type Attempt = (Verdict, bool);
+type Attempt = (RetryDecision, bool);
 
-impl Courier {
+impl DeliveryContext {
     /// Delivers a notification, with as many attempts as it takes and there is time for.
-    pub(crate) async fn deliver(&self, errand: &Errand<'_>) -> Outcome {
-        let failed = |attempts, error: String| Outcome { attempts, error: Some(error), ..Outcome::default() };
+    pub(crate) async fn deliver(&self, errand: &DeliveryAttempt<'_>) -> DeliveryOutcome {
+        let failed = |attempts, error: String| DeliveryOutcome {
+            attempts,
+            error: Some(error),
+            ..DeliveryOutcome::default()
+        };
         let mut progress = match self.build(errand).await {
             Ok(progress) => progress,
             Err(error) => return failed(0, error),
@@ -113,47 +117,54 @@ impl Courier {
         let (mut pause, mut attempts) = (PAUSES.0, 0);
         loop {
             let (verdict, unclear) = match self.memory.right().await {
-                Right::Lost => {
+                LeaseState::Lost => {
                     let error = "another node holds the alerting lease".into();
-                    return Outcome { abandoned: true, ..failed(attempts, error) };
+                    return DeliveryOutcome { abandoned: true, ..failed(attempts, error) };
                 }
-                Right::Unknown if errand.once => {
+                LeaseState::Unknown if errand.once => {
                     let error = "no quorum is reachable, and the notification must not be sent twice";
-                    (Verdict::Again(None, error.into()), false)
+                    (RetryDecision::Again(None, error.into()), false)
                 }
-                Right::Held | Right::Unknown => {
+                LeaseState::Held | LeaseState::Unknown => {
                     attempts += 1;
                     tokio::select! {
                         attempt = self.attempt(errand, &mut progress) => attempt,
                         () = self.abandoned(errand.over) => {
-                            return Outcome { unclear: true, abandoned: true, ..failed(attempts, "the node stopped".into()) };
+                            return DeliveryOutcome { unclear: true, abandoned: true, ..failed(attempts, "the node stopped".into()) };
                         }
                     }
                 }
             };
             let redact = |error: String| progress.redactor.redact(&error);
             let (after, error) = match verdict {
-                Verdict::Done => return Outcome { attempts, message: progress.name, ..Outcome::default() },
-                Verdict::Unconfirmed(error) => {
-                    return Outcome { accepted: true, ..failed(attempts, redact(error)) };
+                RetryDecision::Done => {
+                    return DeliveryOutcome { attempts, message: progress.name, ..DeliveryOutcome::default() };
                 }
-                Verdict::Failed(error) => return Outcome { unclear, ..failed(attempts, redact(error)) },
-                Verdict::Again(after, error) => (after, redact(error)),
+                RetryDecision::Unconfirmed(error) => {
+                    return DeliveryOutcome { accepted: true, ..failed(attempts, redact(error)) };
+                }
+                RetryDecision::Failed(error) => {
+                    return DeliveryOutcome { unclear, ..failed(attempts, redact(error)) };
+                }
+                RetryDecision::Again(after, error) => (after, redact(error)),
             };
             if unclear && errand.once {
-                return Outcome { unclear, ..failed(attempts, error) };
+                return DeliveryOutcome { unclear, ..failed(attempts, error) };
             }
             if attempts == 1 {
                 tracing::warn!(receiver = %errand.receiver, integration = %errand.integration.name, %error, "notification was not taken by the receiver; will retry");
             }
             let wait = pause.max(Duration::from_millis(after.unwrap_or(0).max(0).unsigned_abs()));
             if wait >= self.left(errand) {
-                return Outcome { unclear, ..failed(attempts, format!("{error} ({attempts} attempts)")) };
+                return DeliveryOutcome {
+                    unclear,
+                    ..failed(attempts, format!("{error} ({attempts} attempts)"))
+                };
             }
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = errand.over.cancelled() => return Outcome { abandoned: true, ..failed(attempts, error) },
-                () = self.stop.cancelled() => return Outcome { unclear, ..failed(attempts, error) },
+                () = errand.over.cancelled() => return DeliveryOutcome { abandoned: true, ..failed(attempts, error) },
+                () = self.stop.cancelled() => return DeliveryOutcome { unclear, ..failed(attempts, error) },
             }
             pause = (pause * 3 / 2).min(PAUSES.1);
         }
@@ -172,13 +183,13 @@ impl Courier {
     }
 
     /// The time until nobody tries any more.
-    fn left(&self, errand: &Errand<'_>) -> Duration {
+    fn left(&self, errand: &DeliveryAttempt<'_>) -> Duration {
         let left = errand.until - self.clock.now_ms();
         Duration::from_millis(u64::try_from(left).unwrap_or(0))
     }
 
     /// Renders the texts on a thread of its own: that may take a while, and secrets are read from files.
-    async fn build(&self, errand: &Errand<'_>) -> Result<Progress, String> {
+    async fn build(&self, errand: &DeliveryAttempt<'_>) -> Result<Progress, String> {
         let (notification, integration) = (errand.notification.clone(), errand.integration.clone());
         let (texts, receiver) = (Arc::clone(errand.texts), errand.receiver.to_owned());
         let external_url = self.external_url.clone();
@@ -203,7 +214,7 @@ impl Courier {
     }
 
     /// Says all that there is to say, once.
-    async fn attempt(&self, errand: &Errand<'_>, progress: &mut Progress) -> Attempt {
+    async fn attempt(&self, errand: &DeliveryAttempt<'_>, progress: &mut Progress) -> Attempt {
         let mut message = progress.message.clone();
         let integration = errand.integration;
         let most = integration.timeout.map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
@@ -215,7 +226,7 @@ impl Courier {
         loop {
             let request = match message.next(answer.as_ref(), self.clock.now_ms()) {
                 Ok(Some(request)) => request,
-                Ok(None) => return (Verdict::Done, false),
+                Ok(None) => return (RetryDecision::Done, false),
                 Err(verdict) => return (verdict, false),
             };
             progress.redactor.add_request(&request);
@@ -223,15 +234,15 @@ impl Courier {
             let sent = self.transport.send(&integration.http, &request, timeout);
             let reply = match tokio::time::timeout(timeout + OVERRUN, sent).await {
                 Ok(Ok(reply)) => reply,
-                Ok(Err(error)) => return (Verdict::Again(None, error.reason), error.sent),
+                Ok(Err(error)) => return (RetryDecision::Again(None, error.reason), error.sent),
                 Err(_) => {
                     let error = format!("no response within {} s", timeout.as_secs_f64());
-                    return (Verdict::Again(None, error), true);
+                    return (RetryDecision::Again(None, error), true);
                 }
             };
             reply.credentials.iter().for_each(|value| progress.redactor.add_header(value.expose()));
             match judge(&integration.service, &reply) {
-                Verdict::Done => {
+                RetryDecision::Done => {
                     progress.name = named(&integration.service, &reply);
                     if matches!(message, Message::Http(_)) {
                         // A request that was accepted is not repeated when a later one fails.

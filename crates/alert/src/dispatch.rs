@@ -1,4 +1,4 @@
-//! The dispatcher: owns the state while it holds the lease from [`Memory`], wakes when a group is due, and starts
+//! The dispatcher: owns the state while it holds the lease from [`AlertStateStore`], wakes when a group is due, and starts
 //! deliveries.
 //!
 //! Work on the state grows with the number of alerts and silences. It runs on a blocking thread and is awaited, because the
@@ -18,14 +18,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
-use crate::deliver::Courier;
-use crate::manager::Around;
+use crate::deliver::DeliveryContext;
+use crate::manager::AlertingDependencies;
 use crate::metrics::{Metrics, StateLabel};
-use crate::notification::{Stands, tell};
+use crate::notification::{Fallbacks, tell};
 use crate::silence::SilenceState;
-use crate::state::{Change, QuorumSpan, State};
-use crate::state_store::{Lost, Memory, Proven, Unsaved};
-use crate::templates::Texts;
+use crate::state::{QuorumSpan, RecordChange, State};
+use crate::state_store::{AlertStateStore, LeaseCheckedStore, LeaseLost, PendingChanges};
+use crate::templates::NotificationTemplates;
 
 /// While there are alerts, their expiry is checked this often.
 const EXPIRY_CHECK: Duration = Duration::from_secs(1);
@@ -39,25 +39,25 @@ const FAREWELL: Duration = Duration::from_secs(3);
 pub(crate) const RETRY: Duration = Duration::from_secs(2);
 
 /// A configuration in force.
-pub(crate) struct Loaded {
+pub(crate) struct ActiveConfig {
     pub(crate) config: Config,
-    pub(crate) texts: Arc<Texts>,
+    pub(crate) texts: Arc<NotificationTemplates>,
 }
 
 /// What changes together, since groups are known by the routes of the configuration.
-pub(crate) struct Core {
+pub(crate) struct DispatcherCore {
     pub(crate) state: State,
-    pub(crate) loaded: Arc<Loaded>,
+    pub(crate) loaded: Arc<ActiveConfig>,
 }
 
-pub(crate) struct Shared {
-    pub(crate) core: Arc<tokio::sync::Mutex<Core>>,
+pub(crate) struct DispatcherShared {
+    pub(crate) core: Arc<tokio::sync::Mutex<DispatcherCore>>,
     /// The latest configuration; `core` follows when it is used next.
-    pub(crate) loaded: Mutex<Arc<Loaded>>,
-    pub(crate) courier: Courier,
+    pub(crate) loaded: Mutex<Arc<ActiveConfig>>,
+    pub(crate) courier: DeliveryContext,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
-    pub(crate) stands: Stands,
+    pub(crate) stands: Fallbacks,
     pub(crate) quorum: Mutex<QuorumSpan>,
     /// Whether this node does the alerting.
     pub(crate) here: watch::Sender<bool>,
@@ -70,34 +70,34 @@ pub(crate) struct Shared {
     started: AtomicBool,
     /// Changes between the state and `unsaved`: they must outlive a caller that gives up.
     encoded: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
-    unsaved: Unsaved,
+    unsaved: PendingChanges,
     tasks: TaskTracker,
     #[cfg(feature = "seeded_bugs")]
     unlogged: bool,
 }
 
-impl Shared {
+impl DispatcherShared {
     pub(crate) fn new(
-        around: &Around,
-        memory: Arc<dyn Memory>,
+        around: &AlertingDependencies,
+        memory: Arc<dyn AlertStateStore>,
         metrics: Metrics,
         of_cluster: bool,
     ) -> Arc<Self> {
-        let courier = Courier {
+        let courier = DeliveryContext {
             transport: Arc::clone(&around.transport),
-            memory: Arc::new(Proven::new(memory, Arc::clone(&around.clock))),
+            memory: Arc::new(LeaseCheckedStore::new(memory, Arc::clone(&around.clock))),
             clock: Arc::clone(&around.clock),
             external_url: around.external_url.clone(),
             stop: CancellationToken::new(),
         };
-        let loaded = Arc::new(Loaded { config: Config::nobody(), texts: Arc::default() });
+        let loaded = Arc::new(ActiveConfig { config: Config::nobody(), texts: Arc::default() });
         Arc::new(Self {
-            core: Arc::new(Core { state: State::default(), loaded: Arc::clone(&loaded) }.into()),
+            core: Arc::new(DispatcherCore { state: State::default(), loaded: Arc::clone(&loaded) }.into()),
             loaded: Mutex::new(loaded),
             courier,
             clock: Arc::clone(&around.clock),
             metrics,
-            stands: Stands::default(),
+            stands: Fallbacks::default(),
             quorum: Mutex::default(),
             here: watch::Sender::new(false),
             shows_replica: AtomicBool::new(false),
@@ -105,7 +105,7 @@ impl Shared {
             of_cluster,
             started: AtomicBool::new(false),
             encoded: Mutex::default(),
-            unsaved: Unsaved::default(),
+            unsaved: PendingChanges::default(),
             tasks: TaskTracker::new(),
             #[cfg(feature = "seeded_bugs")]
             unlogged: around.unlogged,
@@ -126,7 +126,7 @@ impl Shared {
     /// Runs `work` on the state, with the time. Once begun, it is finished even if the caller gives up.
     pub(crate) async fn with_core<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&Self, &mut Core, i64) -> T + Send + 'static,
+        work: impl FnOnce(&Self, &mut DispatcherCore, i64) -> T + Send + 'static,
     ) -> T {
         let (shared, mut core) = (Arc::clone(self), Arc::clone(&self.core).lock_owned().await);
         let done = tokio::task::spawn_blocking(move || {
@@ -145,11 +145,11 @@ impl Shared {
         }
     }
 
-    fn changes(&self, state: &mut State) -> Vec<Change> {
+    fn changes(&self, state: &mut State) -> Vec<RecordChange> {
         #[cfg(feature = "seeded_bugs")]
         if self.unlogged {
             // What has changed, but for what became of notifications: a bug.
-            let is_outcome = |(key, value): &Change| {
+            let is_outcome = |(key, value): &RecordChange| {
                 key.starts_with(b"known/") || key.starts_with(b"sending/") && value.is_none()
             };
             return state.changes().into_iter().filter(|change| !is_outcome(change)).collect();
@@ -158,9 +158,9 @@ impl Shared {
     }
 
     /// Returns when everything that has changed so far is safe.
-    async fn save(self: &Arc<Self>) -> Result<(), Lost> {
-        let encode = |shared: &Self, core: &mut Core, _| {
-            let changes = shared.is_here().then(|| shared.changes(&mut core.state)).ok_or(Lost)?;
+    async fn save(self: &Arc<Self>) -> Result<(), LeaseLost> {
+        let encode = |shared: &Self, core: &mut DispatcherCore, _| {
+            let changes = shared.is_here().then(|| shared.changes(&mut core.state)).ok_or(LeaseLost)?;
             let mut changes = BTreeMap::from_iter(changes);
             shared.encoded.lock().append(&mut changes);
             Ok(())
@@ -169,11 +169,13 @@ impl Shared {
         self.unsaved.write(&*self.courier.memory, || std::mem::take(&mut *self.encoded.lock())).await
     }
 
-    /// As [`Shared::save`], for somebody who waits for an answer.
+    /// As [`DispatcherShared::save`], for somebody who waits for an answer.
     pub(crate) async fn saved(self: &Arc<Self>) -> Result<(), Failure> {
         match tokio::time::timeout(PATIENCE, self.save()).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(Lost)) => Err(Failure::unavailable("another node now holds the alerting lease", RETRY)),
+            Ok(Err(LeaseLost)) => {
+                Err(Failure::unavailable("another node now holds the alerting lease", RETRY))
+            }
             Err(_) => Err(Failure::unavailable("alerting state cannot be persisted at the moment", RETRY)),
         }
     }
@@ -196,7 +198,7 @@ impl Shared {
 }
 
 /// Does the alerting whenever this node has the right to.
-async fn run(shared: Arc<Shared>) {
+async fn run(shared: Arc<DispatcherShared>) {
     let (stop, memory) = (&shared.courier.stop, &shared.courier.memory);
     loop {
         let records = tokio::select! {
@@ -208,13 +210,13 @@ async fn run(shared: Arc<Shared>) {
         shared.with_core(|shared, core, now| begin(shared, core, records, now)).await;
         let over = CancellationToken::new();
         tokio::select! {
-            Lost = work(&shared, &over) => {}
+            LeaseLost = work(&shared, &over) => {}
             () = memory.ended() => {}
             // What is under way may end, and is written down.
             () = stop.cancelled() => return,
         }
         over.cancel();
-        let end = |shared: &Shared, core: &mut Core, _| {
+        let end = |shared: &DispatcherShared, core: &mut DispatcherCore, _| {
             shared.here.send_replace(false);
             core.state = State::default();
         };
@@ -224,7 +226,7 @@ async fn run(shared: Arc<Shared>) {
     }
 }
 
-impl Core {
+impl DispatcherCore {
     /// Makes the state that of `records`.
     pub(crate) fn restore(&mut self, records: Vec<(Vec<u8>, Vec<u8>)>, now: i64) {
         let errors;
@@ -237,7 +239,7 @@ impl Core {
 }
 
 /// Goes on from what is remembered.
-fn begin(shared: &Shared, core: &mut Core, records: Vec<(Vec<u8>, Vec<u8>)>, now: i64) {
+fn begin(shared: &DispatcherShared, core: &mut DispatcherCore, records: Vec<(Vec<u8>, Vec<u8>)>, now: i64) {
     core.restore(records, now);
     // Resends before now went to another node.
     *shared.quorum.lock() = QuorumSpan::default();
@@ -251,7 +253,7 @@ fn begin(shared: &Shared, core: &mut Core, records: Vec<(Vec<u8>, Vec<u8>)>, now
 }
 
 /// Wakes when a group is due, and now and then to clean up.
-async fn work(shared: &Arc<Shared>, over: &CancellationToken) -> Lost {
+async fn work(shared: &Arc<DispatcherShared>, over: &CancellationToken) -> LeaseLost {
     let mut cleaned = Instant::now();
     let mut before = i64::MIN;
     loop {
@@ -259,7 +261,9 @@ async fn work(shared: &Arc<Shared>, over: &CancellationToken) -> Lost {
         if cleans {
             cleaned = Instant::now();
         }
-        let step = move |shared: &Shared, Core { state, loaded }: &mut Core, now: i64| {
+        let step = move |shared: &DispatcherShared,
+                         DispatcherCore { state, loaded }: &mut DispatcherCore,
+                         now: i64| {
             let began = Instant::now();
             if before > now {
                 state.turn_back(&loaded.config, now);
@@ -281,7 +285,7 @@ async fn work(shared: &Arc<Shared>, over: &CancellationToken) -> Lost {
         before = now;
         let written = match tokio::time::timeout(PATIENCE, shared.save()).await {
             Ok(Ok(())) => true,
-            Ok(Err(Lost)) => return Lost,
+            Ok(Err(LeaseLost)) => return LeaseLost,
             Err(_) => false,
         };
         for notification in notifications {

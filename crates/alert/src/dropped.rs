@@ -24,9 +24,9 @@ pub enum DropReason {
 const REASONS: [&str; 4] = ["invalid", "table_full", "evicted", "queue_full"];
 
 #[derive(Debug)]
-pub(crate) struct Dropped([(Counter, LogLimit); 4]);
+pub(crate) struct DropCounters([(Counter, LogLimit); 4]);
 
-impl Dropped {
+impl DropCounters {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let family = Family::<[(&'static str, &'static str); 1], Counter>::default();
         registry.register(

@@ -26,9 +26,9 @@ impl Reader {
     }
 
     /// A mapping.
-    pub(crate) fn fields<'n>(&'n self, node: &'n Node, kind: &'static str) -> Fields<'n> {
+    pub(crate) fn fields<'n>(&'n self, node: &'n Node, kind: &'static str) -> MappingReader<'n> {
         let pairs = self.decoder.borrow_mut().pairs(node, kind);
-        Fields {
+        MappingReader {
             reader: self,
             node,
             kind,
@@ -52,14 +52,14 @@ impl Reader {
 }
 
 /// One mapping that is being read.
-pub(crate) struct Fields<'n> {
+pub(crate) struct MappingReader<'n> {
     pub(crate) reader: &'n Reader,
     pub(crate) node: &'n Node,
     kind: &'static str,
     pairs: Vec<(&'n Node, &'n Node, bool)>,
 }
 
-impl<'n> Fields<'n> {
+impl<'n> MappingReader<'n> {
     /// The value of `key`, unless it is absent or nothing.
     pub(crate) fn get(&mut self, key: &str) -> Option<&'n Node> {
         let pair = self.pairs.iter_mut().find(|(name, ..)| name.text() == Some(key))?;
@@ -96,12 +96,12 @@ impl<'n> Fields<'n> {
     }
 
     /// A mapping inside a node.
-    pub(crate) fn inner(&self, node: &'n Node, kind: &'static str) -> Fields<'n> {
+    pub(crate) fn inner(&self, node: &'n Node, kind: &'static str) -> MappingReader<'n> {
         self.reader.fields(node, kind)
     }
 
     /// A mapping as value of `key`.
-    pub(crate) fn section(&mut self, key: &str, kind: &'static str) -> Option<Fields<'n>> {
+    pub(crate) fn section(&mut self, key: &str, kind: &'static str) -> Option<MappingReader<'n>> {
         self.get(key).map(|node| self.reader.fields(node, kind))
     }
 
@@ -187,7 +187,7 @@ impl<'n> Fields<'n> {
             .or(file.map(|file| Source::File(self.reader.dir.join(file))))
     }
 
-    /// As [`Fields::source`], for a URL, which is checked when it stands in place and is no template.
+    /// As [`MappingReader::source`], for a URL, which is checked when it stands in place and is no template.
     pub(crate) fn secret_url(&mut self, key: &str, file_key: &str) -> Option<Source> {
         let source = self.source(key, file_key);
         if let Some(Source::Inline(url)) = &source

@@ -3,7 +3,7 @@
 use golang::Time;
 use golang::yaml::{Kind, Node};
 
-use crate::fields::Fields;
+use crate::fields::MappingReader;
 
 /// Both ends included.
 type Range = (i64, i64);
@@ -64,7 +64,7 @@ impl Interval {
     }
 
     /// Reads one.
-    pub(crate) fn read(mut fields: Fields<'_>) -> Self {
+    pub(crate) fn read(mut fields: MappingReader<'_>) -> Self {
         let items = fields.list("times");
         let times = items.map(|items| items.iter().filter_map(|item| times(&fields, item)).collect());
         let mut interval = Self { times, ..Self::default() };
@@ -147,7 +147,7 @@ fn check_days((from, to): Range) -> Result<(), String> {
     Ok(())
 }
 
-fn times(fields: &Fields<'_>, item: &Node) -> Option<Range> {
+fn times(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
     let mut inner = fields.inner(item, "timeinterval.yamlTimeRange");
     let (start, end) =
         (inner.text("start_time").unwrap_or_default(), inner.text("end_time").unwrap_or_default());

@@ -11,9 +11,9 @@ use lettre::transport::smtp::client::{
 };
 use lettre::transport::smtp::extension::ClientId;
 
-use crate::config::{Email, Http};
+use crate::config::{Email, HttpConfigYaml};
 use crate::cram_md5::hmac_md5;
-use crate::notify::{Mail, Verdict};
+use crate::notify::{Mail, RetryDecision};
 
 /// The time to connect to one of the server's addresses before the next is tried.
 const CONNECT: Duration = Duration::from_secs(30);
@@ -36,32 +36,38 @@ impl From<smtp::Error> for Fault {
 }
 
 /// Sends a mail; tries once. When it fails, also says whether the mail may have arrived all the same.
-pub(crate) async fn send(email: &Email, tls: &Http, mail: &Mail, timeout: Duration) -> (Verdict, bool) {
+pub(crate) async fn send(
+    email: &Email,
+    tls: &HttpConfigYaml,
+    mail: &Mail,
+    timeout: Duration,
+) -> (RetryDecision, bool) {
     let (host, port) = &email.smarthost;
     let said = |error: &dyn std::fmt::Display| format!("{host}:{port}: {error}");
     match tokio::time::timeout(timeout, talk(email, tls, mail)).await {
         Ok(Ok(mut server)) => {
             // It has the mail, whatever becomes of the farewell.
             let _ = tokio::time::timeout(QUIT, server.quit()).await;
-            (Verdict::Done, false)
+            (RetryDecision::Done, false)
         }
-        Ok(Err(Fault::Setting(error))) => (Verdict::Failed(error), false),
+        Ok(Err(Fault::Setting(error))) => (RetryDecision::Failed(error), false),
         Ok(Err(Fault::Smtp(error, _))) if error.is_permanent() => {
-            (Verdict::Failed(said(&chain(&error))), false)
+            (RetryDecision::Failed(said(&chain(&error))), false)
         }
         Ok(Err(Fault::Smtp(error, sent))) => {
             // An answer that refuses it is clear.
             let unclear = sent && !error.is_transient() && !error.is_client();
-            (Verdict::Again(None, said(&chain(&error))), unclear)
+            (RetryDecision::Again(None, said(&chain(&error))), unclear)
         }
-        Err(_) => {
-            (Verdict::Again(None, said(&format!("no response within {} s", timeout.as_secs_f64()))), true)
-        }
+        Err(_) => (
+            RetryDecision::Again(None, said(&format!("no response within {} s", timeout.as_secs_f64()))),
+            true,
+        ),
     }
 }
 
 /// Returns the connection once the server has accepted the mail.
-async fn talk(email: &Email, tls: &Http, mail: &Mail) -> Result<AsyncSmtpConnection, Fault> {
+async fn talk(email: &Email, tls: &HttpConfigYaml, mail: &Mail) -> Result<AsyncSmtpConnection, Fault> {
     let (host, port) = (email.smarthost.0.clone(), email.smarthost.1);
     let hello = ClientId::Domain(email.hello.clone());
     let implicit = email.implicit_tls.unwrap_or(port == 465);
@@ -141,7 +147,7 @@ async fn log_in(email: &Email, server: &mut AsyncSmtpConnection, hello: &ClientI
 }
 
 /// TLS by the keys of `tls_config`.
-fn parameters(host: &str, tls: &Http) -> Result<TlsParameters, String> {
+fn parameters(host: &str, tls: &HttpConfigYaml) -> Result<TlsParameters, String> {
     let node = yaml::parse(tls.yaml()).map_err(|error| error.to_string())?;
     let yaml::Kind::Map(pairs) = &node.kind else { return Err("tls_config must be a mapping".into()) };
     let get = |key: &str| node.get(key).and_then(yaml::Node::text);

@@ -10,7 +10,7 @@ use crate::config::{Config, Service};
 use crate::notify::tests::{alert, built};
 
 /// Sends a mail to a server that offers `ways` to log in; what it was told, and what came of it.
-async fn sent(settings: &str, ways: &str, verdict: &'static str) -> (Vec<String>, (Verdict, bool)) {
+async fn sent(settings: &str, ways: &str, verdict: &'static str) -> (Vec<String>, (RetryDecision, bool)) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let offers = format!("250-mock\r\n250-AUTH {ways}\r\n250 8BITMIME\r\n");
@@ -69,12 +69,12 @@ async fn the_first_way_to_log_in_for_which_there_is_a_secret_is_taken() {
         (plain, "CRAM-MD5 PLAIN", "AUTH PLAIN aWQAdGltAHB3"),
     ] {
         let (told, outcome) = sent(settings, ways, "250 ok\r\n").await;
-        assert_eq!(outcome, (Verdict::Done, false));
+        assert_eq!(outcome, (RetryDecision::Done, false));
         assert!(told.iter().any(|line| line == wanted), "{told:?}");
         assert_eq!(told.last().unwrap(), "QUIT");
     }
     let (told, (verdict, _)) = sent("auth_username: tim, auth_password: pw", "CRAM-MD5", "").await;
-    assert!(matches!(&verdict, Verdict::Failed(error) if error.contains("CRAM-MD5")), "{verdict:?}");
+    assert!(matches!(&verdict, RetryDecision::Failed(error) if error.contains("CRAM-MD5")), "{verdict:?}");
     assert!(told.iter().all(|line| !line.starts_with("MAIL")), "{told:?}");
 }
 
@@ -82,11 +82,14 @@ async fn the_first_way_to_log_in_for_which_there_is_a_secret_is_taken() {
 async fn what_a_server_says_of_a_mail_decides_what_comes_next() {
     let (_, outcome) = sent("", "PLAIN", "451 later\r\n").await;
     assert!(
-        matches!(&outcome, (Verdict::Again(None, error), false) if error.contains("later")),
+        matches!(&outcome, (RetryDecision::Again(None, error), false) if error.contains("later")),
         "{outcome:?}"
     );
     let (_, outcome) = sent("", "PLAIN", "550 never\r\n").await;
-    assert!(matches!(&outcome, (Verdict::Failed(error), false) if error.contains("never")), "{outcome:?}");
+    assert!(
+        matches!(&outcome, (RetryDecision::Failed(error), false) if error.contains("never")),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test]
@@ -97,12 +100,12 @@ async fn headers_do_not_change_the_envelope() {
         let (told, outcome) = sent(&format!("headers: {{{headers}}}"), "PLAIN", "250 ok\r\n").await;
         let envelope: Vec<_> = told.iter().filter(|line| line.contains(":<")).collect();
         assert_eq!(envelope, ["MAIL FROM:<b@x.org>", "RCPT TO:<a@x.org>"], "{headers}");
-        assert_eq!(outcome, (Verdict::Done, false));
+        assert_eq!(outcome, (RetryDecision::Done, false));
     }
 }
 
 #[tokio::test]
 async fn an_accepted_mail_is_delivered_though_quit_gets_no_response() {
     let (told, outcome) = sent("", "PLAIN", "250 hangs next\r\n").await;
-    assert_eq!((told.last().unwrap().as_str(), outcome), ("QUIT", (Verdict::Done, false)));
+    assert_eq!((told.last().unwrap().as_str(), outcome), ("QUIT", (RetryDecision::Done, false)));
 }

@@ -1,6 +1,6 @@
 //! A node's alerting: accepts alerts and silences, and serves API requests.
 //!
-//! The cluster's alerts are dispatched on the node that holds the lease from [`Memory`]; on the other nodes that dispatcher
+//! The cluster's alerts are dispatched on the node that holds the lease from [`AlertStateStore`]; on the other nodes that dispatcher
 //! is on standby. Built-in alerts have their own dispatcher on every node, with the same configuration and no storage.
 
 use std::collections::BTreeMap;
@@ -14,25 +14,25 @@ use prometheus_client::registry::Registry;
 use crate::alert::{Alert, Expiry};
 use crate::config::Config;
 use crate::deliver::Transport;
-use crate::dispatch::{Core, Loaded, RETRY, Shared};
+use crate::dispatch::{ActiveConfig, DispatcherCore, DispatcherShared, RETRY};
 use crate::dropped::DropReason;
 use crate::metrics::{Metrics, StatusLabel};
 use crate::silence::Silence;
-use crate::snapshot::{Snapshot, Table};
+use crate::snapshot::{FiringAlerts, Snapshot};
 use crate::state::{Delivery, State};
-use crate::state_store::{Memory, Right, Volatile};
-use crate::templates::Texts;
+use crate::state_store::{AlertStateStore, LeaseState, VolatileStateStore};
+use crate::templates::NotificationTemplates;
 
 /// The alerting of a node. Must be used inside a tokio runtime.
 #[derive(Clone)]
 pub struct Alerting {
-    shared: Arc<Shared>,
-    built_in: Arc<Shared>,
+    shared: Arc<DispatcherShared>,
+    built_in: Arc<DispatcherShared>,
 }
 
 /// Which alerts of a batch were not taken; they are counted and logged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Taken {
+pub struct IntakeReport {
     /// What is wrong with each invalid alert.
     pub invalid: Vec<String>,
     /// How many new alerts found the table full.
@@ -40,11 +40,11 @@ pub struct Taken {
 }
 
 /// What alerting needs from around it.
-pub struct Around {
+pub struct AlertingDependencies {
     /// Sends requests.
     pub transport: Arc<dyn Transport>,
     /// Remembers.
-    pub memory: Arc<dyn Memory>,
+    pub memory: Arc<dyn AlertStateStore>,
     /// The time.
     pub clock: Arc<dyn Clock>,
     /// How people reach this server.
@@ -56,22 +56,22 @@ pub struct Around {
 
 impl Alerting {
     /// Does nothing before the first configuration comes.
-    pub fn new(around: &Around, registry: &mut Registry) -> Self {
+    pub fn new(around: &AlertingDependencies, registry: &mut Registry) -> Self {
         let metrics = Metrics::new(registry);
-        let built_in = Shared::new(around, Arc::new(Volatile), metrics.clone(), false);
-        Self { shared: Shared::new(around, Arc::clone(&around.memory), metrics, true), built_in }
+        let built_in = DispatcherShared::new(around, Arc::new(VolatileStateStore), metrics.clone(), false);
+        Self { shared: DispatcherShared::new(around, Arc::clone(&around.memory), metrics, true), built_in }
     }
 
     /// Makes a configuration with its templates the one in force. Alerts, silences and the log of notifications stay. Must be
     /// called inside a runtime.
-    pub fn apply(&self, config: Config, texts: Texts) {
+    pub fn apply(&self, config: Config, texts: NotificationTemplates) {
         self.apply_to_built_in(config, texts);
         self.shared.start();
     }
 
     /// As [`Alerting::apply`], for a node that is not ready to do the alerting of the cluster.
-    pub fn apply_to_built_in(&self, config: Config, texts: Texts) {
-        let loaded = Arc::new(Loaded { config, texts: Arc::new(texts) });
+    pub fn apply_to_built_in(&self, config: Config, texts: NotificationTemplates) {
+        let loaded = Arc::new(ActiveConfig { config, texts: Arc::new(texts) });
         for shared in [&self.shared, &self.built_in] {
             *shared.loaded.lock() = Arc::clone(&loaded);
             shared.changed.notify_one();
@@ -92,11 +92,11 @@ impl Alerting {
 
     /// Takes alerts; an end that is not stated (0) follows from the configuration, and where it is not said since when they are so
     /// (`updated_at` is 0) that is now. When it returns, those that were taken are safe.
-    pub async fn take(&self, alerts: Vec<Alert>) -> Result<Taken, Failure> {
+    pub async fn take(&self, alerts: Vec<Alert>) -> Result<IntakeReport, Failure> {
         let taken = self.change(|shared, core, now| take_in(shared, core, alerts, now)).await?;
         // A resend writes nothing, so it would not reveal that another node has the lease by now.
         let has_quorum = self.shared.quorum.lock().is_current(self.shared.clock.now_ms());
-        if !has_quorum && self.shared.courier.memory.right().await != Right::Held {
+        if !has_quorum && self.shared.courier.memory.right().await != LeaseState::Held {
             return Err(Failure::unavailable("this node cannot confirm its lease for alerting", RETRY));
         }
         Ok(taken)
@@ -105,7 +105,7 @@ impl Alerting {
     /// Changes the state, and returns when that is safe.
     async fn change<T: Send + 'static>(
         &self,
-        change: impl FnOnce(&Shared, &mut Core, i64) -> T + Send + 'static,
+        change: impl FnOnce(&DispatcherShared, &mut DispatcherCore, i64) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let changed =
             self.shared.with_core(|shared, core, now| shared.is_here().then(|| change(shared, core, now)));
@@ -137,7 +137,7 @@ impl Alerting {
         let silences = silences.await;
         // Until it has begun, its state may still be replaced. The sender lives as long as `self`.
         let _ = self.built_in.here.subscribe().wait_for(|here| *here).await;
-        let take = move |shared: &Shared, core: &mut Core, now| {
+        let take = move |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             silences.into_iter().for_each(|silences| core.state.replace_silences(silences));
             take_in(shared, core, vec![alert], now);
         };
@@ -147,7 +147,7 @@ impl Alerting {
 
     /// Unless this node does the alerting, it shows what `records` hold; with `None`, nothing any more.
     pub async fn show_replica(&self, records: Option<Vec<(Vec<u8>, Vec<u8>)>>) {
-        let show = |shared: &Shared, core: &mut Core, now| {
+        let show = |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             if !shared.is_here() {
                 shared.shows_replica.store(records.is_some(), Ordering::Relaxed);
                 match records {
@@ -217,7 +217,7 @@ impl Alerting {
 
     /// The alerts that have not ended.
     pub async fn snapshot(&self) -> Snapshot {
-        let table = |_: &Shared, core: &mut Core, now| Table::of(core, now);
+        let table = |_: &DispatcherShared, core: &mut DispatcherCore, now| FiringAlerts::of(core, now);
         Snapshot([self.shared.with_core(table).await, self.built_in.with_core(table).await])
     }
 
@@ -237,7 +237,12 @@ impl Alerting {
     }
 }
 
-fn take_in(shared: &Shared, Core { state, loaded }: &mut Core, alerts: Vec<Alert>, now: i64) -> Taken {
+fn take_in(
+    shared: &DispatcherShared,
+    DispatcherCore { state, loaded }: &mut DispatcherCore,
+    alerts: Vec<Alert>,
+    now: i64,
+) -> IntakeReport {
     let metrics = &shared.metrics;
     let (mut good, mut invalid) = (Vec::with_capacity(alerts.len()), Vec::new());
     for mut alert in alerts {
@@ -269,7 +274,7 @@ fn take_in(shared: &Shared, Core { state, loaded }: &mut Core, alerts: Vec<Alert
         &overflow.evicted,
         "the alert table is full; evicting resolved alerts",
     );
-    Taken { invalid, left_out: overflow.left_out.len() }
+    IntakeReport { invalid, left_out: overflow.left_out.len() }
 }
 
 /// A random UUID (version 4).

@@ -7,22 +7,22 @@ use model::seam::BoxFuture;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::Http;
-use crate::deliver::NoReply;
-use crate::notify::{Reply, Request};
-use crate::state::Change;
-use crate::state_store::Unwritten;
+use crate::config::HttpConfigYaml;
+use crate::deliver::TransportFailure;
+use crate::notify::{Request, ServiceResponse};
+use crate::state::RecordChange;
+use crate::state_store::WriteError;
 
 /// As where no majority of the nodes answers.
 struct Stuck;
 
-impl Memory for Stuck {
+impl AlertStateStore for Stuck {
     fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn write(&self, _changes: Vec<Change>) -> BoxFuture<'_, Result<(), Unwritten>> {
-        Box::pin(std::future::ready(Err(Unwritten::Failed("nobody answers".into()))))
+    fn write(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+        Box::pin(std::future::ready(Err(WriteError::Failed("nobody answers".into()))))
     }
 
     fn ended(&self) -> BoxFuture<'_, ()> {
@@ -35,15 +35,15 @@ impl Memory for Stuck {
 }
 
 /// Gives every request the same response, and says what it got.
-struct Mock(mpsc::UnboundedSender<String>, Reply, Duration);
+struct Mock(mpsc::UnboundedSender<String>, ServiceResponse, Duration);
 
 impl Transport for Mock {
     fn send<'a>(
         &'a self,
-        _http: &'a Http,
+        _http: &'a HttpConfigYaml,
         request: &'a Request,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Reply, NoReply>> {
+    ) -> BoxFuture<'a, Result<ServiceResponse, TransportFailure>> {
         self.0.send(request.body.clone()).unwrap();
         Box::pin(async {
             tokio::time::sleep(self.2).await;
@@ -67,19 +67,24 @@ impl Clock for RuntimeClock {
 
 const WEBHOOK: &str = "webhook_configs: [{url: 'http://a/hooks/T0KEN'}]";
 
-fn reply(status: u16, body: &str) -> Reply {
-    Reply { status, content_type: "application/json".into(), body: body.into(), ..Reply::default() }
+fn reply(status: u16, body: &str) -> ServiceResponse {
+    ServiceResponse {
+        status,
+        content_type: "application/json".into(),
+        body: body.into(),
+        ..ServiceResponse::default()
+    }
 }
 
 /// Alerting with one receiver, which gives `reply` after `delay` seconds; and the bodies that it gets.
 async fn started(
-    memory: impl Memory + 'static,
+    memory: impl AlertStateStore + 'static,
     receiver: &str,
-    reply: Reply,
+    reply: ServiceResponse,
     delay: u64,
 ) -> (Alerting, mpsc::UnboundedReceiver<String>) {
     let (sender, told) = mpsc::unbounded_channel();
-    let around = Around {
+    let around = AlertingDependencies {
         transport: Arc::new(Mock(sender, reply, Duration::from_secs(delay))),
         memory: Arc::new(memory),
         clock: Arc::new(RuntimeClock(tokio::time::Instant::now())),
@@ -91,7 +96,7 @@ async fn started(
     let text = format!(
         "route: {{receiver: a, group_wait: 0s, group_interval: 1m}}\nreceivers: [{{name: a, {receiver}}}]"
     );
-    alerting.apply(Config::parse(&text, Path::new("")).unwrap(), Texts::new([]).unwrap());
+    alerting.apply(Config::parse(&text, Path::new("")).unwrap(), NotificationTemplates::new([]).unwrap());
     alerting.wait_here().await;
     (alerting, told)
 }
@@ -110,8 +115,8 @@ fn alert() -> Alert {
 }
 
 /// How many requests one alert leads to within `seconds`, and the errors in the notification log.
-async fn requests(receiver: &str, reply: Reply, delay: u64, seconds: u64) -> (usize, Vec<String>) {
-    let (alerting, told) = started(Volatile, receiver, reply, delay).await;
+async fn requests(receiver: &str, reply: ServiceResponse, delay: u64, seconds: u64) -> (usize, Vec<String>) {
+    let (alerting, told) = started(VolatileStateStore, receiver, reply, delay).await;
     alerting.take(vec![alert()]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let outcome =
@@ -152,7 +157,7 @@ async fn an_attempt_may_take_the_whole_group_interval() {
 #[tokio::test(start_paused = true)]
 async fn retry_after_only_lengthens_the_backoff() {
     for (header, count) in [("", 6), ("0", 6), ("-1", 6), ("4", 3)] {
-        let busy = Reply { retry_after: header.into(), ..reply(503, "") };
+        let busy = ServiceResponse { retry_after: header.into(), ..reply(503, "") };
         assert_eq!(requests(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
     }
 }
@@ -191,7 +196,8 @@ async fn error_pages_do_not_reveal_secrets() {
         ("telegram_configs: [{bot_token: T0KEN, chat_id: 1}]", ""),
         ("opsgenie_configs: [{api_key: T0KEN}]", ""),
     ] {
-        let reply = Reply { credentials: vec![http_client::Secret::new(credentials)], ..reply(400, page) };
+        let reply =
+            ServiceResponse { credentials: vec![http_client::Secret::new(credentials)], ..reply(400, page) };
         let errors = requests(receiver, reply, 0, 5).await.1.concat();
         assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
     }

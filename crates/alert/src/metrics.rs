@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::dropped::Dropped;
+use crate::dropped::DropCounters;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct IntegrationLabel {
@@ -41,7 +41,7 @@ pub(crate) struct Metrics {
     pub(crate) groups: Gauge,
     pub(crate) here: Gauge,
     pub(crate) stand_ins: Counter,
-    pub(crate) dropped: Arc<Dropped>,
+    pub(crate) dropped: Arc<DropCounters>,
 }
 
 impl Metrics {
@@ -59,7 +59,7 @@ impl Metrics {
             groups: Gauge::default(),
             here: Gauge::default(),
             stand_ins: Counter::default(),
-            dropped: Arc::new(Dropped::new(registry)),
+            dropped: Arc::new(DropCounters::new(registry)),
         };
         let counters = [
             (

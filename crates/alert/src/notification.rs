@@ -8,19 +8,19 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Integration, STAND_IN};
-use crate::deliver::{Errand, Outcome};
-use crate::dispatch::{Loaded, Shared};
+use crate::deliver::{DeliveryAttempt, DeliveryOutcome};
+use crate::dispatch::{ActiveConfig, DispatcherShared};
 use crate::metrics::IntegrationLabel;
 use crate::state::{Delivery, Notification};
 
 /// Whether somebody was told instead, by the flush (group, receiver, time): once for all integrations of a receiver.
 #[derive(Default)]
-pub(crate) struct Stands(Mutex<BTreeMap<(String, String, i64), Stand>>);
+pub(crate) struct Fallbacks(Mutex<BTreeMap<(String, String, i64), Stand>>);
 
 /// Until when it matters, ms, and whether it succeeded.
 type Stand = (i64, Arc<OnceCell<bool>>);
 
-impl Stands {
+impl Fallbacks {
     fn of(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
         let Notification { key, now, deadline, .. } = notification;
         let mut all = self.0.lock();
@@ -32,8 +32,8 @@ impl Stands {
 
 /// Has a notification delivered and writes down what became of it. `written` says whether it is safe that it is being sent.
 pub(crate) async fn tell(
-    shared: &Arc<Shared>,
-    loaded: &Loaded,
+    shared: &Arc<DispatcherShared>,
+    loaded: &ActiveConfig,
     notification: &Notification,
     written: bool,
     over: &CancellationToken,
@@ -50,19 +50,29 @@ pub(crate) async fn tell(
         _ => notification.deadline.min(notification.now + extras.fallback_after),
     };
     let outcome = match integration {
-        _ if once && !written => Outcome {
+        _ if once && !written => DeliveryOutcome {
             error: Some(
                 "failed to persist the notification intent, and the notification must not be sent twice"
                     .into(),
             ),
-            ..Outcome::default()
+            ..DeliveryOutcome::default()
         },
         Some(integration) => {
-            let errand =
-                Errand { notification, receiver: name, integration, texts: &loaded.texts, until, once, over };
+            let errand = DeliveryAttempt {
+                notification,
+                receiver: name,
+                integration,
+                texts: &loaded.texts,
+                until,
+                once,
+                over,
+            };
             deliver(shared, &errand).await
         }
-        None => Outcome { error: Some("the receiver no longer exists".into()), ..Outcome::default() },
+        None => DeliveryOutcome {
+            error: Some("the receiver no longer exists".into()),
+            ..DeliveryOutcome::default()
+        },
     };
     if outcome.abandoned {
         // Whoever does the alerting next finds that it may have been sent.
@@ -98,8 +108,8 @@ pub(crate) async fn tell(
 
 /// Tells the first receiver that can be reached; whether there was one.
 async fn tell_others(
-    shared: &Shared,
-    loaded: &Loaded,
+    shared: &DispatcherShared,
+    loaded: &ActiveConfig,
     notification: &Notification,
     others: &[String],
     over: &CancellationToken,
@@ -110,7 +120,7 @@ async fn tell_others(
         let tell = |integration: &Integration| {
             let integration = integration.clone();
             async move {
-                let errand = Errand {
+                let errand = DeliveryAttempt {
                     notification,
                     receiver: name,
                     integration: &integration,
@@ -134,7 +144,7 @@ async fn tell_others(
 }
 
 /// Delivers, and counts it.
-async fn deliver(shared: &Shared, errand: &Errand<'_>) -> Outcome {
+async fn deliver(shared: &DispatcherShared, errand: &DeliveryAttempt<'_>) -> DeliveryOutcome {
     let started = shared.clock.monotonic();
     let outcome = shared.courier.deliver(errand).await;
     let kind = errand.integration.name.split('[').next().unwrap_or_default().to_owned();
@@ -150,11 +160,11 @@ async fn deliver(shared: &Shared, errand: &Errand<'_>) -> Outcome {
 
 /// Says in the log and the journal what became of it. `stand_in` is the integration of a receiver that was told instead.
 async fn note(
-    shared: &Shared,
+    shared: &DispatcherShared,
     notification: &Notification,
     receiver: &str,
     stand_in: &str,
-    outcome: &Outcome,
+    outcome: &DeliveryOutcome,
     over: &CancellationToken,
 ) {
     let mut key = notification.key.clone();

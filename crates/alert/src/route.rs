@@ -8,7 +8,7 @@ use crate::matcher::{matchers_text, matches};
 
 /// When a group is told of, ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timers {
+pub struct GroupTimers {
     /// How long a new group waits for more alerts.
     pub wait: i64,
     /// How long it waits before it tells of changes; positive.
@@ -17,7 +17,7 @@ pub struct Timers {
     pub repeat: i64,
 }
 
-impl Default for Timers {
+impl Default for GroupTimers {
     fn default() -> Self {
         Self { wait: 30_000, interval: 300_000, repeat: 4 * 3_600_000 }
     }
@@ -33,7 +33,7 @@ pub struct Route {
     /// Alerts equal in these labels are one group; `None` = equal in all.
     pub group_by: Option<Vec<String>>,
     /// When groups are told of.
-    pub timers: Timers,
+    pub timers: GroupTimers,
     /// Time intervals in which nobody is told. Not taken from above.
     pub muted: Vec<String>,
     /// Time intervals outside of which nobody is told. Not taken from above.
@@ -65,7 +65,7 @@ impl Route {
             receiver: parent.map_or(String::new(), |parent| parent.receiver.clone()),
             matchers,
             group_by: parent.map_or(Some(Vec::new()), |parent| parent.group_by.clone()),
-            timers: parent.map_or_else(Timers::default, |parent| parent.timers),
+            timers: parent.map_or_else(GroupTimers::default, |parent| parent.timers),
             muted: Vec::new(),
             active: Vec::new(),
             goes_on: false,

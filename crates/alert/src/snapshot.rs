@@ -6,8 +6,8 @@ use std::sync::Arc;
 use model::Labels;
 
 use crate::alert::Alert;
-use crate::dispatch::{Core, Loaded};
-use crate::state::{GroupId, SilenceIndex, Sources, Suppressed};
+use crate::dispatch::{ActiveConfig, DispatcherCore};
+use crate::state::{GroupId, InhibitSources, SilenceIndex, Suppression};
 
 /// An alert that is held beyond its end is shown as valid for so long, ms: clients hide alerts whose end has passed.
 const HELD_FOR: i64 = 60_000;
@@ -18,7 +18,7 @@ pub struct AlertStatus {
     /// The alert.
     pub alert: Alert,
     /// What mutes it.
-    pub suppressed: Suppressed,
+    pub suppressed: Suppression,
     /// The receivers that it goes to; none when nobody is told.
     pub receivers: Vec<String>,
 }
@@ -39,20 +39,20 @@ pub struct GroupStatus {
 }
 
 /// The alerts that fire at one moment. Its methods take time in proportion to their number: not for threads of the runtime.
-pub struct Snapshot(pub(crate) [Table; 2]);
+pub struct Snapshot(pub(crate) [FiringAlerts; 2]);
 
 /// The firing alerts of one dispatcher.
-pub(crate) struct Table {
+pub(crate) struct FiringAlerts {
     alerts: BTreeMap<u64, Alert>,
     /// With the time intervals that mute them, and their alerts.
     groups: Vec<(GroupId, Vec<String>, Vec<u64>)>,
     silences: Arc<SilenceIndex>,
-    loaded: Arc<Loaded>,
+    loaded: Arc<ActiveConfig>,
     now: i64,
 }
 
-impl Table {
-    pub(crate) fn of(Core { state, loaded }: &mut Core, now: i64) -> Self {
+impl FiringAlerts {
+    pub(crate) fn of(DispatcherCore { state, loaded }: &mut DispatcherCore, now: i64) -> Self {
         let firing = state.alerts.iter().filter(|(_, alert)| !alert.is_resolved(now));
         let groups = state.groups.iter();
         Self {
@@ -68,15 +68,15 @@ impl Table {
         }
     }
 
-    fn sources(&self) -> Sources<'_> {
-        Sources::new(&self.loaded.config.inhibit_rules, &self.alerts, self.now)
+    fn sources(&self) -> InhibitSources<'_> {
+        InhibitSources::new(&self.loaded.config.inhibit_rules, &self.alerts, self.now)
     }
 
-    fn status(&self, alert: &Alert, sources: &Sources<'_>) -> AlertStatus {
+    fn status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
         let routes = self.loaded.config.route.find(&alert.labels);
         let ends_at = if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_FOR };
         AlertStatus {
-            suppressed: Suppressed::of(&alert.labels, &self.silences, sources, self.now),
+            suppressed: Suppression::of(&alert.labels, &self.silences, sources, self.now),
             receivers: routes
                 .iter()
                 .map(|route| route.receiver.clone())

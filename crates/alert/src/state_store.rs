@@ -7,7 +7,7 @@ use std::time::Duration;
 use model::seam::{BoxFuture, Clock};
 use parking_lot::Mutex;
 
-use crate::state::Change;
+use crate::state::RecordChange;
 
 /// The most bytes that are written at once, unless a single record has more.
 const MAX_WRITE: usize = 1 << 20;
@@ -19,12 +19,12 @@ const MISSED: Duration = Duration::from_secs(2);
 const PROOF: Duration = Duration::from_millis(1500);
 
 /// Where records are kept.
-pub trait Memory: Send + Sync {
+pub trait AlertStateStore: Send + Sync {
     /// Waits until this node has the right to do the alerting; gives everything that was written.
     fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>>;
 
     /// Writes all changes or none. When it returns they survive whatever a majority of the nodes survives.
-    fn write(&self, changes: Vec<Change>) -> BoxFuture<'_, Result<(), Unwritten>>;
+    fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>>;
 
     /// Waits until another node has the right, or nobody.
     fn ended(&self) -> BoxFuture<'_, ()>;
@@ -34,14 +34,14 @@ pub trait Memory: Send + Sync {
 }
 
 /// Keeps nothing and needs no lease: for the built-in alerts, which must be sent when nothing can be stored.
-pub(crate) struct Volatile;
+pub(crate) struct VolatileStateStore;
 
-impl Memory for Volatile {
+impl AlertStateStore for VolatileStateStore {
     fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn write(&self, _changes: Vec<Change>) -> BoxFuture<'_, Result<(), Unwritten>> {
+    fn write(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -56,7 +56,7 @@ impl Memory for Volatile {
 
 /// Why nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unwritten {
+pub enum WriteError {
     /// This node has no right to any more.
     Lost,
     /// Not just now, for the reason given; it may have been written all the same, and can be repeated.
@@ -65,8 +65,8 @@ pub enum Unwritten {
 
 /// A memory that knows when this node last had the right for certain: a process that was frozen does not know that others have gone
 /// on.
-pub(crate) struct Proven {
-    memory: Arc<dyn Memory>,
+pub(crate) struct LeaseCheckedStore {
+    memory: Arc<dyn AlertStateStore>,
     clock: Arc<dyn Clock>,
     /// In monotonic time.
     at: Mutex<Duration>,
@@ -74,37 +74,37 @@ pub(crate) struct Proven {
 
 /// Whether this node has the right to do the alerting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Right {
+pub(crate) enum LeaseState {
     Held,
     Lost,
     /// No majority answers.
     Unknown,
 }
 
-impl Proven {
-    pub(crate) fn new(memory: Arc<dyn Memory>, clock: Arc<dyn Clock>) -> Self {
+impl LeaseCheckedStore {
+    pub(crate) fn new(memory: Arc<dyn AlertStateStore>, clock: Arc<dyn Clock>) -> Self {
         Self { memory, clock, at: Mutex::default() }
     }
 
     /// Asks where that is not certain.
-    pub(crate) async fn right(&self) -> Right {
+    pub(crate) async fn right(&self) -> LeaseState {
         if self.clock.monotonic().saturating_sub(*self.at.lock()) < MISSED {
-            return Right::Held;
+            return LeaseState::Held;
         }
         match tokio::time::timeout(PROOF, self.write(Vec::new())).await {
-            Ok(Ok(())) => Right::Held,
-            Ok(Err(Unwritten::Lost)) => Right::Lost,
-            Ok(Err(Unwritten::Failed(_))) | Err(_) => Right::Unknown,
+            Ok(Ok(())) => LeaseState::Held,
+            Ok(Err(WriteError::Lost)) => LeaseState::Lost,
+            Ok(Err(WriteError::Failed(_))) | Err(_) => LeaseState::Unknown,
         }
     }
 }
 
-impl Memory for Proven {
+impl AlertStateStore for LeaseCheckedStore {
     fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         self.memory.begin()
     }
 
-    fn write(&self, changes: Vec<Change>) -> BoxFuture<'_, Result<(), Unwritten>> {
+    fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
             let began = self.clock.monotonic();
             self.memory.write(changes).await?;
@@ -125,20 +125,20 @@ impl Memory for Proven {
 
 /// The changes that are not written yet; later ones of a record take the place of earlier ones.
 #[derive(Default)]
-pub(crate) struct Unsaved(tokio::sync::Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>);
+pub(crate) struct PendingChanges(tokio::sync::Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>);
 
 /// This node does the alerting no longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Lost;
+pub(crate) struct LeaseLost;
 
-impl Unsaved {
+impl PendingChanges {
     /// Writes what `changes` gives, with what others are waiting for: returns when all of it is safe. Tries until it is; can be
     /// given up at any time.
     pub(crate) async fn write(
         &self,
-        memory: &dyn Memory,
+        memory: &dyn AlertStateStore,
         changes: impl FnOnce() -> BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    ) -> Result<(), Lost> {
+    ) -> Result<(), LeaseLost> {
         let mut unsaved = self.0.lock().await;
         unsaved.append(&mut changes());
         let mut complained = false;
@@ -149,14 +149,14 @@ impl Unsaved {
                 size += key.len() + value.as_ref().map_or(0, Vec::len);
                 fits
             });
-            let part: Vec<Change> = part.map(|(key, value)| (key.clone(), value.clone())).collect();
+            let part: Vec<RecordChange> = part.map(|(key, value)| (key.clone(), value.clone())).collect();
             let keys: Vec<Vec<u8>> = part.iter().map(|(key, _)| key.clone()).collect();
             match memory.write(part).await {
                 Ok(()) => keys.iter().for_each(|key| {
                     unsaved.remove(key);
                 }),
-                Err(Unwritten::Lost) => return Err(Lost),
-                Err(Unwritten::Failed(error)) => {
+                Err(WriteError::Lost) => return Err(LeaseLost),
+                Err(WriteError::Failed(error)) => {
                     if !complained {
                         tracing::warn!(%error, "failed to persist alerting state; will retry");
                         complained = true;

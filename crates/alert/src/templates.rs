@@ -25,9 +25,9 @@ pub(crate) fn check(text: &str) -> Result<(), TemplateError> {
 
 /// All templates that notifications may use.
 #[derive(Clone, Debug, Default)]
-pub struct Texts(Templates);
+pub struct NotificationTemplates(Templates);
 
-impl Texts {
+impl NotificationTemplates {
     /// Our own texts, then those of files (name, text) in order: later ones replace earlier ones of the same name.
     pub fn new<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, TemplateError> {
         let (mut templates, tools) = (Templates::default(), Tools::default());
@@ -77,7 +77,7 @@ impl Texts {
 
 /// Renders texts for one notification; they share a budget.
 pub(crate) struct Renderer<'a> {
-    texts: &'a Texts,
+    texts: &'a NotificationTemplates,
     /// What `.` is.
     pub(crate) data: Value,
     now_ms: i64,
@@ -279,7 +279,9 @@ mod tests {
             since: 1_766_080_600_000,
             message: "",
         };
-        let texts = Texts::new([("own.tmpl", r#"{{ define "own" }}own {{ .Status }}{{ end }}"#)]).unwrap();
+        let texts =
+            NotificationTemplates::new([("own.tmpl", r#"{{ define "own" }}own {{ .Status }}{{ end }}"#)])
+                .unwrap();
         let renderer = texts.renderer(told.value(vec![]), 1_766_080_600_000);
         if html { renderer.html(text) } else { renderer.text(text) }
     }
@@ -323,7 +325,7 @@ mod tests {
 
     #[test]
     fn every_default_text_renders() {
-        let texts = Texts::new([]).unwrap();
+        let texts = NotificationTemplates::new([]).unwrap();
         let names: Vec<String> =
             texts.0.names().filter(|name| name.contains(".default.")).map(str::to_owned).collect();
         assert!(names.len() > 50, "{names:?}");
@@ -349,7 +351,7 @@ mod tests {
 
     #[test]
     fn texts_of_a_payload_are_read_again() {
-        let texts = Texts::new([]).unwrap();
+        let texts = NotificationTemplates::new([]).unwrap();
         let renderer = texts.renderer(Value::Nil, 0);
         let payload =
             golang::yaml::parse(r#"{a: '{{ printf "1.50" }}', '{{ print "k" }}': ['x: z', plain], n: 3}"#)

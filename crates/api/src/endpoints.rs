@@ -9,12 +9,12 @@ use axum::{Router, middleware};
 use http::{HeaderValue, header};
 
 use crate::error::{ApiError, ErrorKind};
-use crate::http::access::{self, Reach};
+use crate::http::access::{self, AccessScope};
 use crate::state::ApiState;
 
 /// Where a parameter stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ParameterLocation {
     /// In the query string, or in the form of a POST.
     Query,
     /// A part of the path.
@@ -27,7 +27,7 @@ pub struct Parameter {
     /// Its name; a name that ends with `[]` may be repeated.
     pub name: &'static str,
     /// Where it stands.
-    pub place: Place,
+    pub place: ParameterLocation,
     /// Whether a request without it is refused.
     pub required: bool,
     /// A value that the path accepts, for examples and tests.
@@ -36,22 +36,22 @@ pub struct Parameter {
 
 /// A parameter that may be left out.
 pub(crate) const fn optional(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, place: Place::Query, required: false, example }
+    Parameter { name, place: ParameterLocation::Query, required: false, example }
 }
 
 /// A parameter that must be there.
 pub(crate) const fn required(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, place: Place::Query, required: true, example }
+    Parameter { name, place: ParameterLocation::Query, required: true, example }
 }
 
 /// A part of the path.
 pub(crate) const fn in_path(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, place: Place::Path, required: true, example }
+    Parameter { name, place: ParameterLocation::Path, required: true, example }
 }
 
 /// What a path answers with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Media {
+pub enum ResponseMedia {
     /// JSON in the envelope of the API.
     Json,
     /// Plain text.
@@ -72,7 +72,7 @@ pub enum Media {
     Nothing,
 }
 
-impl Media {
+impl ResponseMedia {
     /// The media type, if there is one.
     pub fn as_str(self) -> Option<&'static str> {
         Some(match self {
@@ -99,7 +99,7 @@ pub struct Endpoint {
     /// Its parameters.
     pub parameters: &'static [Parameter],
     /// What it answers with.
-    pub media: Media,
+    pub media: ResponseMedia,
     /// The code of a good answer without any data behind it; 501 for what does not work yet.
     pub code: u16,
     /// What it is for, one sentence without a full stop.
@@ -116,21 +116,21 @@ pub(crate) const POST: &[&str] = &["POST"];
 pub(crate) const CHANGE: &[&str] = &["POST", "PUT"];
 
 /// Paths under one prefix, and the router over them.
-pub(crate) struct Table {
+pub(crate) struct RouteTable {
     prefix: &'static str,
-    reach: Reach,
+    reach: AccessScope,
     endpoints: Vec<Endpoint>,
     router: Router<Arc<ApiState>>,
 }
 
-impl Table {
+impl RouteTable {
     /// An empty table of paths under `prefix`.
     pub(crate) fn under(prefix: &'static str) -> Self {
-        Self { prefix, reach: Reach::Node, endpoints: Vec::new(), router: Router::new() }
+        Self { prefix, reach: AccessScope::Node, endpoints: Vec::new(), router: Router::new() }
     }
 
     /// What the paths added from here on are about. What is not said is about the whole node.
-    pub(crate) fn about(self, reach: Reach) -> Self {
+    pub(crate) fn about(self, reach: AccessScope) -> Self {
         Self { reach, ..self }
     }
 
@@ -140,7 +140,7 @@ impl Table {
         path: &str,
         methods: &'static [&'static str],
         parameters: &'static [Parameter],
-        media: Media,
+        media: ResponseMedia,
         summary: &'static str,
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
@@ -155,7 +155,7 @@ impl Table {
         path: &str,
         methods: &'static [&'static str],
         parameters: &'static [Parameter],
-        media: Media,
+        media: ResponseMedia,
         summary: &'static str,
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
@@ -219,7 +219,7 @@ pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
                 out.push_str("      parameters:\n");
             }
             for parameter in endpoint.parameters {
-                let place = if parameter.place == Place::Path { "path" } else { "query" };
+                let place = if parameter.place == ParameterLocation::Path { "path" } else { "query" };
                 let schema = if parameter.name.ends_with("[]") {
                     "type: array\n            items:\n              type: string"
                 } else {
@@ -251,7 +251,7 @@ pub fn markdown(endpoints: &[Endpoint]) -> String {
         let parameters: Vec<String> = endpoint
             .parameters
             .iter()
-            .filter(|parameter| parameter.place == Place::Query)
+            .filter(|parameter| parameter.place == ParameterLocation::Query)
             .map(|parameter| format!("`{}`{}", parameter.name, if parameter.required { "" } else { "?" }))
             .collect();
         let code = if endpoint.code == 200 { String::new() } else { format!(" ({})", endpoint.code) };

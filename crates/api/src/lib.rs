@@ -28,16 +28,16 @@ mod state;
 pub use self::http::listen::{ClientAddress, ListenLimits, serve};
 pub use self::http::{listen, web};
 pub use banner::{Notification, Notifications};
-pub use endpoints::{Endpoint, Media, Parameter, Place, markdown};
+pub use endpoints::{Endpoint, Parameter, ParameterLocation, ResponseMedia, markdown};
 pub use formats::otlp::{Promote as OtlpPromote, Settings as OtlpSettings, Strategy as OtlpStrategy};
 pub use handlers::alertmanager::forward::{answer_of, question};
-pub use handlers::alertmanager::forwarded::Desk;
+pub use handlers::alertmanager::forwarded::ForwardedRequestHandler;
 pub use handlers::management::own_metrics;
 pub use handlers::rejections::Rejections;
 pub use handlers::rejections::list::{NodeRejections, RejectionPeers};
 pub use metrics::ApiMetrics;
 pub use router::{endpoints, router};
 pub use state::{
-    ApiState, BuildInfo, Holder, Namespaces, PoolConfigFn, Readiness, ReadyState, ReloadFn, RuleStore, Rules,
-    RuntimeInfo, Settings, TenancyConflict, UnreadyFn, WritePlaces,
+    AlertingLeaseHolder, ApiState, BuildInfo, Namespaces, PoolConfigFn, Readiness, ReadyState, ReloadFn,
+    RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, UnreadyFn, WritePermits,
 };

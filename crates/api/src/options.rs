@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use model::seam::ReadLevel;
-use query::{Lacks, Options, QueryError};
+use query::{MissingRegions, Options, QueryError};
 
 use crate::error::ApiError;
 use crate::params::Params;
@@ -33,13 +33,13 @@ pub(crate) fn options(params: &Params) -> Result<Options, ApiError> {
         use_start_timestamps,
         origin,
         per_step,
-        lacks: Some(Lacks::new(params.flag("partial_response")?)),
+        lacks: Some(MissingRegions::new(params.flag("partial_response")?)),
         for_frontend: false,
     })
 }
 
 /// What the answer to a question with these options lacks.
-pub(crate) fn lacks(options: &Options) -> Lacks {
+pub(crate) fn lacks(options: &Options) -> MissingRegions {
     options.lacks.clone().unwrap_or_default()
 }
 

@@ -11,7 +11,7 @@ use model::{TenantId, TimeRange, number, time};
 use query::Origin;
 
 use crate::error::ApiError;
-use crate::http::access::{Asked, Caller, NodeWide};
+use crate::http::access::{AuditedParams, Caller, NodeWide};
 use crate::http::body::read_limited;
 use crate::http::form::{Form, decode_form, decode_parts};
 use crate::http::listen::ClientAddress;
@@ -185,7 +185,7 @@ impl FromRequest<Arc<ApiState>> for Params {
                 decode_parts(read().await?, boundary, &mut params.pairs).await?;
             }
         }
-        if let Some(asked) = parts.extensions.get::<Asked>() {
+        if let Some(asked) = parts.extensions.get::<AuditedParams>() {
             asked.note(&params.pairs);
         }
         Ok(params)

@@ -10,14 +10,15 @@ use axum::{Router, middleware};
 use http::{StatusCode, header};
 
 use crate::endpoints::{
-    CHANGE, Endpoint, GET, Media, POST, Parameter, READ, Table, in_path, openapi, optional, required,
+    CHANGE, Endpoint, GET, POST, Parameter, READ, ResponseMedia, RouteTable, in_path, openapi, optional,
+    required,
 };
 use crate::handlers::alertmanager::forward::at_holder;
 use crate::handlers::{
     admin, alertmanager, backfill, cluster, explain, features, federate, management, notifications, otlp,
     query, read, region, rule_files, rules, search, status, targets, ui, unimplemented, write,
 };
-use crate::http::access::{Journal, Reach};
+use crate::http::access::{AccessLog, AccessScope};
 use crate::http::{guard, layers};
 use crate::state::ApiState;
 
@@ -25,7 +26,7 @@ use crate::state::ApiState;
 pub fn router(state: ApiState) -> Router {
     let prefix = state.settings.route_prefix.clone();
     let state = Arc::new(state);
-    let guard = guard::Guard { state: Arc::clone(&state), journal: Arc::new(Journal::default()) };
+    let guard = guard::Guard { state: Arc::clone(&state), journal: Arc::new(AccessLog::default()) };
     guard.begin();
     let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::gate);
     let served = gated().parts().1.layer(gate).merge(always().parts().1).merge(ui::files());
@@ -213,23 +214,30 @@ const REBALANCE: &[Parameter] = &[optional("dry_run", "true")];
 const NONE: &[Parameter] = &[];
 
 /// Paths that answer 503 while the node starts or stops.
-fn gated() -> Table {
-    let table = queries(Table::under(""));
+fn gated() -> RouteTable {
+    let table = queries(RouteTable::under(""));
     let table = writes(table);
     let table = states(table);
     let table = rules_and_alerts(table);
     admins(table)
 }
 
-fn queries(table: Table) -> Table {
+fn queries(table: RouteTable) -> RouteTable {
     table
-        .about(Reach::Answers)
-        .add("/api/v1/query", READ, INSTANT, Media::Json, "Evaluates an instant query", both(query::query))
+        .about(AccessScope::Answers)
+        .add(
+            "/api/v1/query",
+            READ,
+            INSTANT,
+            ResponseMedia::Json,
+            "Evaluates an instant query",
+            both(query::query),
+        )
         .add(
             "/api/v1/query_range",
             READ,
             RANGE,
-            Media::Json,
+            ResponseMedia::Json,
             "Evaluates a range query",
             both(query::query_range),
         )
@@ -237,7 +245,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/query_exemplars",
             READ,
             EXEMPLARS,
-            Media::Json,
+            ResponseMedia::Json,
             "Exemplars of the series that an expression selects",
             both(query::query_exemplars),
         )
@@ -245,7 +253,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/query_explain",
             READ,
             RANGE,
-            Media::Json,
+            ResponseMedia::Json,
             "The execution plan of a range query",
             both(explain::query_explain),
         )
@@ -253,7 +261,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/region",
             READ,
             NONE,
-            Media::Bytes,
+            ResponseMedia::Bytes,
             "Internal endpoint that a multi-region frontend queries",
             post(region::region).get(region::probe),
         )
@@ -261,7 +269,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/format_query",
             READ,
             EXPRESSION,
-            Media::Json,
+            ResponseMedia::Json,
             "An expression in canonical form",
             both(query::format_query),
         )
@@ -269,17 +277,17 @@ fn queries(table: Table) -> Table {
             "/api/v1/parse_query",
             READ,
             EXPRESSION,
-            Media::Json,
+            ResponseMedia::Json,
             "The syntax tree of an expression",
             both(query::parse_query),
         )
-        .add("/api/v1/series", READ, SERIES, Media::Json, "Label sets of series", both(query::series))
-        .add("/api/v1/labels", READ, NAMES, Media::Json, "Label names", both(query::labels))
+        .add("/api/v1/series", READ, SERIES, ResponseMedia::Json, "Label sets of series", both(query::series))
+        .add("/api/v1/labels", READ, NAMES, ResponseMedia::Json, "Label names", both(query::labels))
         .add(
             "/api/v1/label/{name}/values",
             GET,
             VALUES,
-            Media::Json,
+            ResponseMedia::Json,
             "Values of a label",
             get(query::label_values),
         )
@@ -287,7 +295,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/metadata",
             GET,
             METADATA,
-            Media::Json,
+            ResponseMedia::Json,
             "Type, help and unit of metric families",
             get(query::metadata),
         )
@@ -295,7 +303,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/search/metric_names",
             READ,
             SEARCH,
-            Media::Lines,
+            ResponseMedia::Lines,
             "Metric names that match a search",
             both(search::metric_names),
         )
@@ -303,7 +311,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/search/label_names",
             READ,
             SEARCH,
-            Media::Lines,
+            ResponseMedia::Lines,
             "Label names that match a search",
             both(search::label_names),
         )
@@ -311,7 +319,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/search/label_values",
             READ,
             SEARCH_VALUES,
-            Media::Lines,
+            ResponseMedia::Lines,
             "Values of a label that match a search",
             both(search::label_values),
         )
@@ -319,7 +327,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/cardinality/label_names",
             READ,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Mimir's label name cardinality: always empty",
             both(unimplemented::cardinality_names),
         )
@@ -327,7 +335,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/cardinality/label_values",
             READ,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Mimir's label value cardinality: always empty",
             both(unimplemented::cardinality_values),
         )
@@ -335,7 +343,7 @@ fn queries(table: Table) -> Table {
             "/api/v1/read",
             POST,
             OWN,
-            Media::Protobuf,
+            ResponseMedia::Protobuf,
             "Remote read: raw samples, or a stream of chunks",
             post(read::read),
         )
@@ -343,22 +351,30 @@ fn queries(table: Table) -> Table {
             "/federate",
             GET,
             SELECT,
-            Media::Text,
+            ResponseMedia::Text,
             "The latest samples of series, for a federating Prometheus",
             get(federate::federate),
         )
 }
 
-fn writes(table: Table) -> Table {
+fn writes(table: RouteTable) -> RouteTable {
     table
-        .about(Reach::Stores)
-        .add_with(204, "/api/v1/write", POST, NONE, Media::Nothing, "Remote write", post(write::write))
+        .about(AccessScope::Stores)
+        .add_with(
+            204,
+            "/api/v1/write",
+            POST,
+            NONE,
+            ResponseMedia::Nothing,
+            "Remote write",
+            post(write::write),
+        )
         .add_with(
             204,
             "/api/v1/push",
             POST,
             NONE,
-            Media::Nothing,
+            ResponseMedia::Nothing,
             "Remote write, at Mimir's path",
             post(write::write),
         )
@@ -367,7 +383,7 @@ fn writes(table: Table) -> Table {
             "/api/v1/receive",
             POST,
             NONE,
-            Media::Nothing,
+            ResponseMedia::Nothing,
             "Remote write, at Thanos's path",
             post(write::write),
         )
@@ -375,7 +391,7 @@ fn writes(table: Table) -> Table {
             "/api/v1/otlp/v1/metrics",
             POST,
             NONE,
-            Media::Protobuf,
+            ResponseMedia::Protobuf,
             "OTLP metrics receiver",
             post(otlp::metrics),
         )
@@ -383,21 +399,28 @@ fn writes(table: Table) -> Table {
             "/otlp/v1/metrics",
             POST,
             NONE,
-            Media::Protobuf,
+            ResponseMedia::Protobuf,
             "OTLP metrics receiver, at Mimir's path",
             post(otlp::metrics),
         )
 }
 
-fn states(table: Table) -> Table {
+fn states(table: RouteTable) -> RouteTable {
     table
-        .about(Reach::Changes)
-        .add("/api/v1/targets", GET, TARGETS, Media::Json, "Scrape targets", get(region::lists::targets))
+        .about(AccessScope::Changes)
+        .add(
+            "/api/v1/targets",
+            GET,
+            TARGETS,
+            ResponseMedia::Json,
+            "Scrape targets",
+            get(region::lists::targets),
+        )
         .add(
             "/api/v1/targets/metadata",
             GET,
             TARGETS_METADATA,
-            Media::Json,
+            ResponseMedia::Json,
             "Metric metadata by target",
             get(targets::target_metadata),
         )
@@ -405,7 +428,7 @@ fn states(table: Table) -> Table {
             "/api/v1/targets/relabel_steps",
             GET,
             RELABEL,
-            Media::Json,
+            ResponseMedia::Json,
             "The labels after each relabeling rule of a scrape pool",
             get(targets::relabel_steps),
         )
@@ -413,7 +436,7 @@ fn states(table: Table) -> Table {
             "/api/v1/scrape_pools",
             GET,
             OWN,
-            Media::Json,
+            ResponseMedia::Json,
             "Names of the scrape pools",
             get(region::lists::scrape_pools),
         )
@@ -421,7 +444,7 @@ fn states(table: Table) -> Table {
             "/api/v1/scrape_pools/config",
             GET,
             POOL,
-            Media::Json,
+            ResponseMedia::Json,
             "The configuration of a scrape pool",
             get(targets::scrape_pool_config),
         )
@@ -429,7 +452,7 @@ fn states(table: Table) -> Table {
             "/api/v1/features",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Features that this server supports",
             get(features::features),
         )
@@ -437,53 +460,60 @@ fn states(table: Table) -> Table {
             "/api/v1/openapi.yaml",
             GET,
             NONE,
-            Media::Yaml,
+            ResponseMedia::Yaml,
             "This table as an OpenAPI document",
             get(openapi_yaml),
         )
-        .about(Reach::Node)
+        .about(AccessScope::Node)
         .add(
             "/api/v1/status/config",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "The active configuration, with secrets masked",
             get(status::config),
         )
-        .about(Reach::Changes)
+        .about(AccessScope::Changes)
         .add(
             "/api/v1/status/runtimeinfo",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Runtime information",
             get(status::runtime_info),
         )
-        .add("/api/v1/status/buildinfo", GET, NONE, Media::Json, "Versions", get(status::build_info))
-        .about(Reach::Node)
+        .add("/api/v1/status/buildinfo", GET, NONE, ResponseMedia::Json, "Versions", get(status::build_info))
+        .about(AccessScope::Node)
         .add(
             "/api/v1/federation/status",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Region status; probes every endpoint",
             get(region::status),
         )
-        .add("/api/v1/status/flags", GET, NONE, Media::Json, "Flags with their values", get(status::flags))
+        .add(
+            "/api/v1/status/flags",
+            GET,
+            NONE,
+            ResponseMedia::Json,
+            "Flags with their values",
+            get(status::flags),
+        )
         .add(
             "/api/v1/status/not_active",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Configured settings that have no effect in this version",
             get(status::not_active),
         )
-        .about(Reach::Changes)
+        .about(AccessScope::Changes)
         .add(
             "/api/v1/status/tsdb",
             GET,
             LIMIT,
-            Media::Json,
+            ResponseMedia::Json,
             "Cardinality of the series in memory",
             get(status::tsdb),
         )
@@ -491,7 +521,7 @@ fn states(table: Table) -> Table {
             "/api/v1/status/rejections",
             GET,
             const { &[optional("all_tenants", "true")] },
-            Media::Json,
+            ResponseMedia::Json,
             "Rejected writes and interleaved samples, of all nodes",
             get(crate::handlers::rejections::list::list),
         )
@@ -499,7 +529,7 @@ fn states(table: Table) -> Table {
             "/api/v1/status/tsdb/blocks",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "TSDB blocks: always empty",
             get(unimplemented::blocks),
         )
@@ -507,7 +537,7 @@ fn states(table: Table) -> Table {
             "/api/v1/status/self_metrics",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "The node's own metrics as JSON: always empty, see /metrics",
             get(unimplemented::empty_list),
         )
@@ -515,7 +545,7 @@ fn states(table: Table) -> Table {
             "/api/v1/status/active_queries",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Active queries",
             get(query::active_queries),
         )
@@ -524,28 +554,35 @@ fn states(table: Table) -> Table {
             "/api/v1/status/active_queries/{id}",
             &["DELETE"],
             ID,
-            Media::Nothing,
+            ResponseMedia::Nothing,
             "Cancels a query",
             delete(query::cancel_query),
         )
 }
 
-fn rules_and_alerts(table: Table) -> Table {
+fn rules_and_alerts(table: RouteTable) -> RouteTable {
     let table = alerting_rows(table)
         .add(
             "/api/v1/rules",
             GET,
             RULES,
-            Media::Json,
+            ResponseMedia::Json,
             "Rules with their health and their alerts",
             get(region::lists::rules),
         )
-        .add("/api/v1/alerts", GET, OWN, Media::Json, "Pending and firing alerts", get(region::lists::alerts))
+        .add(
+            "/api/v1/alerts",
+            GET,
+            OWN,
+            ResponseMedia::Json,
+            "Pending and firing alerts",
+            get(region::lists::alerts),
+        )
         .add(
             "/api/v1/rules_backfill",
             POST,
             BACKFILL,
-            Media::Json,
+            ResponseMedia::Json,
             "Backfills recording rules over a time range",
             post(backfill::backfill),
         )
@@ -553,48 +590,48 @@ fn rules_and_alerts(table: Table) -> Table {
             "/api/v1/alertmanagers",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "External Alertmanagers that this node sends alerts to",
             get(rules::alertmanagers),
         );
     alertmanager::paths(rule_files::paths(table))
 }
 
-fn alerting_rows(table: Table) -> Table {
-    table.about(Reach::Changes).add(
+fn alerting_rows(table: RouteTable) -> RouteTable {
+    table.about(AccessScope::Changes).add(
         "/api/v1/notification_log",
         GET,
         JOURNAL,
-        Media::Json,
+        ResponseMedia::Json,
         "The notification log, latest first",
         at_holder(MethodFilter::GET, get(rules::notification_log)),
     )
 }
 
 /// The paths that the node answers which does the alerting.
-pub(crate) fn alerting_paths() -> Table {
-    alertmanager::paths(alerting_rows(Table::under("")))
+pub(crate) fn alerting_paths() -> RouteTable {
+    alertmanager::paths(alerting_rows(RouteTable::under("")))
 }
 
-fn admins(table: Table) -> Table {
+fn admins(table: RouteTable) -> RouteTable {
     table
-        .about(Reach::Changes)
+        .about(AccessScope::Changes)
         .add_with(
             204,
             "/api/v1/admin/tsdb/delete_series",
             CHANGE,
             DELETE_SERIES,
-            Media::Nothing,
+            ResponseMedia::Nothing,
             "Deletes samples (--web.enable-admin-api)",
             change(admin::delete_series),
         )
-        .about(Reach::Node)
+        .about(AccessScope::Node)
         .add_with(
             204,
             "/api/v1/admin/tsdb/clean_tombstones",
             CHANGE,
             NONE,
-            Media::Nothing,
+            ResponseMedia::Nothing,
             "Immediately frees the disk space of deleted samples on this node (--web.enable-admin-api)",
             change(admin::clean_tombstones),
         )
@@ -602,7 +639,7 @@ fn admins(table: Table) -> Table {
             "/api/v1/admin/tsdb/snapshot",
             CHANGE,
             SNAPSHOT,
-            Media::Json,
+            ResponseMedia::Json,
             "Creates a snapshot of the whole cluster, which can start as a single node, under snapshots/ in this node's data \
              directory (--web.enable-admin-api)",
             change(admin::snapshot),
@@ -610,14 +647,14 @@ fn admins(table: Table) -> Table {
 }
 
 /// The cluster; its status also while the node looks for it. Changes need `--web.enable-admin-api`.
-fn cluster_paths(table: Table) -> Table {
+fn cluster_paths(table: RouteTable) -> RouteTable {
     table
-        .about(Reach::Node)
+        .about(AccessScope::Node)
         .add(
             "/api/v1/cluster/status",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Members, settings and shards of the cluster",
             get(cluster::status),
         )
@@ -625,7 +662,7 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/settings",
             POST,
             SETTINGS,
-            Media::Json,
+            ResponseMedia::Json,
             "Changes cluster-wide settings, one parameter per setting (--web.enable-admin-api)",
             post(cluster::settings),
         )
@@ -633,7 +670,7 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/transfer_leader",
             POST,
             TRANSFER,
-            Media::Json,
+            ResponseMedia::Json,
             "Transfers the leadership of a shard to a node (--web.enable-admin-api)",
             post(cluster::transfer_leader),
         )
@@ -641,7 +678,7 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/move",
             POST,
             MOVE,
-            Media::Json,
+            ResponseMedia::Json,
             "Moves a shard replica from one node to another (--web.enable-admin-api)",
             post(cluster::move_copy),
         )
@@ -649,7 +686,7 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/drain",
             POST,
             DRAIN,
-            Media::Json,
+            ResponseMedia::Json,
             "Moves all replicas off a node and assigns it no new ones (--web.enable-admin-api)",
             post(cluster::drain),
         )
@@ -657,7 +694,7 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/undrain",
             POST,
             NODE,
-            Media::Json,
+            ResponseMedia::Json,
             "Allows replicas on a drained node again (--web.enable-admin-api)",
             post(cluster::undrain),
         )
@@ -665,7 +702,7 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/rebalance",
             POST,
             REBALANCE,
-            Media::Json,
+            ResponseMedia::Json,
             "Rebalances replicas now, or lists the planned moves (--web.enable-admin-api)",
             post(cluster::rebalance),
         )
@@ -673,7 +710,7 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/remove",
             POST,
             NODE,
-            Media::Json,
+            ResponseMedia::Json,
             "Removes a node from the cluster (--web.enable-admin-api)",
             post(cluster::remove),
         )
@@ -681,21 +718,21 @@ fn cluster_paths(table: Table) -> Table {
             "/api/v1/cluster/replace",
             POST,
             NODE,
-            Media::Json,
+            ResponseMedia::Json,
             "Allows an empty node with the same name to replace a lost node (--web.enable-admin-api)",
             post(cluster::replace),
         )
 }
 
 /// Paths that answer also while the node starts or stops.
-fn always() -> Table {
-    let table = cluster_paths(Table::under(""))
-        .about(Reach::Answers)
+fn always() -> RouteTable {
+    let table = cluster_paths(RouteTable::under(""))
+        .about(AccessScope::Answers)
         .add(
             "/api/v1/status/walreplay",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "WAL replay progress",
             get(status::wal_replay),
         )
@@ -703,7 +740,7 @@ fn always() -> Table {
             "/api/v1/notifications",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Notifications shown at the top of the web UI",
             get(notifications::list),
         )
@@ -711,18 +748,18 @@ fn always() -> Table {
             "/api/v1/notifications/live",
             GET,
             NONE,
-            Media::Events,
+            ResponseMedia::Events,
             "Live stream of web UI notifications",
             get(notifications::live),
         )
-        .add("/-/healthy", GET, NONE, Media::Text, "Health check", get(management::healthy))
-        .add("/-/ready", GET, NONE, Media::Text, "Readiness check", get(management::ready))
-        .about(Reach::Node)
+        .add("/-/healthy", GET, NONE, ResponseMedia::Text, "Health check", get(management::healthy))
+        .add("/-/ready", GET, NONE, ResponseMedia::Text, "Readiness check", get(management::ready))
+        .about(AccessScope::Node)
         .add(
             "/-/reload",
             CHANGE,
             NONE,
-            Media::Nothing,
+            ResponseMedia::Nothing,
             "Reloads the configuration (--web.enable-lifecycle)",
             change(management::reload).get(management::only_post),
         )
@@ -730,33 +767,33 @@ fn always() -> Table {
             "/-/quit",
             CHANGE,
             NONE,
-            Media::Text,
+            ResponseMedia::Text,
             "Shuts the node down gracefully (--web.enable-lifecycle)",
             change(management::quit).get(management::only_post),
         )
-        .add("/metrics", GET, NONE, Media::Text, "The node's own metrics", get(management::metrics))
-        .about(Reach::Answers)
+        .add("/metrics", GET, NONE, ResponseMedia::Text, "The node's own metrics", get(management::metrics))
+        .about(AccessScope::Answers)
         .add(
             "/version",
             GET,
             NONE,
-            Media::Json,
+            ResponseMedia::Json,
             "Version information, without the response envelope",
             get(management::version),
         )
-        .about(Reach::Node)
+        .about(AccessScope::Node)
         .add(
             "/debug/{*path}",
             GET,
             PROFILE,
-            Media::Protobuf,
+            ResponseMedia::Protobuf,
             "Profiles: not collected yet, pprof profiles are empty",
             get(unimplemented::profiles),
         )
-        .about(Reach::Answers)
-        .add("/", GET, NONE, Media::Page, "Redirects to the web UI", get(ui::home))
-        .add("/query", GET, NONE, Media::Page, "Redirects to the web UI", get(ui::home));
-    ui::PAGES
-        .iter()
-        .fold(table, |table, (path, what)| table.add(path, GET, NONE, Media::Page, what, get(ui::page)))
+        .about(AccessScope::Answers)
+        .add("/", GET, NONE, ResponseMedia::Page, "Redirects to the web UI", get(ui::home))
+        .add("/query", GET, NONE, ResponseMedia::Page, "Redirects to the web UI", get(ui::home));
+    ui::PAGES.iter().fold(table, |table, (path, what)| {
+        table.add(path, GET, NONE, ResponseMedia::Page, what, get(ui::page))
+    })
 }

@@ -20,11 +20,11 @@ use crate::banner::Notifications;
 use crate::http::web::WebSource;
 use crate::metrics::ApiMetrics;
 
-pub use rules::{Holder, Namespaces, RuleStore, Rules};
-pub use writes::WritePlaces;
+pub use rules::{AlertingLeaseHolder, Namespaces, RuleStore, Rules};
+pub use writes::WritePermits;
 
 /// The state, as a handler takes it.
-pub(crate) type Shared = axum::extract::State<Arc<ApiState>>;
+pub(crate) type SharedState = axum::extract::State<Arc<ApiState>>;
 
 /// The configuration of the scrape pool of that name as YAML, if there is one.
 pub type PoolConfigFn = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
@@ -81,7 +81,7 @@ pub struct ApiState {
     /// Places for remote reads; more wait.
     pub reads: Arc<Semaphore>,
     /// Memory for write requests.
-    pub writes: WritePlaces,
+    pub writes: WritePermits,
     /// Write requests that were rejected.
     pub rejections: Arc<crate::Rejections>,
     /// How OTLP is translated, as now configured.

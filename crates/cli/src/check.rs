@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
-use config::{Loaded, features};
+use config::{LoadedConfig, features};
 use promql::ParseOptions;
 
 const USAGE: &str = "\
@@ -192,7 +192,7 @@ fn check_rules(path: &Path, options: &Options, parser: &ParseOptions, checked: &
 }
 
 /// Checks that the files that a configuration names can be read, and gives those with rules.
-fn check_named_files(loaded: &Loaded, checked: &mut Checked) -> Vec<PathBuf> {
+fn check_named_files(loaded: &LoadedConfig, checked: &mut Checked) -> Vec<PathBuf> {
     for (what, path) in &loaded.files {
         if let Err(error) = std::fs::metadata(path) {
             checked.fail(&format!("error checking {what} file {:?}: {error}", path.display()));

@@ -16,7 +16,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use config::load_client_file;
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
-use http_client::{Call, Caller, HttpConfig, Secret};
+use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
 use model::seam::{Clock, SystemClock};
 use model::text::without_passwords;
 use model::{number, time};
@@ -338,7 +338,7 @@ impl Server {
             None => HttpConfig::default(),
             Some(file) => load_client_file(file).map_err(|error| error.to_string())?,
         };
-        let call = Call {
+        let call = OutboundRequest {
             method: method.clone(),
             url: &Secret::new(target),
             headers,
@@ -346,7 +346,7 @@ impl Server {
             answer_limit: usize::MAX,
             timeout: PATIENCE,
         };
-        let caller = Caller::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
+        let caller = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
         let reply = caller.call(call).await.map_err(|error| failed(&error.reason))?;
         let status = StatusCode::from_u16(reply.status).map_err(|error| failed(&error))?;
         Ok((status, reply.body.into()))

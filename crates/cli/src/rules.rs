@@ -12,8 +12,8 @@ use model::seam::fake::MemorySource;
 use model::seam::{QueryBudget, SystemClock};
 use model::{Histogram, StepGrid, TenantId};
 use promql::ParseOptions;
-use ruler::unit::{self, Choice, Engine, Tested};
-use ruler::{Checked, Sample, vector};
+use ruler::unit::{self, Engine, TestGroupResult, TestOptions};
+use ruler::{CheckReport, Sample, vector};
 
 /// Lint findings where they are fatal.
 const LINT: u8 = 3;
@@ -91,7 +91,7 @@ pub fn check(args: Vec<String>) -> ExitCode {
     let (options, _) = enable(&check.enable_feature);
     let lenient = check.ignore_unknown_fields;
     let (mut broken, mut linted) = (false, false);
-    let mut say = |checked: Checked| {
+    let mut say = |checked: CheckReport| {
         print!("{}", checked.out);
         eprint!("{}", checked.err);
         broken |= checked.broken;
@@ -135,7 +135,7 @@ pub fn test(args: Vec<String>) -> ExitCode {
     let (options, features) = enable(&test.enable_feature);
     let engine = Promql { options, features };
     let (clock, say) = (SystemClock::new(), |text: String| eprintln!("DEBUG: {text}"));
-    let choice = Choice {
+    let choice = TestOptions {
         selected: &selected,
         lenient: test.ignore_unknown_fields,
         diff: test.diff,
@@ -169,7 +169,7 @@ pub fn test(args: Vec<String>) -> ExitCode {
 }
 
 /// The tests of a file as JUnit has them.
-fn suite(file: &str, tested: &[Tested]) -> String {
+fn suite(file: &str, tested: &[TestGroupResult]) -> String {
     let escaped = |text: &str| {
         let shown = |c: char| c == '\n' || c == '\t' || !c.is_control();
         let text: String = text.chars().filter(|c| shown(*c)).collect();
@@ -190,7 +190,7 @@ fn suite(file: &str, tested: &[Tested]) -> String {
 
 /// What comes of a file with tests; what is wrong with the file itself as if a test without a name had failed.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn test_file(file: &Path, choice: Choice<'_>, engine: &Promql) -> Vec<Tested> {
+fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestGroupResult> {
     let failed = |errors: Vec<String>| vec![("unknown".to_owned(), errors)];
     let text = match std::fs::read_to_string(file) {
         Ok(text) => text,

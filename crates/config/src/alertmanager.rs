@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use alert::{Config, Texts};
+use alert::{Config, NotificationTemplates};
 
 /// Reads an alertmanager file with `parts` that others add, and the templates that it names. Other files that it names need not be
 /// there.
-pub fn read(file: Option<&Path>, parts: &[String]) -> Result<(Config, Texts), String> {
+pub fn read(file: Option<&Path>, parts: &[String]) -> Result<(Config, NotificationTemplates), String> {
     let config = Config::load_with(file, parts).map_err(|error| error.to_string())?;
     check(&config)?;
     let texts = texts(&config.templates)?;
@@ -14,7 +14,7 @@ pub fn read(file: Option<&Path>, parts: &[String]) -> Result<(Config, Texts), St
 }
 
 /// Reads the templates of files; `*` may stand in the last part of a pattern.
-pub fn texts(patterns: &[String]) -> Result<Texts, String> {
+pub fn texts(patterns: &[String]) -> Result<NotificationTemplates, String> {
     let mut templates: Vec<(String, String)> = Vec::new();
     for pattern in patterns {
         let paths =
@@ -25,7 +25,8 @@ pub fn texts(patterns: &[String]) -> Result<Texts, String> {
             templates.push((path.to_string_lossy().into_owned(), text));
         }
     }
-    let texts = Texts::new(templates.iter().map(|(name, text)| (name.as_str(), text.as_str())));
+    let texts =
+        NotificationTemplates::new(templates.iter().map(|(name, text)| (name.as_str(), text.as_str())));
     texts.map_err(|error| error.to_string())
 }
 
@@ -36,7 +37,7 @@ fn check(config: &Config) -> Result<(), String> {
 }
 
 /// How each integration that speaks HTTP reaches its server, with its name.
-pub fn clients(config: &Config) -> impl Iterator<Item = (String, &alert::Http)> {
+pub fn clients(config: &Config) -> impl Iterator<Item = (String, &alert::HttpConfigYaml)> {
     config.receivers.values().flat_map(|receiver| {
         let speaks = |one: &&alert::Integration| !matches!(one.service, alert::Service::Email(_));
         let name = |one: &alert::Integration| format!("receiver {:?}, {}", receiver.name, one.name);
@@ -45,7 +46,7 @@ pub fn clients(config: &Config) -> impl Iterator<Item = (String, &alert::Http)> 
 }
 
 /// The client settings that an `http_config` describes.
-pub fn settings(http: &alert::Http) -> Result<http_client::HttpConfig, String> {
+pub fn settings(http: &alert::HttpConfigYaml) -> Result<http_client::HttpConfig, String> {
     #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
     let env = |name: &str| std::env::var(name).ok();
     crate::load_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())

@@ -6,7 +6,7 @@ use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 
 /// A value of the effective configuration.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Out {
+pub(crate) enum EffectiveValue {
     /// A text.
     Text(String),
     /// A boolean.
@@ -16,12 +16,12 @@ pub(crate) enum Out {
     /// Another number.
     Float(f64),
     /// Keys in order.
-    Map(Vec<(String, Out)>),
+    Map(Vec<(String, EffectiveValue)>),
     /// Items.
-    List(Vec<Out>),
+    List(Vec<EffectiveValue>),
 }
 
-impl Out {
+impl EffectiveValue {
     /// A list of texts.
     pub(crate) fn texts<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
         Self::List(texts.into_iter().map(|t| Self::Text(t.as_ref().to_owned())).collect())
@@ -36,23 +36,34 @@ impl Out {
 
 /// `value` with the secret parameters of a scrape URL masked, where it can have any: `params`, a `__param_` label, or a constant that
 /// a relabelling rule (`siblings`) puts into one.
-fn without_parameters(siblings: &[(String, Out)], key: &str, value: &Out) -> Option<Out> {
+fn without_parameters(
+    siblings: &[(String, EffectiveValue)],
+    key: &str,
+    value: &EffectiveValue,
+) -> Option<EffectiveValue> {
     match (key, value) {
-        ("params", Out::Map(params)) => {
-            let one = |(name, values): &(String, Out)| {
-                (name.clone(), if is_secret_parameter(name) { Out::texts([MASK]) } else { values.clone() })
+        ("params", EffectiveValue::Map(params)) => {
+            let one = |(name, values): &(String, EffectiveValue)| {
+                (
+                    name.clone(),
+                    if is_secret_parameter(name) { EffectiveValue::texts([MASK]) } else { values.clone() },
+                )
             };
-            Some(Out::Map(params.iter().map(one).collect()))
+            Some(EffectiveValue::Map(params.iter().map(one).collect()))
         }
-        ("replacement", Out::Text(text)) => match siblings.iter().find(|(key, _)| key == "target_label")? {
-            (_, Out::Text(label)) => Some(Out::Text(redact_replacement(label, text).into_owned())),
-            _ => None,
-        },
-        _ => is_secret_label(key).then(|| Out::Text(MASK.into())),
+        ("replacement", EffectiveValue::Text(text)) => {
+            match siblings.iter().find(|(key, _)| key == "target_label")? {
+                (_, EffectiveValue::Text(label)) => {
+                    Some(EffectiveValue::Text(redact_replacement(label, text).into_owned()))
+                }
+                _ => None,
+            }
+        }
+        _ => is_secret_label(key).then(|| EffectiveValue::Text(MASK.into())),
     }
 }
 
-impl Serialize for Out {
+impl Serialize for EffectiveValue {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Text(text) => serializer.serialize_str(&redact_urls(text)),

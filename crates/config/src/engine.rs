@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::{OtlpPromote, OtlpSettings, OtlpStrategy};
 use model::relabel::NameScheme;
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::section::Section;
 
 /// `storage.tsdb.retention`, where the file has it; flags say nothing then. What is missing in it is 0.
@@ -61,7 +61,7 @@ pub(crate) fn storage(top: &mut Section<'_>) -> Storage {
         let window = tsdb.raw_duration(key).unwrap_or(0);
         if tsdb.has(key) {
             found.out_of_order_window_ms = Some(window);
-            tsdb.put(key, Out::Text(model::time::format_duration(window)));
+            tsdb.put(key, EffectiveValue::Text(model::time::format_duration(window)));
         }
         tsdb.float("stale_series_compaction_threshold");
         if let Some(mut encoding) = tsdb.section("chunk_encoding") {
@@ -85,7 +85,7 @@ pub(crate) fn storage(top: &mut Section<'_>) -> Storage {
         });
         found.max_exemplars = usize::try_from(max).unwrap_or(0);
         if max > 0 {
-            exemplars.put("max_exemplars", Out::Number(max.unsigned_abs()));
+            exemplars.put("max_exemplars", EffectiveValue::Number(max.unsigned_abs()));
         }
         let out = exemplars.finish();
         storage.put("exemplars", out);
@@ -95,7 +95,7 @@ pub(crate) fn storage(top: &mut Section<'_>) -> Storage {
     found
 }
 
-fn read_retention(mut retention: Section<'_>, found: &mut Option<FileRetention>) -> Out {
+fn read_retention(mut retention: Section<'_>, found: &mut Option<FileRetention>) -> EffectiveValue {
     let percentage = retention.float("percentage").unwrap_or(0.0);
     if !(0.0..=100.0).contains(&percentage) {
         let message =

@@ -3,7 +3,7 @@
 
 /// What the known names switch on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Enabled {
+pub struct EnabledFeatures {
     /// What the parser accepts beyond the stable language.
     pub parser: promql::ParseOptions,
     /// What changes results.
@@ -46,8 +46,8 @@ const ACCEPTED: &[&str] = &[
 ];
 
 /// What `names` switch on, with a warning for each that does nothing here or is not known.
-pub fn enable(names: &[String]) -> (Enabled, Vec<String>) {
-    let mut enabled = Enabled::default();
+pub fn enable(names: &[String]) -> (EnabledFeatures, Vec<String>) {
+    let mut enabled = EnabledFeatures::default();
     let mut warnings = Vec::new();
     for name in names.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
         match name {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http_client::{Secret, redact_url};
 use query::{RegionConfig, StoreKind};
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::http;
 use crate::sd_configs::ms;
 use crate::section::Section;
@@ -33,7 +33,7 @@ pub(crate) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
         let kind = region.one_of("kind", &StoreKind::NAMES.map(|(name, _)| name));
         let kind = StoreKind::NAMES.into_iter().find(|(name, _)| kind.as_deref() == Some(name));
         let endpoints = region.raw_texts("endpoints");
-        region.put("endpoints", Out::texts(endpoints.iter().map(|url| redact_url(url))));
+        region.put("endpoints", EffectiveValue::texts(endpoints.iter().map(|url| redact_url(url))));
         if endpoints.is_empty() {
             region.problem("endpoints", "a region requires endpoints");
         }

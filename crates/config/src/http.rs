@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use http_client::{Auth, HttpConfig, OAuth2, Pem, ProxyConfig, Secret, Source, TlsConfig, TlsVersion};
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::section::Section;
 
 /// Headers that may not be set, as upstream's `ReservedHeaders`.
@@ -81,8 +81,11 @@ fn auth(section: &mut Section<'_>) -> Auth {
         }
         (None, None) => return Auth::None,
     };
-    let pairs = vec![("type".to_owned(), Out::Text("Bearer".into())), (key.to_owned(), Out::Text(shown))];
-    section.put("authorization", Out::Map(pairs));
+    let pairs = vec![
+        ("type".to_owned(), EffectiveValue::Text("Bearer".into())),
+        (key.to_owned(), EffectiveValue::Text(shown)),
+    ];
+    section.put("authorization", EffectiveValue::Map(pairs));
     Auth::Header { kind: "Bearer".into(), credentials }
 }
 
@@ -106,7 +109,7 @@ fn authorization_header(section: &mut Section<'_>, mut authorization: Section<'_
         authorization
             .problem("type", "authorization type cannot be set to \"basic\", use \"basic_auth\" instead");
     }
-    authorization.put("type", Out::Text(kind.clone()));
+    authorization.put("type", EffectiveValue::Text(kind.clone()));
     let credentials =
         secret_or_file(&mut authorization, "credentials", "credentials_file", "authorization credentials");
     no_references(&mut authorization, &["credentials_ref"]);
@@ -226,7 +229,7 @@ fn proxy(section: &mut Section<'_>) -> Option<ProxyConfig> {
     if let Some(mut headers) = section.section("proxy_connect_header") {
         for name in headers.keys(|_| true) {
             let values: Vec<Secret> = headers.raw_texts(name).into_iter().map(Secret::new).collect();
-            headers.put(name, Out::texts(values.iter().map(|_| http_client::REDACTED)));
+            headers.put(name, EffectiveValue::texts(values.iter().map(|_| http_client::REDACTED)));
             connect_headers.insert(name.to_owned(), values);
         }
         section.put("proxy_connect_header", headers.finish());
@@ -289,12 +292,12 @@ fn headers(section: &mut Section<'_>) -> BTreeMap<String, Vec<Source>> {
             header.texts("values").into_iter().map(|value| Source::Inline(Secret::new(value))).collect();
         let secrets = header.raw_texts("secrets");
         if !secrets.is_empty() {
-            header.put("secrets", Out::texts(secrets.iter().map(|_| http_client::REDACTED)));
+            header.put("secrets", EffectiveValue::texts(secrets.iter().map(|_| http_client::REDACTED)));
             sources.extend(secrets.into_iter().map(|value| Source::Inline(Secret::new(value))));
         }
         let files: Vec<_> = header.raw_texts("files").iter().map(|file| header.reader.join(file)).collect();
         if !files.is_empty() {
-            header.put("files", Out::texts(files.iter().map(|f| f.to_string_lossy())));
+            header.put("files", EffectiveValue::texts(files.iter().map(|f| f.to_string_lossy())));
             for file in files {
                 header.reader.names_file("http header", &file);
                 sources.push(Source::File(file));

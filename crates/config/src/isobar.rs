@@ -7,7 +7,7 @@ use model::TenantId;
 use model::time::format_duration;
 use query::RegionConfig;
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::operator::OperatorConfig;
 use crate::section::Section;
 
@@ -157,7 +157,7 @@ fn tenancy(block: &mut Section<'_>, found: &mut Isobar) {
     block.put("tenancy", out);
 }
 
-fn read_limits(mut limits: Section<'_>) -> Out {
+fn read_limits(mut limits: Section<'_>) -> EffectiveValue {
     for key in LIMITS {
         limits.number_or(key, 0);
     }

@@ -32,7 +32,7 @@ use std::{fmt, io};
 
 use discovery::kubernetes::Access;
 use discovery::{Discovery, TargetGroup};
-use http_client::{Caller, ClientError, HttpConfig};
+use http_client::{ClientError, HttpConfig, RequestClient};
 use model::seam::SystemClock;
 use scrape::JobConfig;
 
@@ -40,13 +40,13 @@ pub use engine::{FileRetention, Storage};
 pub use isobar::Isobar;
 pub use operator::OperatorConfig;
 pub use remote_write::RemoteWrite;
-use ruler::notifier::Outside;
+use ruler::notifier::AlertingSection;
 pub use scrape_job::Global;
 pub use section::Problem;
 pub use watch::{fingerprint, reload_on_change};
 pub use web::{load_web, web_files};
 
-use effective::Out;
+use effective::EffectiveValue;
 use section::{Reader, Section, parse};
 
 /// The most bytes of a configuration file.
@@ -87,7 +87,7 @@ impl std::error::Error for ConfigError {}
 
 /// A configuration, checked, with defaults filled in.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// For the scraper.
     pub scrape: scrape::Config,
     /// The section `global`.
@@ -99,7 +99,7 @@ pub struct Loaded {
     /// Texts whose routes, receivers and the like the alertmanager's file gets too.
     pub alerting_parts: Vec<String>,
     /// The section `alerting`.
-    pub alerting: Outside,
+    pub alerting: AlertingSection,
     /// The section `remote_write`.
     pub remote_write: Vec<RemoteWrite>,
     /// The section `storage`.
@@ -121,7 +121,7 @@ pub struct Loaded {
     job_yaml: BTreeMap<String, String>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// The effective configuration of job `name`, with secrets masked.
     pub fn job_yaml(&self, name: &str) -> Option<&str> {
         self.job_yaml.get(name).map(String::as_str)
@@ -169,7 +169,7 @@ impl Loaded {
 pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Loads `path` and the files that its `scrape_config_files` names.
-pub fn load_file(path: &Path, env: Env<'_>) -> Result<Loaded, ConfigError> {
+pub fn load_file(path: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
     let file = path.to_string_lossy();
     let text = read(path).map_err(|message| ConfigError::whole(&file, message))?;
     let dir = path.parent().unwrap_or(Path::new(""));
@@ -181,7 +181,7 @@ pub fn load_file(path: &Path, env: Env<'_>) -> Result<Loaded, ConfigError> {
 }
 
 /// Loads the text of a configuration file called `file`; relative paths in it are relative to `dir`.
-pub fn load_str(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<Loaded, ConfigError> {
+pub fn load_str(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
     let mut loaded = load_main(text, file, dir, env)?;
     let patterns = loaded.1;
     for pattern in patterns {
@@ -214,7 +214,7 @@ pub fn load_client_file(path: &Path) -> Result<HttpConfig, ConfigError> {
 
 /// The configuration of a node that was given none: it scrapes itself, which serves `scheme` on `port`, every 5 s. The
 /// metrics are taken in the process, so that passwords and client certificates of the web configuration do not matter.
-pub fn builtin(scheme: &str, port: u16) -> Result<Loaded, ConfigError> {
+pub fn builtin(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigError> {
     let scheme = if scheme == "http" { String::new() } else { format!("    scheme: {scheme}\n") };
     let text = format!(
         "global:\n  scrape_interval: 5s\n  scrape_timeout: 5s\nscrape_configs:\n  - job_name: isobar\n{scheme}    static_configs:\n      - targets: ['localhost:{port}']\n"
@@ -236,7 +236,12 @@ pub fn read(path: &Path) -> Result<String, String> {
     model::text::decode(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| e.to_string())
 }
 
-fn load_main(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<(Loaded, Vec<String>), ConfigError> {
+fn load_main(
+    text: &str,
+    file: &str,
+    dir: &Path,
+    env: Env<'_>,
+) -> Result<(LoadedConfig, Vec<String>), ConfigError> {
     let error = |problems| ConfigError { file: file.to_owned(), problems };
     let tree = parse(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, env);
@@ -269,7 +274,7 @@ fn load_main(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<(Loaded
         second.map(|line| format!("line {line}: another document begins; only the first one is read"));
     let warnings: Vec<String> =
         warnings.into_iter().chain(second).map(|warning| format!("{file}: {warning}")).collect();
-    let loaded = Loaded {
+    let loaded = LoadedConfig {
         scrape,
         global,
         rule_files,
@@ -323,13 +328,18 @@ fn file_patterns(top: &mut Section<'_>, key: &str, what: &str) -> Vec<String> {
     let patterns: Vec<String> =
         names.iter().map(|name| top.reader.join(name).to_string_lossy().into_owned()).collect();
     if !patterns.is_empty() {
-        top.put(key, Out::texts(&patterns));
+        top.put(key, EffectiveValue::texts(&patterns));
     }
     patterns
 }
 
 /// Adds the jobs of the files that `pattern` matches.
-fn load_more_jobs(pattern: &str, main: &str, loaded: &mut Loaded, env: Env<'_>) -> Result<(), ConfigError> {
+fn load_more_jobs(
+    pattern: &str,
+    main: &str,
+    loaded: &mut LoadedConfig,
+    env: Env<'_>,
+) -> Result<(), ConfigError> {
     let paths = discovery::glob::glob(pattern).map_err(|e| {
         ConfigError::whole(main, format!("error retrieving scrape config files for {pattern:?}: {e}"))
     })?;
@@ -357,10 +367,10 @@ fn load_more_jobs(pattern: &str, main: &str, loaded: &mut Loaded, env: Env<'_>) 
 }
 
 /// Fails on what an agent cannot do, and without anybody to send to. The words are upstream's.
-pub fn check_agent(loaded: &Loaded) -> Result<(), String> {
+pub fn check_agent(loaded: &LoadedConfig) -> Result<(), String> {
     let reads = loaded.not_active.iter().any(|key| key == "remote_read");
     let has = [
-        ("alerting", loaded.alerting != Outside::default()),
+        ("alerting", loaded.alerting != AlertingSection::default()),
         ("rule_files", !loaded.rule_files.is_empty()),
         ("remote_read", reads),
         ("isobar.federation", !loaded.isobar.regions.is_empty()),
@@ -376,7 +386,7 @@ pub fn check_agent(loaded: &Loaded) -> Result<(), String> {
 
 /// What is wrong with the targets that the configuration itself and its file discovery name, and with the certificates and
 /// proxies that jobs use: for checks. The second list has warnings about files that are not there.
-pub fn check_targets(loaded: &Loaded) -> (Vec<String>, Vec<String>) {
+pub fn check_targets(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
     let (mut problems, mut warnings) = (Vec::new(), Vec::new());
     for job in &loaded.scrape.jobs {
         problems.extend(scrape_job::check_static(job).err());
@@ -397,7 +407,7 @@ pub fn check_targets(loaded: &Loaded) -> (Vec<String>, Vec<String>) {
 
 /// What keeps a client from ever working. Files that are not there are told with all others.
 fn check_client(http: &HttpConfig) -> Option<ClientError> {
-    let error = Caller::new(http, "", Arc::new(SystemClock::new())).check().err()?;
+    let error = RequestClient::new(http, "", Arc::new(SystemClock::new())).check().err()?;
     let is_missing =
         matches!(&error, ClientError::File { source, .. } if source.kind() == io::ErrorKind::NotFound);
     (!is_missing).then_some(error)

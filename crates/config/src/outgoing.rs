@@ -3,16 +3,16 @@
 
 use http_client::Secret;
 use model::relabel::NameScheme;
-use ruler::notifier::{AlertmanagerSet, Outside};
+use ruler::notifier::{AlertingSection, AlertmanagerSet};
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::http;
 use crate::relabel::rules;
 use crate::sd_configs::{discovery, ms};
 use crate::section::Section;
 
 /// Reads all of them.
-pub(crate) fn outgoing(top: &mut Section<'_>, scheme: NameScheme) -> Outside {
+pub(crate) fn outgoing(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
     for key in ["remote_read", "tracing"] {
         top.not_active(key);
     }
@@ -22,8 +22,8 @@ pub(crate) fn outgoing(top: &mut Section<'_>, scheme: NameScheme) -> Outside {
     outside
 }
 
-fn alerting(top: &mut Section<'_>, scheme: NameScheme) -> Outside {
-    let mut outside = Outside::default();
+fn alerting(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
+    let mut outside = AlertingSection::default();
     let Some(mut alerting) = top.section("alerting") else { return outside };
     outside.relabel = rules(&mut alerting, "alert_relabel_configs", "alert relabeling rule", scheme);
     alerting.sections("alertmanagers", "empty or null section in alertmanagers", |mut item| {
@@ -45,7 +45,7 @@ fn alerting(top: &mut Section<'_>, scheme: NameScheme) -> Outside {
                 format!("expected Alertmanager api version to be one of [v2] but got {version}"),
             );
         }
-        item.put("api_version", Out::Text("v2".into()));
+        item.put("api_version", EffectiveValue::Text("v2".into()));
         let relabel = rules(&mut item, "relabel_configs", "Alertmanager target relabeling rule", scheme);
         let alert_relabel =
             rules(&mut item, "alert_relabel_configs", "Alertmanager alert relabeling rule", scheme);
@@ -144,7 +144,7 @@ pub(crate) fn sigv4(item: &mut Section<'_>) -> Option<http_client::Sigv4> {
 fn tracing(top: &mut Section<'_>) {
     let Some(mut tracing) = top.section("tracing") else { return };
     if tracing.one_of("client_type", &["http", "grpc"]).is_none() {
-        tracing.put("client_type", Out::Text("grpc".into()));
+        tracing.put("client_type", EffectiveValue::Text("grpc".into()));
     }
     if tracing.text("endpoint").is_none() {
         tracing.problem("", "tracing endpoint must be set");

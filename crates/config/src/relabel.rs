@@ -2,7 +2,7 @@
 
 use model::relabel::{Action, DEFAULT_REGEX, NameScheme, RelabelConfig, Rule};
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::section::Section;
 
 /// The rules under `key`; `what` names them in messages.
@@ -14,7 +14,7 @@ pub(crate) fn rules(section: &mut Section<'_>, key: &str, what: &str, scheme: Na
         let separator = item.text_or("separator", &defaults.separator);
         let regex = item.raw("regex").unwrap_or_else(|| DEFAULT_REGEX.to_owned());
         if regex != DEFAULT_REGEX {
-            item.put("regex", Out::Text(regex.clone()));
+            item.put("regex", EffectiveValue::Text(regex.clone()));
         }
         let modulus = item.number_or("modulus", 0);
         let target_label = item.text("target_label").unwrap_or_default();
@@ -31,7 +31,7 @@ pub(crate) fn rules(section: &mut Section<'_>, key: &str, what: &str, scheme: Na
                 return item.finish();
             }
         };
-        item.put("action", Out::Text(action.to_string()));
+        item.put("action", EffectiveValue::Text(action.to_string()));
         let config =
             RelabelConfig { source_labels, separator, regex, modulus, target_label, replacement, action };
         match Rule::new(config, scheme) {

@@ -7,7 +7,7 @@ use http_client::{Auth, HttpConfig, OAuth2, Secret, Source, TlsConfig};
 use model::Labels;
 use remote::{Settings, Version};
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::http;
 use crate::outgoing::{headers, sigv4, unique_name, url};
 use crate::relabel::rules;
@@ -58,7 +58,7 @@ pub(crate) fn remote_write(top: &mut Section<'_>, global: &Global) -> Vec<Remote
         let message = item.one_of("protobuf_message", &versions.map(Version::message));
         let version = versions.into_iter().find(|version| Some(version.message()) == message.as_deref());
         if message.is_none() {
-            item.put("protobuf_message", Out::Text(Version::V1.message().into()));
+            item.put("protobuf_message", EffectiveValue::Text(Version::V1.message().into()));
         }
         let log_failed = item.flag("failed_request_logging");
         let http = HttpConfig { any_address, ..http::client(&mut item, false) };
@@ -111,7 +111,7 @@ fn queue(item: &mut Section<'_>, settings: &mut Settings) {
             }
             *field = usize::try_from(given).unwrap_or(usize::MAX);
         }
-        queue.put(key, Out::Number(*field as u64));
+        queue.put(key, EffectiveValue::Number(*field as u64));
     }
     if settings.min_shards > settings.max_shards {
         queue.problem("min_shards", "remote write queue min_shards must not be greater than max_shards");
@@ -215,10 +215,10 @@ fn azure(item: &mut Section<'_>) -> Option<OAuth2> {
 mod tests {
     use std::path::Path;
 
-    use super::super::{Loaded, load_str};
+    use super::super::{LoadedConfig, load_str};
     use super::*;
 
-    fn load(text: &str) -> Loaded {
+    fn load(text: &str) -> LoadedConfig {
         load_str(text, "prometheus.yml", Path::new(""), &|_| None).unwrap()
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use model::relabel::NameScheme;
 use scrape::{Escaping, JobConfig, ScrapeProtocol};
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::relabel::rules;
 use crate::sd_configs::{discovery, ms};
 use crate::section::Section;
@@ -69,14 +69,14 @@ pub(crate) fn global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<String>
     let query_log = section.raw("query_log_file").filter(|file| !file.is_empty());
     let query_log = query_log.map(|file| section.reader.join(&file));
     if let Some(file) = &query_log {
-        section.put("query_log_file", Out::Text(file.to_string_lossy().into_owned()));
+        section.put("query_log_file", EffectiveValue::Text(file.to_string_lossy().into_owned()));
     }
     section.text("scrape_failure_log_file");
     let name_scheme = name_scheme(&mut section);
     let external_labels = external_labels(&mut section, name_scheme.unwrap_or_default(), env);
     let limits = Limits::read(&mut section, &defaults);
     if let Some(scheme) = name_scheme {
-        section.put("metric_name_validation_scheme", Out::Text(scheme_name(scheme).into()));
+        section.put("metric_name_validation_scheme", EffectiveValue::Text(scheme_name(scheme).into()));
     }
     let escaping = escaping(&mut section);
     let histograms = Histograms::read(&mut section);
@@ -202,7 +202,7 @@ fn protocols(section: &mut Section<'_>) -> Option<Vec<ScrapeProtocol>> {
         section.problem(key, "scrape_protocols cannot be empty");
         return None;
     }
-    section.put(key, Out::texts(all.iter().map(|p| p.name())));
+    section.put(key, EffectiveValue::texts(all.iter().map(|p| p.name())));
     Some(all)
 }
 
@@ -267,8 +267,9 @@ fn external_labels(
         }
         labels.insert(name.to_owned(), value);
     }
-    let pairs = labels.iter().map(|(name, value)| (name.clone(), Out::Text(value.clone()))).collect();
-    section.put(key, Out::Map(pairs));
+    let pairs =
+        labels.iter().map(|(name, value)| (name.clone(), EffectiveValue::Text(value.clone()))).collect();
+    section.put(key, EffectiveValue::Map(pairs));
     labels
 }
 
@@ -301,7 +302,7 @@ fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (String, Vec<Stri
 }
 
 /// Reads one job; `None` when it has no name.
-pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfig>, Out) {
+pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfig>, EffectiveValue) {
     let name = section.text("job_name");
     if name.is_none() {
         section.problem("", "job_name is empty");
@@ -319,7 +320,7 @@ pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfi
     let histograms = Histograms::read(&mut section);
     let mut inherit = |key: &str, own: Option<bool>, global: bool| {
         if own.is_none() {
-            section.put(key, Out::Bool(global));
+            section.put(key, EffectiveValue::Bool(global));
         }
         own.unwrap_or(global)
     };
@@ -336,7 +337,7 @@ pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfi
             false => &ScrapeProtocol::DEFAULT,
         };
         let inherited = global.scrape_protocols.clone().unwrap_or_else(|| default.to_vec());
-        section.put("scrape_protocols", Out::texts(inherited.iter().map(|p| p.name())));
+        section.put("scrape_protocols", EffectiveValue::texts(inherited.iter().map(|p| p.name())));
         inherited
     });
     if let Some(name) = section.text("fallback_scrape_protocol") {
@@ -381,7 +382,7 @@ fn params(section: &mut Section<'_>, job: &mut JobConfig) {
     let Some(mut params) = section.section("params") else { return };
     for name in params.keys(|_| true) {
         let values = params.raw_texts(name);
-        params.put(name, Out::texts(&values));
+        params.put(name, EffectiveValue::texts(&values));
         job.params.insert(name.to_owned(), values);
     }
     section.put("params", params.finish());
@@ -406,7 +407,7 @@ fn times(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
 fn names(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
     let own = name_scheme(section);
     job.name_scheme = own.unwrap_or(global.name_scheme);
-    section.put("metric_name_validation_scheme", Out::Text(scheme_name(job.name_scheme).into()));
+    section.put("metric_name_validation_scheme", EffectiveValue::Text(scheme_name(job.name_scheme).into()));
     let of_scheme = |scheme| match scheme {
         NameScheme::Utf8 => Escaping::AllowUtf8,
         NameScheme::Legacy => Escaping::Underscores,
@@ -418,7 +419,7 @@ fn names(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
         (None, None) => global.escaping.unwrap_or(of_scheme(global.name_scheme)),
     };
     if !given {
-        section.put("metric_name_escaping_scheme", Out::Text(job.escaping.as_str().into()));
+        section.put("metric_name_escaping_scheme", EffectiveValue::Text(job.escaping.as_str().into()));
     }
     if job.escaping == Escaping::AllowUtf8 && job.name_scheme == NameScheme::Legacy {
         let message = "utf8 metric names requested but validation scheme is not set to UTF8";

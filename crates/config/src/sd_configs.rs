@@ -12,7 +12,7 @@ use discovery::{Discovery, Filter, Kind, Refreshed, TargetGroup};
 use http_client::{HttpConfig, Secret};
 use model::text::without_passwords;
 
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::http;
 use crate::section::Section;
 
@@ -42,7 +42,7 @@ fn static_groups(section: &mut Section<'_>, check_addresses: bool) -> Vec<Target
     let mut groups = Vec::new();
     section.sections("static_configs", "empty or null section in static_configs", |mut item| {
         let targets = item.raw_texts("targets");
-        item.put("targets", Out::texts(targets.iter().map(|target| without_passwords(target))));
+        item.put("targets", EffectiveValue::texts(targets.iter().map(|target| without_passwords(target))));
         // Relabelling may make addresses of anything, so only what stays as it is can be judged here.
         let problem = targets.iter().filter(|t| check_addresses && !t.is_empty());
         let problem = problem.into_iter().find_map(|t| discovery::check_address(t).err());
@@ -71,7 +71,7 @@ fn file(section: &mut Section<'_>, found: &mut Vec<Discovery>) {
         }
         let patterns: Vec<String> =
             names.iter().map(|name| item.reader.join(name).to_string_lossy().into_owned()).collect();
-        item.put("files", Out::texts(&patterns));
+        item.put("files", EffectiveValue::texts(&patterns));
         let refresh = item.duration_or("refresh_interval", 5 * 60_000);
         found.push(Discovery::File { patterns, refresh: ms(refresh) });
         item.finish()
@@ -188,7 +188,7 @@ fn role<T: Copy>(item: &mut Section<'_>, roles: &[(&str, T)], default: Option<&s
         item.problem("role", format!("role missing (one of: {})", names.join(", ")));
         return None;
     };
-    item.put("role", Out::Text(name.clone()));
+    item.put("role", EffectiveValue::Text(name.clone()));
     let known = roles.iter().find(|(known, _)| *known == name);
     if known.is_none() {
         item.problem("role", format!("unknown role {name:?} (one of: {})", names.join(", ")));

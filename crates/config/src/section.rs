@@ -16,7 +16,7 @@ use model::size;
 use model::time::{format_duration, parse_duration};
 
 use crate::Env;
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 
 /// More problems than this are not collected.
 const MAX_PROBLEMS: usize = 50;
@@ -39,12 +39,12 @@ pub(crate) fn parse(text: &str) -> Result<Node, Problem> {
 
 /// Where something stands in the text.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct ConfigPosition {
     line: u64,
     column: u64,
 }
 
-impl From<&Node> for Place {
+impl From<&Node> for ConfigPosition {
     fn from(node: &Node) -> Self {
         Self { line: node.line, column: node.column }
     }
@@ -78,8 +78,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Notes a problem.
-    pub(crate) fn problem(&self, at: impl Into<Place>, message: impl Into<String>) {
-        let Place { line, column } = at.into();
+    pub(crate) fn problem(&self, at: impl Into<ConfigPosition>, message: impl Into<String>) {
+        let ConfigPosition { line, column } = at.into();
         let mut problems = self.problems.borrow_mut();
         if problems.len() < MAX_PROBLEMS {
             problems.push(Problem { line, column, message: message.into() });
@@ -92,12 +92,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Notes something accepted that is probably a mistake.
-    pub(crate) fn warning(&self, at: Place, message: &str) {
+    pub(crate) fn warning(&self, at: ConfigPosition, message: &str) {
         self.warnings.borrow_mut().push(format!("line {}: {message}", at.line));
     }
 
     /// Notes something that others know and this product does not: it fails checks, but stops nothing else.
-    pub(crate) fn unsupported(&self, at: Place, message: &str) {
+    pub(crate) fn unsupported(&self, at: ConfigPosition, message: &str) {
         self.unsupported.borrow_mut().push(format!("{}:{}: {message}", at.line, at.column));
     }
 
@@ -144,11 +144,11 @@ pub(crate) struct Section<'a> {
     /// Where the mapping stands in the configuration, for messages: `scrape_configs[0].tls_config`.
     pub(crate) path: String,
     /// Where it stands in the text.
-    pub(crate) at: Place,
+    pub(crate) at: ConfigPosition,
     entries: Vec<Entry<'a>>,
     /// Keys that were asked for and are not there, to suggest one for a mistyped key.
     missing: Vec<String>,
-    out: Vec<(String, Out)>,
+    out: Vec<(String, EffectiveValue)>,
 }
 
 impl<'a> Section<'a> {
@@ -171,7 +171,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reports what no method took, and gives the effective values.
-    pub(crate) fn finish(self) -> Out {
+    pub(crate) fn finish(self) -> EffectiveValue {
         for Entry { name, key, .. } in self.entries.iter().filter(|entry| !entry.used) {
             let hint = match self.meant_by(name) {
                 Some(meant) => format!(", did you mean {meant}?"),
@@ -179,7 +179,7 @@ impl<'a> Section<'a> {
             };
             self.reader.problem(*key, format!("field {name} not found in {}{hint}", shown(&self.path)));
         }
-        Out::Map(self.out)
+        EffectiveValue::Map(self.out)
     }
 
     /// The known key that is not there and that `key` is close to: two slips, and fewer in short ones.
@@ -216,7 +216,7 @@ impl<'a> Section<'a> {
     }
 
     /// Where the value of `key` stands, or the section.
-    pub(crate) fn place(&self, key: &str) -> Place {
+    pub(crate) fn place(&self, key: &str) -> ConfigPosition {
         self.entries.iter().find(|entry| entry.name == key).map_or(self.at, |entry| entry.value.into())
     }
 
@@ -234,7 +234,7 @@ impl<'a> Section<'a> {
     }
 
     /// Puts an effective value.
-    pub(crate) fn put(&mut self, key: &str, value: Out) {
+    pub(crate) fn put(&mut self, key: &str, value: EffectiveValue) {
         self.out.push((key.to_owned(), value));
     }
 
@@ -255,14 +255,14 @@ impl<'a> Section<'a> {
     /// A text; put out when it is not empty.
     pub(crate) fn text(&mut self, key: &str) -> Option<String> {
         let text = self.raw(key).filter(|text| !text.is_empty())?;
-        self.put(key, Out::Text(text.clone()));
+        self.put(key, EffectiveValue::Text(text.clone()));
         Some(text)
     }
 
     /// A text with a default for an absent one; always put out.
     pub(crate) fn text_or(&mut self, key: &str, default: &str) -> String {
         let text = self.raw(key).unwrap_or_else(|| default.to_owned());
-        self.put(key, Out::Text(text.clone()));
+        self.put(key, EffectiveValue::Text(text.clone()));
         text
     }
 
@@ -279,14 +279,14 @@ impl<'a> Section<'a> {
     /// A secret; put out masked.
     pub(crate) fn secret(&mut self, key: &str) -> Option<Secret> {
         let text = self.raw(key).filter(|text| !text.is_empty())?;
-        self.put(key, Out::Text(REDACTED.into()));
+        self.put(key, EffectiveValue::Text(REDACTED.into()));
         Some(Secret::new(text))
     }
 
     /// A URL; put out without its password and the values of its query.
     pub(crate) fn url(&mut self, key: &str) -> Option<Secret> {
         let text = self.raw(key).filter(|text| !text.is_empty())?;
-        self.put(key, Out::Text(redact_url(&text)));
+        self.put(key, EffectiveValue::Text(redact_url(&text)));
         Some(Secret::new(text))
     }
 
@@ -295,21 +295,21 @@ impl<'a> Section<'a> {
         let text = self.raw(key).filter(|text| !text.is_empty())?;
         let path = self.reader.join(&text);
         self.reader.names_file(what, &path);
-        self.put(key, Out::Text(path.to_string_lossy().into_owned()));
+        self.put(key, EffectiveValue::Text(path.to_string_lossy().into_owned()));
         Some(path)
     }
 
     /// A boolean that is inherited where it is absent or null; put out when it is there.
     pub(crate) fn bool(&mut self, key: &str) -> Option<bool> {
         let value = self.raw_bool(key).flatten()?;
-        self.put(key, Out::Bool(value));
+        self.put(key, EffectiveValue::Bool(value));
         Some(value)
     }
 
     /// A boolean with a default for an absent one; always put out.
     pub(crate) fn bool_or(&mut self, key: &str, default: bool) -> bool {
         let value = self.raw_bool(key).map_or(default, |value| value.unwrap_or(false));
-        self.put(key, Out::Bool(value));
+        self.put(key, EffectiveValue::Bool(value));
         value
     }
 
@@ -317,7 +317,7 @@ impl<'a> Section<'a> {
     pub(crate) fn flag(&mut self, key: &str) -> bool {
         let value = self.raw_bool(key).flatten().unwrap_or(false);
         if value {
-            self.put(key, Out::Bool(true));
+            self.put(key, EffectiveValue::Bool(true));
         }
         value
     }
@@ -338,7 +338,7 @@ impl<'a> Section<'a> {
     pub(crate) fn number_or(&mut self, key: &str, default: u64) -> u64 {
         let value = self.raw_number(key).filter(|n| *n != 0).unwrap_or(default);
         if value != 0 {
-            self.put(key, Out::Number(value));
+            self.put(key, EffectiveValue::Number(value));
         }
         value
     }
@@ -364,7 +364,7 @@ impl<'a> Section<'a> {
             _ => None,
         };
         match value {
-            Some(value) => self.put(key, Out::Float(value)),
+            Some(value) => self.put(key, EffectiveValue::Float(value)),
             None => self.reader.problem(node, format!("{} must be a number", self.path_of(key))),
         }
         value
@@ -393,7 +393,7 @@ impl<'a> Section<'a> {
     /// Puts a duration unless it is 0.
     pub(crate) fn put_duration(&mut self, key: &str, ms: i64) {
         if ms != 0 {
-            self.put(key, Out::Text(format_duration(ms)));
+            self.put(key, EffectiveValue::Text(format_duration(ms)));
         }
     }
 
@@ -410,7 +410,7 @@ impl<'a> Section<'a> {
             _ => default,
         };
         if bytes != 0 {
-            self.put(key, Out::Text(size::format(bytes)));
+            self.put(key, EffectiveValue::Text(size::format(bytes)));
         }
         bytes
     }
@@ -443,7 +443,7 @@ impl<'a> Section<'a> {
     pub(crate) fn texts(&mut self, key: &str) -> Vec<String> {
         let texts = self.raw_texts(key);
         if !texts.is_empty() {
-            self.put(key, Out::texts(&texts));
+            self.put(key, EffectiveValue::texts(&texts));
         }
         texts
     }
@@ -458,8 +458,8 @@ impl<'a> Section<'a> {
             }
         }
         if !map.is_empty() {
-            let pairs = map.iter().map(|(k, v)| (k.clone(), Out::Text(v.clone()))).collect();
-            self.put(key, Out::Map(pairs));
+            let pairs = map.iter().map(|(k, v)| (k.clone(), EffectiveValue::Text(v.clone()))).collect();
+            self.put(key, EffectiveValue::Map(pairs));
         }
         map
     }
@@ -492,7 +492,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads each item of a list of mappings and puts out what `read` gives back of it. A null item is a problem.
-    pub(crate) fn sections(&mut self, key: &str, null: &str, mut read: impl FnMut(Self) -> Out) {
+    pub(crate) fn sections(&mut self, key: &str, null: &str, mut read: impl FnMut(Self) -> EffectiveValue) {
         let mut outs = Vec::new();
         for (i, item) in self.items(key).into_iter().enumerate() {
             if item.kind == Kind::Null {
@@ -502,7 +502,7 @@ impl<'a> Section<'a> {
             outs.push(read(Self::new(self.reader, item, format!("{}[{i}]", self.path_of(key)))));
         }
         if !outs.is_empty() {
-            self.put(key, Out::List(outs));
+            self.put(key, EffectiveValue::List(outs));
         }
     }
 
@@ -520,19 +520,21 @@ fn shown(path: &str) -> &str {
 }
 
 /// A part of a configuration with texts masked whose key suggests a secret.
-fn masked(node: &Node, key: &str) -> Out {
+fn masked(node: &Node, key: &str) -> EffectiveValue {
     let pair = |(key, value): &(Node, Node)| {
         let key = key.text().unwrap_or_default();
         (key.to_owned(), masked(value, key))
     };
     match &node.kind {
-        Kind::Map(pairs) => Out::Map(pairs.iter().map(pair).collect()),
-        Kind::List(items) => Out::List(items.iter().map(|item| masked(item, key)).collect()),
-        Kind::Null => Out::Map(Vec::new()),
-        _ if is_secret_key(key) => Out::Text(REDACTED.into()),
-        Kind::Bool(value, _) => Out::Bool(*value),
-        Kind::Number(text) => text.parse().map_or_else(|_| Out::Text(text.clone()), Out::Number),
-        Kind::Text(text) => Out::Text(text.clone()),
+        Kind::Map(pairs) => EffectiveValue::Map(pairs.iter().map(pair).collect()),
+        Kind::List(items) => EffectiveValue::List(items.iter().map(|item| masked(item, key)).collect()),
+        Kind::Null => EffectiveValue::Map(Vec::new()),
+        _ if is_secret_key(key) => EffectiveValue::Text(REDACTED.into()),
+        Kind::Bool(value, _) => EffectiveValue::Bool(*value),
+        Kind::Number(text) => {
+            text.parse().map_or_else(|_| EffectiveValue::Text(text.clone()), EffectiveValue::Number)
+        }
+        Kind::Text(text) => EffectiveValue::Text(text.clone()),
     }
 }
 

@@ -8,11 +8,11 @@ use scrape::{Escaping, ScrapeProtocol};
 
 use crate::*;
 
-fn load(text: &str) -> Result<Loaded, ConfigError> {
+fn load(text: &str) -> Result<LoadedConfig, ConfigError> {
     load_str(text, "p.yml", Path::new("/etc/p"), &|name| (name == "ZONE").then(|| "z1".to_owned()))
 }
 
-fn good(text: &str) -> Loaded {
+fn good(text: &str) -> LoadedConfig {
     load(text).unwrap_or_else(|error| panic!("{error}"))
 }
 

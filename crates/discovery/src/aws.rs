@@ -5,7 +5,7 @@ pub mod lightsail;
 
 use http_client::api::{Api, ApiError, Request, query};
 use http_client::auth::aws::{Account, Keys, default_endpoint};
-use http_client::auth::sigv4::{Signed, sign};
+use http_client::auth::sigv4::{SigningInput, sign};
 use http_client::xml;
 use serde_json::Value;
 
@@ -48,7 +48,7 @@ impl<'a> Session<'a> {
         let url = format!("{}/", self.endpoint);
         let mut headers = vec![("content-type", content_type)];
         headers.extend(target.map(|target| ("x-amz-target", target)));
-        let signed = Signed { method: "POST", url: &url, headers: &headers, body: body.as_bytes() };
+        let signed = SigningInput { method: "POST", url: &url, headers: &headers, body: body.as_bytes() };
         let now = self.api.now_ms();
         let mut request = Request::post(&url, content_type, body.clone());
         if let Some(target) = target {

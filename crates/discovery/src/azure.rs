@@ -10,7 +10,7 @@ use http_client::auth::environment::Environment;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 
 /// Machines whose network interfaces are asked for at a time.
 const AT_ONCE: usize = 16;
@@ -148,11 +148,11 @@ impl Azure {
         Ok(None)
     }
 
-    fn labels(&self, machine: &Machine) -> Found {
+    fn labels(&self, machine: &Machine) -> MetaLabels {
         let Machine { value, scale_set } = machine;
         let id = text(&value["id"]);
         let mut parts = id.split('/').skip_while(|part| !part.eq_ignore_ascii_case("resourceGroups"));
-        let mut labels = Found::new("__meta_azure_");
+        let mut labels = MetaLabels::new("__meta_azure_");
         labels
             .set("subscription_id", &*self.subscription_id)
             .set("tenant_id", &*self.tenant_id)

@@ -9,7 +9,7 @@ use http_client::api::{Api, ApiError, escape, query, text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
 use crate::refresh::Parts;
 
 /// Services asked for at a time.
@@ -78,7 +78,7 @@ impl Consul {
 
     fn target(&self, name: &str, instance: &Value) -> TargetGroup {
         let (node, service) = (&instance["Node"], &instance["Service"]);
-        let mut labels = Found::new("__meta_consul_");
+        let mut labels = MetaLabels::new("__meta_consul_");
         labels.read(
             instance,
             &[

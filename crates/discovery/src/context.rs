@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http_client::Shared;
+use http_client::ClientContext;
 use prometheus_client::registry::Registry;
 
 use crate::kubernetes::Clusters;
@@ -11,20 +11,23 @@ use crate::metrics::Metrics;
 /// HTTP resources, metrics and Kubernetes watches of all sources; cloning shares them.
 #[derive(Clone)]
 pub struct Context {
-    pub(crate) client: Shared,
+    pub(crate) client: ClientContext,
     pub(crate) metrics: Metrics,
     pub(crate) clusters: Arc<Clusters>,
 }
 
 impl Context {
     /// Registers the metrics of discovery.
-    pub fn new(client: Shared, registry: &mut Registry) -> Self {
+    pub fn new(client: ClientContext, registry: &mut Registry) -> Self {
         Self { client, metrics: Metrics::new(registry), clusters: Arc::default() }
     }
 
     #[cfg(test)]
     pub(crate) fn for_tests() -> Self {
         let budget = Arc::new(http_client::BodyBudget::new(1 << 20));
-        Self::new(Shared { common: http_client::test_server::common(), budget }, &mut Registry::default())
+        Self::new(
+            ClientContext { common: http_client::test_server::common(), budget },
+            &mut Registry::default(),
+        )
     }
 }

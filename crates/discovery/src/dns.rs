@@ -12,7 +12,7 @@ use futures::future::join_all;
 use http_client::api::ApiError;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 use crate::refresh::Parts;
 use message::Record;
 pub use message::RecordType;
@@ -53,7 +53,7 @@ impl Dns {
     }
 
     fn target(&self, name: &str, record: &Record) -> Option<TargetGroup> {
-        let mut labels = Found::new("__meta_dns_");
+        let mut labels = MetaLabels::new("__meta_dns_");
         labels.set("name", name);
         let host = |name: &String| name.trim_end_matches('.').to_owned();
         let address = match record {

@@ -12,7 +12,7 @@ use http_client::api::{Api, ApiError, escape, text};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 use crate::refresh::Filter;
 
 /// Where and what to ask.
@@ -65,10 +65,10 @@ async fn networks(
     api: &Api,
     host: &Secret,
     prefix: &'static str,
-) -> Result<BTreeMap<String, Found>, ApiError> {
+) -> Result<BTreeMap<String, MetaLabels>, ApiError> {
     let networks = ask(api, host, "/networks", &[]).await?;
     let labels = |network: &Value| {
-        let mut labels = Found::new(prefix);
+        let mut labels = MetaLabels::new(prefix);
         let is = |name: &str| network[name].as_bool().unwrap_or(false).to_string();
         labels
             .read(network, &[("network_id", "/Id"), ("network_name", "/Name"), ("network_scope", "/Scope")])
@@ -121,10 +121,10 @@ impl Docker {
         &self,
         container: &Value,
         attached: &Value,
-        networks: &BTreeMap<String, Found>,
+        networks: &BTreeMap<String, MetaLabels>,
         found: &mut Vec<TargetGroup>,
     ) {
-        let mut common = Found::new("__meta_docker_");
+        let mut common = MetaLabels::new("__meta_docker_");
         common
             .read(
                 container,

@@ -5,7 +5,7 @@ use http_client::auth::environment::Environment;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, separated, texts};
+use crate::meta_labels::{MetaLabels, separated, texts};
 
 /// The service's server.
 const SERVER: &str = "https://compute.googleapis.com";
@@ -70,7 +70,7 @@ impl Gce {
 
     fn target(&self, machine: &Value) -> Option<TargetGroup> {
         let interfaces = machine["networkInterfaces"].as_array().filter(|all| !all.is_empty())?;
-        let mut labels = Found::new("__meta_gce_");
+        let mut labels = MetaLabels::new("__meta_gce_");
         labels.set("project", &*self.project).read(
             machine,
             &[

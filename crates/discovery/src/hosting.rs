@@ -11,7 +11,7 @@ pub mod vultr;
 use http_client::api::{Api, ApiError};
 use serde_json::Value;
 
-use crate::meta_labels::{Found, separated, texts};
+use crate::meta_labels::{MetaLabels, separated, texts};
 
 /// Takes the items called `name` out of an answer.
 fn take(page: &mut Value, name: &str) -> Vec<Value> {
@@ -42,7 +42,7 @@ async fn pages(
 }
 
 /// Sets a label to the texts of a list, unless there are none.
-pub(crate) fn set_list(labels: &mut Found, name: &str, list: &Value) {
+pub(crate) fn set_list(labels: &mut MetaLabels, name: &str, list: &Value) {
     let texts = texts(list);
     if !texts.is_empty() {
         labels.set(name, separated(&texts, ","));

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::ACCEPT;
-use http_client::{ClientError, Fetch, HttpClient, Secret, Url};
+use http_client::{ClientError, FetchRequest, HttpClient, Secret, Url};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::config::TargetGroup;
 use crate::groups::{MAX_BYTES, parse_groups_json, with_origin};
-use crate::{Condition, Sender};
+use crate::{Sender, SourceHealth};
 
 /// A server that is asked again and again.
 pub(crate) struct HttpSource {
@@ -19,13 +19,13 @@ pub(crate) struct HttpSource {
     refresh: Duration,
     client: HttpClient,
     failures: Counter,
-    pub(crate) condition: Condition,
+    pub(crate) condition: SourceHealth,
 }
 
 impl HttpSource {
     pub(crate) fn new(url: &Secret, refresh: Duration, client: HttpClient, failures: Counter) -> Self {
         let refresh = refresh.max(Duration::from_millis(100));
-        Self { url: url.clone(), refresh, client, failures, condition: Condition::default() }
+        Self { url: url.clone(), refresh, client, failures, condition: SourceHealth::default() }
     }
 
     /// Fails when the client's settings, or the files that they name, cannot be used now.
@@ -71,7 +71,7 @@ impl HttpSource {
             (ACCEPT, HeaderValue::from_static("application/json")),
             (http::HeaderName::from_static("x-prometheus-refresh-interval-seconds"), seconds),
         ];
-        let fetch = Fetch {
+        let fetch = FetchRequest {
             url: &url,
             headers: &headers,
             body_limit: MAX_BYTES,

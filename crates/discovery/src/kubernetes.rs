@@ -26,14 +26,14 @@ use tokio::time::Instant;
 
 use crate::config::TargetGroup;
 use crate::context::Context;
-use crate::{Condition, Sender};
+use crate::{Sender, SourceHealth};
 pub use access::Access;
 pub(crate) use cache::Clusters;
-use cache::{Cluster, Followed, Follows};
+use cache::{AnyWatch, Cluster, WatchedObjects};
 use client::Resource;
 pub use custom::{Custom, Kind as CustomKind, Watch};
 use labels::{View, Views};
-use objects::{Bare, EndpointSlice, Endpoints, Ingress, Node, Object, Pod, Service};
+use objects::{EndpointSlice, Endpoints, Ingress, MetadataOnly, Node, Object, Pod, Service};
 
 /// How long to wait before credentials that cannot be used are looked at again.
 const RETRY: Duration = Duration::from_secs(10);
@@ -125,22 +125,22 @@ pub struct Kubernetes {
 pub(crate) struct KubernetesSource {
     config: Kubernetes,
     context: Context,
-    pub(crate) condition: Condition,
+    pub(crate) condition: SourceHealth,
 }
 
 /// The objects of a kind, namespace by namespace; none where the role does not need the kind.
-struct Cache<T>(Vec<Arc<Followed<T>>>);
+struct Cache<T>(Vec<Arc<WatchedObjects<T>>>);
 
 impl<T> Cache<T> {
     fn view(&self) -> View<T> {
         View(self.0.iter().map(|followed| followed.objects()).collect())
     }
 
-    fn add_to(&self, all: &mut Vec<Arc<dyn Follows>>)
+    fn add_to(&self, all: &mut Vec<Arc<dyn AnyWatch>>)
     where
         T: Object,
     {
-        all.extend(self.0.iter().map(|followed| Arc::clone(followed) as Arc<dyn Follows>));
+        all.extend(self.0.iter().map(|followed| Arc::clone(followed) as Arc<dyn AnyWatch>));
     }
 }
 
@@ -154,14 +154,14 @@ struct Caches {
     endpoints: Cache<Endpoints>,
     slices: Cache<EndpointSlice>,
     nodes: Cache<Node>,
-    namespaces: Cache<Bare>,
-    replica_sets: Cache<Bare>,
-    jobs: Cache<Bare>,
+    namespaces: Cache<MetadataOnly>,
+    replica_sets: Cache<MetadataOnly>,
+    jobs: Cache<MetadataOnly>,
 }
 
 impl KubernetesSource {
     pub(crate) fn new(config: &Kubernetes, context: &Context) -> Self {
-        Self { config: config.clone(), context: context.clone(), condition: Condition::default() }
+        Self { config: config.clone(), context: context.clone(), condition: SourceHealth::default() }
     }
 
     /// Sends the targets as soon as all objects are known, and then after changes; never ends.
@@ -308,8 +308,8 @@ impl Caches {
     }
 
     /// Whatever is followed.
-    fn all(&self) -> Vec<Arc<dyn Follows>> {
-        let mut all: Vec<Arc<dyn Follows>> = Vec::new();
+    fn all(&self) -> Vec<Arc<dyn AnyWatch>> {
+        let mut all: Vec<Arc<dyn AnyWatch>> = Vec::new();
         self.pods.add_to(&mut all);
         self.services.add_to(&mut all);
         self.ingresses.add_to(&mut all);

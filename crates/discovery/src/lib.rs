@@ -38,4 +38,4 @@ pub use labels::GroupLabels;
 pub use refresh::{Filter, Kind, Refreshed};
 use source::Sender;
 pub use source::{Source, Update};
-pub use source_health::Condition;
+pub use source_health::SourceHealth;

@@ -12,9 +12,9 @@ use crate::config::TargetGroup;
 
 /// Names of labels that many targets have, each kept once.
 #[derive(Debug, Default)]
-pub(crate) struct Names(Mutex<HashSet<Arc<str>>>);
+pub(crate) struct LabelNameInterner(Mutex<HashSet<Arc<str>>>);
 
-impl Names {
+impl LabelNameInterner {
     fn shared(&self, name: &str) -> Arc<str> {
         let mut known = self.0.lock();
         if let Some(name) = known.get(name) {
@@ -28,24 +28,24 @@ impl Names {
 
 /// Labels being put together. An empty value is no label, as everywhere.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct MetaLabels {
     /// What names begin with: `__meta_<kind>_`.
     prefix: &'static str,
     /// Where names are kept, for kinds with many targets.
-    names: Option<Arc<Names>>,
-    /// What all targets made of this have, once it is said: see [`Found::share`].
+    names: Option<Arc<LabelNameInterner>>,
+    /// What all targets made of this have, once it is said: see [`MetaLabels::share`].
     common: Arc<[(Arc<str>, Arc<str>)]>,
     labels: BTreeMap<Arc<str>, Arc<str>>,
 }
 
-impl Found {
+impl MetaLabels {
     /// No labels yet.
     pub(crate) fn new(prefix: &'static str) -> Self {
         Self { prefix, names: None, common: Arc::default(), labels: BTreeMap::new() }
     }
 
     /// No labels yet, and names kept in `names`.
-    pub(crate) fn with_names(prefix: &'static str, names: &Arc<Names>) -> Self {
+    pub(crate) fn with_names(prefix: &'static str, names: &Arc<LabelNameInterner>) -> Self {
         Self { names: Some(Arc::clone(names)), ..Self::new(prefix) }
     }
 

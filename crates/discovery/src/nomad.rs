@@ -5,7 +5,7 @@ use http_client::api::{Api, ApiError, escape, query, text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
 
 /// Where and what to ask.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,7 +41,7 @@ impl Nomad {
     }
 
     fn target(&self, instance: &Value) -> TargetGroup {
-        let mut labels = Found::new("__meta_nomad_");
+        let mut labels = MetaLabels::new("__meta_nomad_");
         labels.read(
             instance,
             &[

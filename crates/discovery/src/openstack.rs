@@ -10,7 +10,7 @@ use http_client::api::{Api, ApiError, Request, text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, texts};
 use identity::Project;
 
 const PREFIX: &str = "__meta_openstack_";
@@ -80,7 +80,7 @@ impl OpenStack {
     }
 
     fn hypervisor(&self, hypervisor: &Value) -> TargetGroup {
-        let mut labels = Found::new(PREFIX);
+        let mut labels = MetaLabels::new(PREFIX);
         labels.read(
             hypervisor,
             &[
@@ -148,7 +148,7 @@ impl OpenStack {
                 let of = listener["loadbalancers"].as_array().into_iter().flatten();
                 listener["protocol"] == "PROMETHEUS" && of.into_iter().any(|one| one["id"] == balancer["id"])
             })?;
-            let mut labels = Found::new(PREFIX);
+            let mut labels = MetaLabels::new(PREFIX);
             labels.read(
                 balancer,
                 &[
@@ -179,10 +179,10 @@ fn network(project: &Project) -> Result<String, ApiError> {
 }
 
 /// `None` for a machine of no known size, as upstream.
-fn instance_labels(server: &Value) -> Option<Found> {
+fn instance_labels(server: &Value) -> Option<MetaLabels> {
     let flavor = &server["flavor"];
     let flavor = flavor["original_name"].as_str().or_else(|| flavor["id"].as_str())?;
-    let mut labels = Found::new(PREFIX);
+    let mut labels = MetaLabels::new(PREFIX);
     labels
         .read(
             server,

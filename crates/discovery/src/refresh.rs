@@ -14,7 +14,9 @@ use http_client::api::{Api, ApiError};
 use crate::config::TargetGroup;
 use crate::context::Context;
 use crate::metrics::MechanismLabel;
-use crate::{Condition, Sender, aws, azure, consul, dns, docker, gce, hosting, nomad, openstack, registries};
+use crate::{
+    Sender, SourceHealth, aws, azure, consul, dns, docker, gce, hosting, nomad, openstack, registries,
+};
 
 /// A service that is asked for its targets.
 #[derive(Clone, Debug, PartialEq)]
@@ -149,7 +151,7 @@ pub(crate) struct RefreshedSource {
     config: Refreshed,
     api: Api,
     context: Context,
-    pub(crate) condition: Condition,
+    pub(crate) condition: SourceHealth,
 }
 
 impl RefreshedSource {
@@ -163,7 +165,7 @@ impl RefreshedSource {
             api: Api::new(&http, &context.client.common, refresh),
             config,
             context: context.clone(),
-            condition: Condition::default(),
+            condition: SourceHealth::default(),
         }
     }
 

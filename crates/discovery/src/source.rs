@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Discovery, TargetGroup};
 use crate::context::Context;
-use crate::source_health::Condition;
+use crate::source_health::SourceHealth;
 use crate::{file, http, kubernetes, refresh};
 
 /// The groups of one source of a job.
@@ -59,9 +59,9 @@ impl Source {
     }
 
     /// Whether it can be read.
-    pub fn condition(&self) -> Condition {
+    pub fn condition(&self) -> SourceHealth {
         match &self.0 {
-            Kind::Static(_) | Kind::File(_) => Condition::default(),
+            Kind::Static(_) | Kind::File(_) => SourceHealth::default(),
             Kind::Http(http) => http.condition.clone(),
             Kind::Kubernetes(cluster) => cluster.condition.clone(),
             Kind::Refreshed(service) => service.condition.clone(),

@@ -8,16 +8,16 @@ use tokio::time::Instant;
 
 /// Cloning shares it.
 #[derive(Clone, Debug, Default)]
-pub struct Condition(Arc<Mutex<State>>);
+pub struct SourceHealth(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     bad_since: Option<Instant>,
     /// It is as bad as the worst of these, too.
-    others: Vec<Condition>,
+    others: Vec<SourceHealth>,
 }
 
-impl Condition {
+impl SourceHealth {
     /// The source has answered.
     pub(crate) fn good(&self) {
         self.0.lock().bad_since = None;

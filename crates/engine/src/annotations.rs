@@ -334,7 +334,7 @@ impl Annotations {
         &mut self,
         name: &str,
         time_ms: i64,
-        forced: crate::quantile::Forced,
+        forced: crate::quantile::ForcedMonotonicity,
         span: Span,
     ) {
         let text = "PromQL info: input to histogram_quantile needed to be fixed for monotonicity \

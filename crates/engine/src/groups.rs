@@ -180,7 +180,7 @@ pub(crate) struct Groups {
 
 /// What stands in the query, for annotations: the span of what is aggregated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Site {
+pub(crate) struct AggregationSite {
     pub(crate) span: Span,
 }
 
@@ -211,7 +211,7 @@ impl Groups {
         key: &[u8],
         column: &Column,
         name: &str,
-        site: Site,
+        site: AggregationSite,
         notes: &mut Annotations,
     ) -> Result<(), EvalError> {
         let op = self.op;
@@ -283,7 +283,12 @@ impl Groups {
 
     /// The columns of the groups; `quantiles` by step, for `quantile`. Adds the annotations that only the whole can
     /// give.
-    pub(crate) fn finish(self, quantiles: &[f64], site: Site, notes: &mut Annotations) -> Vec<Column> {
+    pub(crate) fn finish(
+        self,
+        quantiles: &[f64],
+        site: AggregationSite,
+        notes: &mut Annotations,
+    ) -> Vec<Column> {
         let (op, steps) = (self.op, self.steps);
         self.all.into_iter().map(|group| finish(op, steps, group, quantiles, site, notes)).collect()
     }
@@ -294,7 +299,7 @@ fn finish(
     steps: usize,
     from: Accumulator,
     quantiles: &[f64],
-    site: Site,
+    site: AggregationSite,
     notes: &mut Annotations,
 ) -> Column {
     let Accumulator { labels, drop_name, state, histograms, names } = from;

@@ -98,7 +98,7 @@ impl EvalContext {
 
 /// The outcome of an evaluation.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct EvalResult {
     /// What the expression gives. Of a range query always a [`Value::Matrix`], sorted by labels.
     pub value: Value,
     /// Warnings and infos, each once.
@@ -115,13 +115,13 @@ pub fn evaluate(
     grid: StepGrid,
     source: &dyn SeriesSource,
     ctx: &EvalContext,
-) -> Result<Answer, EvalError> {
+) -> Result<EvalResult, EvalError> {
     let plan = lower::lower(expr, grid, ctx)?;
     let notes = RefCell::new(Annotations::default());
-    let (found, reading) = (distribute::nothing_found(), eval::Reading::default());
+    let (found, reading) = (distribute::nothing_found(), eval::SelectOptions::default());
     let value = eval::with_types(&notes, |types| {
         eval::Evaluator { source, ctx, notes: &notes, grid, found: &found, is_part: false, types, reading }
             .answer(&plan)
     })?;
-    Ok(Answer { value, annotations: notes.into_inner() })
+    Ok(EvalResult { value, annotations: notes.into_inner() })
 }

@@ -10,7 +10,7 @@ use promql::ast::{
 use promql::duration::QueryTimes;
 use promql::functions::{Action, Change, Function, HistogramFn, QueryFn, RangeFn};
 
-use crate::plan::{Call, Group, Kind, Node, Pair, Reference, Select, Shift, Sub};
+use crate::plan::{BinaryNode, Call, Group, Kind, Node, Reference, Select, SubqueryNode, TimeShift};
 use crate::{EvalContext, EvalError};
 
 /// Deeper expressions are refused, since evaluation recurses once a level. The parser's own limits are lower.
@@ -24,7 +24,7 @@ pub(crate) fn lower(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<No
         step: if ctx.is_instant { 0 } else { grid.step },
         subquery_step: ctx.subquery_step_ms.max(1),
     };
-    let (mut node, invariance) = times.build(expr, Place::default())?;
+    let (mut node, invariance) = times.build(expr, ExprPosition::default())?;
     node.once = invariance.wrap;
     Ok(node)
 }
@@ -33,7 +33,7 @@ pub(crate) fn lower(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<No
 /// function of counts and sums of histograms.
 pub(crate) fn lower_part(expr: &Expr, counts_only: bool) -> Result<Node, EvalError> {
     let times = Times { start: 0, end: 0, step: 0, subquery_step: 1 };
-    let place = Place { stats: counts_only, ..Place::default() };
+    let place = ExprPosition { stats: counts_only, ..ExprPosition::default() };
     Ok(times.build(expr, place)?.0)
 }
 
@@ -55,7 +55,7 @@ struct Invariance {
 
 /// Where in the expression a node stands.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct ExprPosition {
     depth: usize,
     /// Below a function of counts and sums of histograms.
     stats: bool,
@@ -63,7 +63,7 @@ struct Place {
     whole: bool,
 }
 
-impl Place {
+impl ExprPosition {
     /// The place of what is directly inside a node of `kind` that stands here.
     fn inside(self, kind: &ExprKind) -> Self {
         let mut place = Self { depth: self.depth + 1, ..self };
@@ -95,7 +95,7 @@ impl Invariance {
 }
 
 impl Times {
-    fn build(&self, expr: &Expr, outer: Place) -> Result<(Node, Invariance), EvalError> {
+    fn build(&self, expr: &Expr, outer: ExprPosition) -> Result<(Node, Invariance), EvalError> {
         if outer.depth > MAX_DEPTH {
             return Err(EvalError::Invalid(format!(
                 "expression is nested more than {MAX_DEPTH} levels deep"
@@ -152,7 +152,7 @@ impl Times {
         ms as f64 / 1000.0
     }
 
-    fn select(&self, s: &Selector, place: Place) -> Result<Select, EvalError> {
+    fn select(&self, s: &Selector, place: ExprPosition) -> Result<Select, EvalError> {
         Ok(Select {
             matchers: s.matchers.clone(),
             time: self.shift(&s.modifiers)?,
@@ -161,17 +161,17 @@ impl Times {
         })
     }
 
-    fn shift(&self, m: &Modifiers) -> Result<Shift, EvalError> {
+    fn shift(&self, m: &Modifiers) -> Result<TimeShift, EvalError> {
         let offset = self.duration(m.offset_ms, m.offset_expr.as_ref(), true)?;
         let at = m.at.map(|at| match at {
             At::Time(t) => t,
             At::Start => self.start,
             At::End => self.end,
         });
-        Ok(Shift { at, offset })
+        Ok(TimeShift { at, offset })
     }
 
-    fn subquery(&self, s: &Subquery, place: Place) -> Result<(Kind, Invariance), EvalError> {
+    fn subquery(&self, s: &Subquery, place: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
         let (mut inner, invariance) = self.build(&s.expr, place)?;
         inner.once = invariance.invariant;
         let range = self.duration(s.range_ms, s.range_expr.as_ref(), false)?;
@@ -182,7 +182,7 @@ impl Times {
         let time = self.shift(&s.modifiers)?;
         let fixed = time.at.is_some();
         Ok((
-            Kind::Subquery(Box::new(Sub { inner, range, step, time })),
+            Kind::Subquery(Box::new(SubqueryNode { inner, range, step, time })),
             Invariance { invariant: fixed, wrap: false },
         ))
     }
@@ -191,7 +191,7 @@ impl Times {
         &self,
         function: &'static Function,
         args: &[Expr],
-        place: Place,
+        place: ExprPosition,
     ) -> Result<(Kind, Invariance), EvalError> {
         let mut same = function.change == Change::Steady;
         let mut timestamp_of_fixed = function.action == Action::Timestamp;
@@ -219,7 +219,7 @@ impl Times {
         Ok((Kind::Call(Call { function, args: nodes }), invariance))
     }
 
-    fn aggregate(&self, a: &Aggregate, place: Place) -> Result<(Kind, Invariance), EvalError> {
+    fn aggregate(&self, a: &Aggregate, place: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
         let (inner, mut invariance) = self.build(&a.expr, place)?;
         let param = match &a.param {
             None => None,
@@ -239,7 +239,7 @@ impl Times {
         ))
     }
 
-    fn binary(&self, b: &Binary, place: Place) -> Result<(Kind, Invariance), EvalError> {
+    fn binary(&self, b: &Binary, place: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
         let (mut lhs, left) = self.build(&b.lhs, place)?;
         let (mut rhs, right) = self.build(&b.rhs, place)?;
         let invariance = if left.invariant && right.invariant {
@@ -249,7 +249,8 @@ impl Times {
             rhs.once = right.wrap;
             Invariance::CHANGES
         };
-        let pair = Pair { op: b.op, lhs, rhs, matching: b.matching.clone(), return_bool: b.return_bool };
+        let pair =
+            BinaryNode { op: b.op, lhs, rhs, matching: b.matching.clone(), return_bool: b.return_bool };
         Ok((Kind::Binary(Box::new(pair)), invariance))
     }
 

@@ -7,7 +7,7 @@ use model::Failure;
 
 use crate::column::is_absent;
 use crate::encoding::{Reader, Writer};
-use crate::sum::{Exact, ExactSums, scale, two_product};
+use crate::sum::{ExactSum, ExactSums, scale, two_product};
 
 /// Values from here on (2^300) have their squares summed apart.
 const LARGE: f64 = f64::from_bits((1023 + 300) << 52);
@@ -66,7 +66,7 @@ impl Moments {
         }
     }
 
-    fn absorb_large(&mut self, step: usize, more: &Exact) {
+    fn absorb_large(&mut self, step: usize, more: &ExactSum) {
         self.large.get_or_insert_with(|| ExactSums::new(self.count.len())).absorb(step, more);
     }
 
@@ -83,7 +83,7 @@ impl Moments {
         if !sum[0].is_finite() {
             return Some(f64::NAN);
         }
-        let mut total = Exact::default();
+        let mut total = ExactSum::default();
         let mut add = |a: f64, b: f64| {
             let (product, error) = two_product(a, b);
             total.add(product);
@@ -127,13 +127,13 @@ impl Moments {
         all.squares = ExactSums::new(all.count.len());
         let steps: Vec<usize> = (0..all.count.len()).filter(|step| all.count[*step] > 0).collect();
         for step in &steps {
-            all.sums.absorb(*step, &Exact::read(from)?);
+            all.sums.absorb(*step, &ExactSum::read(from)?);
         }
         for step in steps {
             if from.skip_if(LARGE_FOLLOWS) {
-                all.absorb_large(step, &Exact::read(from)?);
+                all.absorb_large(step, &ExactSum::read(from)?);
             }
-            all.squares.absorb(step, &Exact::read(from)?);
+            all.squares.absorb(step, &ExactSum::read(from)?);
         }
         Ok(all)
     }

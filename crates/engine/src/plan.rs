@@ -26,10 +26,10 @@ pub(crate) enum Kind {
     Bytes(Vec<u8>),
     Select(Select),
     Matrix(Select, i64),
-    Subquery(Box<Sub>),
+    Subquery(Box<SubqueryNode>),
     Call(Call),
     Aggregate(Box<Group>),
-    Binary(Box<Pair>),
+    Binary(Box<BinaryNode>),
     Negate(Box<Node>),
     Plus(Box<Node>),
 }
@@ -38,7 +38,7 @@ pub(crate) enum Kind {
 #[derive(Debug)]
 pub(crate) struct Select {
     pub(crate) matchers: Vec<Matcher>,
-    pub(crate) time: Shift,
+    pub(crate) time: TimeShift,
     pub(crate) extended: Extended,
     /// Only counts and sums of native histograms are asked for: resets are found out while reading.
     pub(crate) stats: bool,
@@ -46,14 +46,14 @@ pub(crate) struct Select {
 
 /// When something is evaluated, as a function of the step's time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Shift {
+pub(crate) struct TimeShift {
     /// Instead of the step's time, ms.
     pub(crate) at: Option<i64>,
     /// Subtracted, ms.
     pub(crate) offset: i64,
 }
 
-impl Shift {
+impl TimeShift {
     /// The time meant at a step.
     pub(crate) fn apply(self, step: i64) -> i64 {
         self.at.unwrap_or(step).saturating_sub(self.offset)
@@ -62,11 +62,11 @@ impl Shift {
 
 /// A subquery; all in ms.
 #[derive(Debug)]
-pub(crate) struct Sub {
+pub(crate) struct SubqueryNode {
     pub(crate) inner: Node,
     pub(crate) range: i64,
     pub(crate) step: i64,
-    pub(crate) time: Shift,
+    pub(crate) time: TimeShift,
 }
 
 /// A function call.
@@ -89,7 +89,7 @@ pub(crate) struct Group {
 
 /// A binary operation.
 #[derive(Debug)]
-pub(crate) struct Pair {
+pub(crate) struct BinaryNode {
     pub(crate) op: BinaryOp,
     pub(crate) lhs: Node,
     pub(crate) rhs: Node,
@@ -141,7 +141,7 @@ impl Reference {
 impl Node {
     /// At what time the parts that make vectors look; scalars and the selector of `info` do not count.
     pub(crate) fn reference(&self) -> Reference {
-        let of = |shift: Shift, before: i64| match shift.at {
+        let of = |shift: TimeShift, before: i64| match shift.at {
             Some(at) => Reference::Fixed(at.saturating_sub(shift.offset).saturating_sub(before)),
             None => Reference::Before(shift.offset.saturating_add(before)),
         };

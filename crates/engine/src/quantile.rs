@@ -53,14 +53,14 @@ pub(crate) struct ClassicBucket {
 
 /// Where and how much the counts of a classic histogram had to be raised.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Forced {
+pub(crate) struct ForcedMonotonicity {
     pub(crate) lowest: f64,
     pub(crate) highest: f64,
     pub(crate) largest_difference: f64,
 }
 
 /// The `q` quantile of a classic histogram; sorts, merges and fixes `buckets`, which must not be empty.
-pub(crate) fn of_classic(q: f64, buckets: &mut Vec<ClassicBucket>) -> (f64, Option<Forced>) {
+pub(crate) fn of_classic(q: f64, buckets: &mut Vec<ClassicBucket>) -> (f64, Option<ForcedMonotonicity>) {
     if q.is_nan() {
         return (f64::NAN, None);
     }
@@ -115,8 +115,8 @@ fn coalesce(buckets: &mut Vec<ClassicBucket>) {
     });
 }
 
-fn force_monotonic(buckets: &mut [ClassicBucket]) -> Option<Forced> {
-    let mut forced: Option<Forced> = None;
+fn force_monotonic(buckets: &mut [ClassicBucket]) -> Option<ForcedMonotonicity> {
+    let mut forced: Option<ForcedMonotonicity> = None;
     let mut previous = buckets.first()?.count;
     for bucket in buckets.iter_mut().skip(1) {
         let count = bucket.count;
@@ -131,12 +131,12 @@ fn force_monotonic(buckets: &mut [ClassicBucket]) -> Option<Forced> {
             bucket.count = previous;
             let difference = previous - count;
             forced = Some(match forced {
-                None => Forced {
+                None => ForcedMonotonicity {
                     lowest: bucket.upper,
                     highest: bucket.upper,
                     largest_difference: difference.max(0.0),
                 },
-                Some(f) => Forced {
+                Some(f) => ForcedMonotonicity {
                     lowest: f.lowest.min(bucket.upper),
                     highest: f.highest.max(bucket.upper),
                     largest_difference: f.largest_difference.max(difference),

@@ -267,13 +267,13 @@ impl ExactSums {
     }
 
     /// The sum at `step`, apart.
-    pub(crate) fn at(&self, step: usize) -> Exact {
+    pub(crate) fn at(&self, step: usize) -> ExactSum {
         let wide = self.wide.get(step).cloned().flatten();
-        Exact { high: self.high[step], low: self.low[step], wide }
+        ExactSum { high: self.high[step], low: self.low[step], wide }
     }
 
     /// Adds `other` at `step`.
-    pub(crate) fn absorb(&mut self, step: usize, other: &Exact) {
+    pub(crate) fn absorb(&mut self, step: usize, other: &ExactSum) {
         self.add(step, other.high);
         self.add(step, other.low);
         if let Some(more) = &other.wide {
@@ -310,7 +310,7 @@ impl ExactSums {
 
 /// One exact sum.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Exact {
+pub(crate) struct ExactSum {
     high: f64,
     low: f64,
     wide: Option<Box<Wide>>,
@@ -328,7 +328,7 @@ mod form {
     pub(super) const WHOLE: u8 = 7;
 }
 
-impl Exact {
+impl ExactSum {
     /// The sum of one value.
     pub(crate) fn of(value: f64) -> Self {
         let mut exact = Self::default();
@@ -430,7 +430,7 @@ impl Exact {
         }
     }
 
-    /// What [`Exact::write`] wrote.
+    /// What [`ExactSum::write`] wrote.
     pub(crate) fn read(from: &mut Reader<'_>) -> Result<Self, Failure> {
         Ok(match from.u8()? {
             form::ZERO => Self::default(),
@@ -559,11 +559,11 @@ mod tests {
             mut values in prop::collection::vec(any_float(), 0..30), cuts in prop::collection::vec(0usize..30, 0..4),
         ) {
             let sum_of = |values: &[f64]| {
-                let mut sum = Exact::default();
+                let mut sum = ExactSum::default();
                 values.iter().for_each(|v| sum.add(*v));
                 sum
             };
-            let bytes_of = |sum: &Exact| {
+            let bytes_of = |sum: &ExactSum| {
                 let mut writer = Writer::default();
                 sum.write(&mut writer);
                 writer.bytes
@@ -571,14 +571,14 @@ mod tests {
             let expected = bytes_of(&sum_of(&values));
             let whole = exact(&values);
             values.reverse();
-            let mut all = Exact::default();
+            let mut all = ExactSum::default();
             let mut column = ExactSums::new(1);
             let mut from = 0;
             let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(values.len())).chain([values.len()]).collect();
             cuts.sort_unstable();
             for cut in cuts {
                 let bytes = bytes_of(&sum_of(&values[from..cut]));
-                let part = Exact::read(&mut Reader::new(&bytes)).unwrap();
+                let part = ExactSum::read(&mut Reader::new(&bytes)).unwrap();
                 all.absorb(&part);
                 column.absorb(0, &part);
                 from = cut;

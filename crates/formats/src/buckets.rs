@@ -93,7 +93,7 @@ pub fn schema_for_factor(factor: f64) -> i8 {
 
 /// The cumulative buckets of a classic histogram on their way to custom buckets.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Classic {
+pub(crate) struct ClassicBuckets {
     /// (upper boundary, cumulative count), ascending, each boundary once.
     buckets: Vec<(f64, f64)>,
     count: Option<f64>,
@@ -101,7 +101,7 @@ pub(crate) struct Classic {
     bad: bool,
 }
 
-impl Classic {
+impl ClassicBuckets {
     /// A bucket; a repeated boundary is ignored.
     pub(crate) fn bucket(&mut self, boundary: f64, count: f64) {
         self.bad |= boundary.is_nan() || count < 0.0;
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn classic_to_custom() {
         let check = |buckets: &[(f64, f64)], count: Option<f64>, want: Option<&str>| {
-            let mut classic = Classic::default();
+            let mut classic = ClassicBuckets::default();
             buckets.iter().for_each(|(boundary, count)| classic.bucket(*boundary, *count));
             if let Some(count) = count {
                 classic.count(count);

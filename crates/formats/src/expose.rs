@@ -26,7 +26,7 @@ pub enum NameEscaping {
 
 /// The format and the escaping that a scraper wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct NegotiatedFormat {
     /// The format.
     pub format: ExpositionFormat,
     /// How names are written.
@@ -35,7 +35,7 @@ pub struct Wanted {
 
 /// What the `Accept` header `accept` (empty when there was none) wants, among what federation offers: protobuf and
 /// text by their weights; OpenMetrics only for those who take no other text, as upstream never offers it here.
-pub fn negotiate(accept: &str) -> Wanted {
+pub fn negotiate(accept: &str) -> NegotiatedFormat {
     let mut best: Option<(f64, ExpositionFormat, &str)> = None;
     let mut open_metrics = None;
     for range in accept.split(',') {
@@ -65,7 +65,7 @@ pub fn negotiate(accept: &str) -> Wanted {
     let (_, format, range) = best.or(open_metrics).unwrap_or((1.0, ExpositionFormat::Prometheus, ""));
     // Only those that were asked for by name: a scraper says it in each of its ranges.
     let escaping = accept_escaping(range).or_else(|| accept_escaping(accept)).unwrap_or_default();
-    Wanted { format, escaping }
+    NegotiatedFormat { format, escaping }
 }
 
 fn accept_escaping(range: &str) -> Option<NameEscaping> {
@@ -91,7 +91,7 @@ pub enum Value<'a> {
 /// An exposition that grows series by series; those of one metric must follow one another.
 #[derive(Debug)]
 pub struct Exposition {
-    wanted: Wanted,
+    wanted: NegotiatedFormat,
     text: TextWriter,
     bytes: Vec<u8>,
     /// The family that is being written: name and type.
@@ -109,7 +109,7 @@ enum Kind {
 
 impl Exposition {
     /// An empty one.
-    pub fn new(wanted: Wanted) -> Self {
+    pub fn new(wanted: NegotiatedFormat) -> Self {
         Self {
             wanted,
             text: TextWriter::new(),
@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn what_is_wanted_of_what_there_is() {
         let check = |accept: &str, format: ExpositionFormat, escaping: NameEscaping| {
-            assert_eq!(negotiate(accept), Wanted { format, escaping }, "{accept}");
+            assert_eq!(negotiate(accept), NegotiatedFormat { format, escaping }, "{accept}");
         };
         let (text, utf8, plain) =
             (ExpositionFormat::Prometheus, NameEscaping::AllowUtf8, NameEscaping::Underscores);

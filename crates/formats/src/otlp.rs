@@ -34,7 +34,7 @@ use crate::{DecodeError, RequestLimits};
 
 /// How a request is coded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Coding {
+pub enum OtlpEncoding {
     /// `application/x-protobuf`
     Protobuf,
     /// `application/json`
@@ -155,7 +155,7 @@ pub struct Context {
 
 /// What became of a request.
 #[derive(Debug)]
-pub struct Translated {
+pub struct TranslatedRequest {
     /// The series of all points that could be translated.
     pub batch: WriteBatch,
     /// Points in the request.
@@ -175,23 +175,23 @@ pub struct Translated {
 /// alone.
 pub fn translate(
     body: &[u8],
-    coding: Coding,
+    coding: OtlpEncoding,
     context: &Context,
     settings: &Settings,
-) -> Result<Translated, DecodeError> {
+) -> Result<TranslatedRequest, DecodeError> {
     crate::check_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let message = match coding {
-        Coding::Protobuf => Cow::Borrowed(body),
-        Coding::Json => Cow::Owned(json::to_protobuf(body)?),
+        OtlpEncoding::Protobuf => Cow::Borrowed(body),
+        OtlpEncoding::Json => Cow::Owned(json::to_protobuf(body)?),
     };
     request::translate(&message, context, settings)
 }
 
 /// The coding that a `Content-Type` states. Fails on any other media type: the answer to that is 415.
-pub fn coding_of(content_type: &str) -> Result<Coding, DecodeError> {
+pub fn coding_of(content_type: &str) -> Result<OtlpEncoding, DecodeError> {
     match crate::negotiate::media_type(content_type).as_deref() {
-        Some("application/x-protobuf") => Ok(Coding::Protobuf),
-        Some("application/json") => Ok(Coding::Json),
+        Some("application/x-protobuf") => Ok(OtlpEncoding::Protobuf),
+        Some("application/json") => Ok(OtlpEncoding::Json),
         _ => {
             let shown: String = content_type.chars().take(200).collect();
             Err(DecodeError::Header(format!(

@@ -5,7 +5,7 @@
 //! Different here, on purpose: a NaN is [`crate::NORMAL_NAN`], as in the text formats, so that no target can write
 //! staleness markers; and classic buckets of one histogram are bounded.
 //!
-//! The text form of a series ([`Found::series`]) is that of `text`, so a reader of one reads the other.
+//! The text form of a series ([`ParsedSample::series`]) is that of `text`, so a reader of one reads the other.
 
 mod metric;
 #[cfg(test)]
@@ -45,7 +45,7 @@ pub enum Item<'a> {
         unit: &'a str,
     },
     /// A sample.
-    Found(Found<'a>),
+    Found(ParsedSample<'a>),
 }
 
 /// The value of a sample.
@@ -59,7 +59,7 @@ pub enum Value {
 
 /// A sample.
 #[derive(Clone, Debug)]
-pub struct Found<'a> {
+pub struct ParsedSample<'a> {
     /// Name and labels as the text format writes them; the same text always means the same series.
     pub series: &'a str,
     /// The value.
@@ -69,12 +69,12 @@ pub struct Found<'a> {
     /// When its series began, ms; 0 = not stated.
     pub start: i64,
     /// Its exemplars.
-    pub exemplars: Vec<FoundExemplar>,
+    pub exemplars: Vec<ParsedExemplar>,
 }
 
 /// An exemplar, which may have no timestamp.
 #[derive(Clone, Debug, PartialEq)]
-pub struct FoundExemplar {
+pub struct ParsedExemplar {
     /// The exemplar's own labels.
     pub labels: Labels,
     /// The observed value.

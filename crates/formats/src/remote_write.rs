@@ -23,11 +23,11 @@ pub use v1::decode_labels as decode_labels_v1;
 
 /// A request: what can be stored, and what cannot be read of it.
 #[derive(Clone, Debug)]
-pub struct Decoded {
+pub struct DecodedRequest {
     /// What can be stored.
     pub batch: WriteBatch,
     /// What is not in `batch`, though the request had it.
-    pub left_out: LeftOut,
+    pub left_out: SkippedItems,
     /// About how much memory it takes beside its body, with all labels written out.
     pub bytes: usize,
 }
@@ -35,7 +35,7 @@ pub struct Decoded {
 /// Series and exemplars that cost only themselves, as in upstream's `appendV2`: their references name symbols that are
 /// not there, or an exemplar's labels are no label set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeftOut {
+pub struct SkippedItems {
     /// Samples and histograms of series left out; a series without any counts as one.
     pub samples: u64,
     /// Exemplars left out of series that are kept.
@@ -44,7 +44,7 @@ pub struct LeftOut {
     pub first: Vec<String>,
 }
 
-impl LeftOut {
+impl SkippedItems {
     /// Texts kept.
     const MAX_TEXTS: usize = 3;
 
@@ -68,7 +68,7 @@ pub fn decode_v1_limited(
     body: Vec<u8>,
     tenant: TenantId,
     limits: &RequestLimits,
-) -> Result<Decoded, DecodeError> {
+) -> Result<DecodedRequest, DecodeError> {
     v1::decode(body, tenant, limits)
 }
 
@@ -82,6 +82,6 @@ pub fn decode_v2(
     tenant: TenantId,
     limits: &RequestLimits,
     typed: bool,
-) -> Result<Decoded, DecodeError> {
+) -> Result<DecodedRequest, DecodeError> {
     v2::decode(body, tenant, limits, typed)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use model::time::Civil;
+use model::time::CivilTime;
 
 const MONTHS: [&str; 12] = [
     "January",
@@ -74,8 +74,8 @@ impl Time {
     }
 
     /// Date and time of day as shown in its zone.
-    pub fn civil(&self) -> Civil {
-        Civil::from_seconds(self.seconds.saturating_add(i64::from(self.offset)))
+    pub fn civil(&self) -> CivilTime {
+        CivilTime::from_seconds(self.seconds.saturating_add(i64::from(self.offset)))
     }
 
     /// The difference to `other` in ns, at most what a duration holds.
@@ -116,7 +116,7 @@ impl Time {
         out
     }
 
-    fn push_piece(&self, out: &mut String, c: &Civil, piece: Piece) {
+    fn push_piece(&self, out: &mut String, c: &CivilTime, piece: Piece) {
         let hour12 = if c.hour.is_multiple_of(12) { 12 } else { c.hour % 12 };
         // Writing into a String cannot fail.
         let _ = match piece {

@@ -17,10 +17,10 @@ use model::seam::Clock;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::common::{Common, chain};
+use crate::common::{ConnectionContext, chain};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
-use crate::session::{Ask, AskError, Session};
+use crate::session::{AskError, Session, SessionRequest};
 use crate::url::Url;
 
 /// Limit of a response body, after decompression.
@@ -136,7 +136,7 @@ impl Request {
 
 impl Api {
     /// A client for `http`; each answer may take `timeout`.
-    pub fn new(http: &HttpConfig, common: &Common, timeout: Duration) -> Self {
+    pub fn new(http: &HttpConfig, common: &ConnectionContext, timeout: Duration) -> Self {
         let (session, clock) = (Session::new(http, common), Arc::clone(&common.clock));
         Self { session, clock, timeout, kept: tokio::sync::Mutex::default() }
     }
@@ -175,7 +175,7 @@ impl Api {
         if headers.iter().all(|(name, _)| name != ACCEPT) {
             headers.push((ACCEPT, HeaderValue::from_static("application/json")));
         }
-        let ask = Ask { method, url: &url, headers: &headers, body, connection: None };
+        let ask = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
         let response = match tokio::time::timeout(self.timeout, self.session.ask(ask)).await {
             Err(_) => return Err(self.late(&url)),
             Ok(Err(AskError::Client(error))) => return Err(error.into()),

@@ -17,17 +17,17 @@ use tokio::sync::OwnedSemaphorePermit;
 
 pub use body::BodyBudget;
 
-use crate::common::Common;
+use crate::common::ConnectionContext;
 use crate::config::HttpConfig;
 use crate::error::ClientError;
-use crate::session::{Ask, AskError, Session};
+use crate::session::{AskError, Session, SessionRequest};
 use crate::url::Url;
 
 /// What all clients of a node share.
 #[derive(Clone)]
-pub struct Shared {
+pub struct ClientContext {
     /// For connections.
-    pub common: Common,
+    pub common: ConnectionContext,
     /// Memory for bodies that are being read.
     pub budget: Arc<BodyBudget>,
 }
@@ -35,11 +35,11 @@ pub struct Shared {
 /// A client with one configuration.
 pub struct HttpClient {
     session: Session,
-    shared: Shared,
+    shared: ClientContext,
 }
 
 /// One request.
-pub struct Fetch<'a> {
+pub struct FetchRequest<'a> {
     /// Where.
     pub url: &'a Url,
     /// Headers that carry no secrets; they follow redirects.
@@ -54,7 +54,7 @@ pub struct Fetch<'a> {
 
 /// A body that arrived whole with status 200.
 #[derive(Debug)]
-pub struct Answer {
+pub struct FetchResponse {
     /// Value of `Content-Type`, or empty.
     pub content_type: String,
     /// The decoded body.
@@ -63,7 +63,7 @@ pub struct Answer {
     _shares: Vec<OwnedSemaphorePermit>,
 }
 
-impl Answer {
+impl FetchResponse {
     /// What this process gave itself.
     pub fn own(content_type: String, body: Vec<u8>) -> Self {
         Self { content_type, body, _shares: Vec::new() }
@@ -117,7 +117,7 @@ impl From<AskError> for FetchError {
 
 impl HttpClient {
     /// A client for `config`. Settings and files that cannot be used fail its fetches: see [`HttpClient::check`].
-    pub fn new(config: &HttpConfig, shared: &Shared) -> Self {
+    pub fn new(config: &HttpConfig, shared: &ClientContext) -> Self {
         Self { session: Session::new(config, &shared.common), shared: shared.clone() }
     }
 
@@ -127,10 +127,10 @@ impl HttpClient {
     }
 
     /// Fetches a body. Whatever the server does, this ends within the timeout and the limit.
-    pub async fn fetch(&self, fetch: &Fetch<'_>) -> Result<Answer, FetchError> {
+    pub async fn fetch(&self, fetch: &FetchRequest<'_>) -> Result<FetchResponse, FetchError> {
         let progress = AtomicU64::new(0);
         let work = async {
-            let ask = Ask {
+            let ask = SessionRequest {
                 method: Method::GET,
                 url: fetch.url,
                 headers: fetch.headers,
@@ -148,9 +148,9 @@ impl HttpClient {
     async fn read(
         &self,
         response: Response<Incoming>,
-        fetch: &Fetch<'_>,
+        fetch: &FetchRequest<'_>,
         progress: &AtomicU64,
-    ) -> Result<Answer, FetchError> {
+    ) -> Result<FetchResponse, FetchError> {
         if response.status() != StatusCode::OK {
             return Err(FetchError::Status(response.status()));
         }
@@ -168,7 +168,7 @@ impl HttpClient {
             url,
         )
         .await?;
-        Ok(Answer { content_type, body, _shares: shares })
+        Ok(FetchResponse { content_type, body, _shares: shares })
     }
 }
 

@@ -10,7 +10,7 @@ use crate::secret::Source;
 
 /// What each connection needs to know of the node.
 #[derive(Clone)]
-pub struct Common {
+pub struct ConnectionContext {
     /// Value of `User-Agent`.
     pub user_agent: HeaderValue,
     /// Time.

@@ -1,6 +1,6 @@
 //! The HTTP client for all outgoing requests: scrapes, service discovery, remote write, notifications, regions and the CLI.
 //!
-//! [`HttpClient`] fetches scrapes, [`Caller`] sends single requests, and [`api`] queries JSON and XML APIs. All of them use a
+//! [`HttpClient`] fetches scrapes, [`RequestClient`] sends single requests, and [`api`] queries JSON and XML APIs. All of them use a
 //! `session` (credentials, redirects) over a `transport` (connections, `tls`, `proxy`). [`auth`] obtains credentials and signs
 //! requests. [`Secret`] and [`Redactor`] keep secrets out of logs and errors.
 //!
@@ -28,14 +28,14 @@ mod url;
 pub mod xml;
 
 pub use auth::sigv4::Sigv4;
-pub use client::{Answer, BodyBudget, Fetch, FetchError, HttpClient, Shared};
-pub use common::{Common, chain, user_agent};
+pub use client::{BodyBudget, ClientContext, FetchError, FetchRequest, FetchResponse, HttpClient};
+pub use common::{ConnectionContext, chain, user_agent};
 pub use config::{Auth, HttpConfig, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
 pub use error::ClientError;
 pub use redact::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,
 };
-pub use request_client::{Call, CallError, Caller, Reply};
+pub use request_client::{CallError, OutboundRequest, OutboundResponse, RequestClient};
 pub use secret::{REDACTED, Secret, Source, redacted_address};
 pub use url::Url;
 

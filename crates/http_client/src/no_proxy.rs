@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 /// Hosts that are reached directly.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Exempt {
+pub(crate) struct NoProxyList {
     all: bool,
     /// `localhost` and loopback addresses, whatever the list says.
     loopback: bool,
@@ -26,7 +26,7 @@ struct Name {
     port: Option<String>,
 }
 
-impl Exempt {
+impl NoProxyList {
     /// Reads a list of names, `.suffixes`, addresses, networks and `*`; names and addresses may have a port.
     pub(crate) fn parse(text: &str, loopback: bool) -> Self {
         let mut exempt = Self { loopback, ..Self::default() };
@@ -132,11 +132,11 @@ mod tests {
             ("x", "127.0.0.1", false),
             ("127.0.0.1:9090", "127.0.0.1", true),
         ] {
-            assert_eq!(Exempt::parse(list, false).matches(host, 9090), want, "{list} {host}");
+            assert_eq!(NoProxyList::parse(list, false).matches(host, 9090), want, "{list} {host}");
         }
         for host in ["localhost", "127.0.0.1", "127.9.9.9", "::1"] {
-            assert!(Exempt::parse("x", true).matches(host, 80), "{host}");
+            assert!(NoProxyList::parse("x", true).matches(host, 80), "{host}");
         }
-        assert!(!Exempt::parse("x", true).matches("10.0.0.1", 80));
+        assert!(!NoProxyList::parse("x", true).matches("10.0.0.1", 80));
     }
 }

@@ -24,7 +24,7 @@ use tower::Service;
 
 use crate::config::{HttpConfig, ProxyConfig};
 use crate::error::ClientError;
-use crate::no_proxy::Exempt;
+use crate::no_proxy::NoProxyList;
 use crate::resolver::Resolver;
 use crate::socks;
 use crate::url::Url;
@@ -82,7 +82,7 @@ pub(crate) struct Proxy {
     http: Option<Server>,
     https: Option<Server>,
     connect_headers: HeaderMap,
-    exempt: Exempt,
+    exempt: NoProxyList,
 }
 
 /// One proxy.
@@ -153,7 +153,10 @@ impl Proxy {
             https: server(&config.https)?,
             connect_headers,
             // Go's rules for lists exempt loopback hosts, and those for a `proxy_url` alone do not.
-            exempt: Exempt::parse(&config.no_proxy, config.of_environment || !config.no_proxy.is_empty()),
+            exempt: NoProxyList::parse(
+                &config.no_proxy,
+                config.of_environment || !config.no_proxy.is_empty(),
+            ),
         })
     }
 
@@ -272,9 +275,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// Whether a connection has answered a request before.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Kept(Arc<AtomicBool>);
+pub(crate) struct ConnectionReused(Arc<AtomicBool>);
 
-impl Kept {
+impl ConnectionReused {
     pub(crate) fn note_answer(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -288,12 +291,12 @@ impl Kept {
 pub(crate) struct Stream {
     io: TokioIo<Box<dyn Socket>>,
     proxied: bool,
-    kept: Kept,
+    kept: ConnectionReused,
 }
 
 impl Stream {
     fn new(io: Box<dyn Socket>, proxied: bool) -> Self {
-        Self { io: TokioIo::new(io), proxied, kept: Kept::default() }
+        Self { io: TokioIo::new(io), proxied, kept: ConnectionReused::default() }
     }
 }
 

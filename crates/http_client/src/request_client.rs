@@ -10,24 +10,24 @@ use http_body_util::BodyExt as _;
 use model::seam::Clock;
 use tokio::time::{Instant, timeout_at};
 
-use crate::common::{Common, chain};
+use crate::common::{ConnectionContext, chain};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
 use crate::secret::Secret;
-use crate::session::{Ask, AskError, Carrier, Credentials, Session};
+use crate::session::{AskError, ConnectionSlot, Credentials, Session, SessionRequest};
 use crate::url::Url;
 
-/// How long [`Caller::deliver`] waits for a body once it has the status.
+/// How long [`RequestClient::deliver`] waits for a body once it has the status.
 const BODY_WAIT: Duration = Duration::from_secs(3);
 
 /// Sends requests with one configuration; connections are kept. To be shared in an `Arc`.
-pub struct Caller {
+pub struct RequestClient {
     session: Session,
 }
 
 /// One request.
 #[derive(Debug)]
-pub struct Call<'a> {
+pub struct OutboundRequest<'a> {
     /// Its method.
     pub method: Method,
     /// Where to; user and password in it are sent when the configuration has no credentials.
@@ -44,7 +44,7 @@ pub struct Call<'a> {
 
 /// An answer, whatever its status.
 #[derive(Debug)]
-pub struct Reply {
+pub struct OutboundResponse {
     /// The status.
     pub status: u16,
     /// The headers.
@@ -73,10 +73,10 @@ impl fmt::Display for CallError {
 
 impl std::error::Error for CallError {}
 
-impl Caller {
-    /// A client for `config`. Settings and files that cannot be used fail the calls, not this: see [`Caller::check`].
+impl RequestClient {
+    /// A client for `config`. Settings and files that cannot be used fail the calls, not this: see [`RequestClient::check`].
     pub fn new(config: &HttpConfig, user_agent: &str, clock: Arc<dyn Clock>) -> Self {
-        let common = Common { user_agent: crate::common::user_agent(user_agent), clock };
+        let common = ConnectionContext { user_agent: crate::common::user_agent(user_agent), clock };
         Self { session: Session::new(config, &common) }
     }
 
@@ -87,13 +87,16 @@ impl Caller {
 
     /// Sends a request and reads the answer. Redirects are followed as by Go's client: 307 and 308 send the body again, the
     /// others become a GET.
-    pub async fn call(&self, call: Call<'_>) -> Result<Reply, CallError> {
+    pub async fn call(&self, call: OutboundRequest<'_>) -> Result<OutboundResponse, CallError> {
         self.exchange(call, false).await.map(|(reply, _)| reply)
     }
 
-    /// As [`Caller::call`], for a request that must not be repeated once the server has accepted it: a body that breaks off or
+    /// As [`RequestClient::call`], for a request that must not be repeated once the server has accepted it: a body that breaks off or
     /// stalls is cut short and is no error. Also returns the configured credentials that were sent, which the body may repeat.
-    pub async fn deliver(&self, call: Call<'_>) -> Result<(Reply, Vec<Secret>), CallError> {
+    pub async fn deliver(
+        &self,
+        call: OutboundRequest<'_>,
+    ) -> Result<(OutboundResponse, Vec<Secret>), CallError> {
         let (reply, credentials) = self.exchange(call, true).await?;
         let values = credentials.iter().flat_map(|credentials| credentials.0.values());
         Ok((reply, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
@@ -101,17 +104,17 @@ impl Caller {
 
     async fn exchange(
         &self,
-        call: Call<'_>,
+        call: OutboundRequest<'_>,
         status_suffices: bool,
-    ) -> Result<(Reply, Option<Credentials>), CallError> {
-        let Call { method, url, headers, body, answer_limit, timeout } = call;
+    ) -> Result<(OutboundResponse, Option<Credentials>), CallError> {
+        let OutboundRequest { method, url, headers, body, answer_limit, timeout } = call;
         let url = Url::parse(url.expose()).map_err(|reason| CallError {
             server: String::new(),
             reason,
             sent: false,
         })?;
         let posts = method == Method::POST;
-        let carrier = Carrier::default();
+        let carrier = ConnectionSlot::default();
         let is_sent =
             || carrier.lock().as_ref().is_some_and(|connection| connection.connection_metadata().is_some());
         let error = |url: &Url, reason: String| CallError { server: url.origin(), reason, sent: is_sent() };
@@ -125,7 +128,7 @@ impl Caller {
             error(&url, format!("no response within {timeout:?}"))
         };
         let deadline = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
-        let ask = Ask { method, url: &url, headers: &headers, body, connection: Some(&carrier) };
+        let ask = SessionRequest { method, url: &url, headers: &headers, body, connection: Some(&carrier) };
         let response = timeout_at(deadline, self.session.ask(ask)).await.map_err(|_| timed_out())?;
         let response = response.map_err(|failed| match failed {
             AskError::Client(failed) => error(&url, failed.to_string()),
@@ -148,6 +151,9 @@ impl Caller {
                 Err(_) => return Err(timed_out()),
             }
         }
-        Ok((Reply { status: head.status.as_u16(), headers: head.headers, body }, head.extensions.remove()))
+        Ok((
+            OutboundResponse { status: head.status.as_u16(), headers: head.headers, body },
+            head.extensions.remove(),
+        ))
     }
 }

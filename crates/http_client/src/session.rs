@@ -18,7 +18,7 @@ use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection}
 use parking_lot::Mutex;
 
 use crate::auth::oauth2::TokenSource;
-use crate::common::{Common, header_value, load};
+use crate::common::{ConnectionContext, header_value, load};
 use crate::config::{Auth, HttpConfig};
 use crate::error::ClientError;
 use crate::transport::{SendError, Transport};
@@ -30,7 +30,7 @@ const MAX_REQUESTS: usize = 10;
 /// A configuration of a client, and the connections made with it.
 pub(crate) struct Session {
     config: HttpConfig,
-    common: Common,
+    common: ConnectionContext,
     /// Made when it is first used, and tried again as long as that fails: a file may come later.
     ready: Mutex<Option<Arc<Ready>>>,
 }
@@ -41,18 +41,18 @@ struct Ready {
 }
 
 /// What is asked.
-pub(crate) struct Ask<'a> {
+pub(crate) struct SessionRequest<'a> {
     pub(crate) method: Method,
     pub(crate) url: &'a Url,
     /// Headers that carry no secrets; they follow redirects.
     pub(crate) headers: &'a [(HeaderName, HeaderValue)],
     pub(crate) body: Bytes,
     /// Where to note the connection that carries the request.
-    pub(crate) connection: Option<&'a Carrier>,
+    pub(crate) connection: Option<&'a ConnectionSlot>,
 }
 
 /// The connection that carries a request, once there is one.
-pub(crate) type Carrier = Mutex<Option<CaptureConnection>>;
+pub(crate) type ConnectionSlot = Mutex<Option<CaptureConnection>>;
 
 /// In the extensions of a response: the headers with credentials that its request had.
 #[derive(Clone)]
@@ -80,7 +80,7 @@ impl From<ClientError> for AskError {
 
 impl Session {
     /// A session that has not connected yet.
-    pub(crate) fn new(config: &HttpConfig, common: &Common) -> Self {
+    pub(crate) fn new(config: &HttpConfig, common: &ConnectionContext) -> Self {
         Self { config: config.clone(), common: common.clone(), ready: Mutex::default() }
     }
 
@@ -103,10 +103,10 @@ impl Session {
     }
 
     /// The head of the answer, after redirects.
-    pub(crate) async fn ask(&self, ask: Ask<'_>) -> Result<Response<Incoming>, AskError> {
+    pub(crate) async fn ask(&self, ask: SessionRequest<'_>) -> Result<Response<Incoming>, AskError> {
         let ready = self.ready().await?;
         let mut private = self.private_headers(&ready, ask.url).await?;
-        let Ask { mut method, url: origin, headers, mut body, connection } = ask;
+        let SessionRequest { mut method, url: origin, headers, mut body, connection } = ask;
         let mut headers = headers.to_vec();
         let mut url = origin.clone();
         let mut trusted = true;
@@ -189,7 +189,7 @@ impl Session {
 }
 
 impl Ready {
-    fn new(config: &HttpConfig, common: &Common) -> Result<Self, ClientError> {
+    fn new(config: &HttpConfig, common: &ConnectionContext) -> Result<Self, ClientError> {
         for name in config.headers.keys() {
             HeaderName::try_from(name.as_str()).map_err(|_| ClientError::Header(name.clone()))?;
         }

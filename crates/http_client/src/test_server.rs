@@ -20,11 +20,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use crate::common::Common;
+use crate::common::ConnectionContext;
 
-pub type Answer = Response<BoxBody<Bytes, Infallible>>;
+pub type TestResponse = Response<BoxBody<Bytes, Infallible>>;
 
-type Handler = Arc<dyn Fn(&Asked) -> Answer + Send + Sync>;
+type Handler = Arc<dyn Fn(&RecordedRequest) -> TestResponse + Send + Sync>;
 
 trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -32,13 +32,13 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 /// What a server was asked.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct RecordedRequest {
     pub uri: String,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
 }
 
-impl Asked {
+impl RecordedRequest {
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |v| v.to_str().unwrap())
     }
@@ -47,7 +47,7 @@ impl Asked {
 /// A server that runs until it is dropped.
 pub struct Server {
     pub address: SocketAddr,
-    asked: Arc<Mutex<Vec<Asked>>>,
+    asked: Arc<Mutex<Vec<RecordedRequest>>>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -58,18 +58,20 @@ impl Drop for Server {
 }
 
 impl Server {
-    pub async fn start(handler: impl Fn(&Asked) -> Answer + Send + Sync + 'static) -> Self {
+    pub async fn start(handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static) -> Self {
         Self::with_tls(None, handler).await
     }
 
     /// One that is not on what nodes take for their own loopback.
-    pub async fn elsewhere(handler: impl Fn(&Asked) -> Answer + Send + Sync + 'static) -> Self {
+    pub async fn elsewhere(
+        handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
+    ) -> Self {
         Self::at("127.0.0.2:0", None, Arc::new(handler)).await
     }
 
     pub async fn with_tls(
         tls: Option<rustls::ServerConfig>,
-        handler: impl Fn(&Asked) -> Answer + Send + Sync + 'static,
+        handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
         Self::at("127.0.0.1:0", tls, Arc::new(handler)).await
     }
@@ -78,7 +80,7 @@ impl Server {
     async fn at(address: &str, tls: Option<rustls::ServerConfig>, handler: Handler) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let asked: Arc<Mutex<Vec<Asked>>> = Arc::default();
+        let asked: Arc<Mutex<Vec<RecordedRequest>>> = Arc::default();
         let log = Arc::clone(&asked);
         let acceptor = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
         let task = tokio::spawn(async move {
@@ -100,7 +102,7 @@ impl Server {
     }
 
     /// What it was asked so far; forgotten then.
-    pub fn take(&self) -> Vec<Asked> {
+    pub fn take(&self) -> Vec<RecordedRequest> {
         std::mem::take(&mut self.asked.lock())
     }
 
@@ -127,13 +129,13 @@ pub async fn listen<F: Future<Output = ()> + Send + 'static>(
     address
 }
 
-async fn serve(io: Box<dyn Io>, log: Arc<Mutex<Vec<Asked>>>, handler: Handler) {
+async fn serve(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>, handler: Handler) {
     let service = service_fn(move |request: Request<Incoming>| {
         let (log, handler) = (Arc::clone(&log), Arc::clone(&handler));
         async move {
             let (parts, body) = request.into_parts();
             let body = body.collect().await.map(|body| body.to_bytes().to_vec()).unwrap_or_default();
-            let asked = Asked { uri: parts.uri.to_string(), headers: parts.headers, body };
+            let asked = RecordedRequest { uri: parts.uri.to_string(), headers: parts.headers, body };
             log.lock().push(asked.clone());
             Ok::<_, Infallible>(handler(&asked))
         }
@@ -143,18 +145,18 @@ async fn serve(io: Box<dyn Io>, log: Arc<Mutex<Vec<Asked>>>, handler: Handler) {
 }
 
 /// An answer with a content type and a body.
-pub fn answer(content_type: &str, body: impl Into<Bytes>) -> Answer {
+pub fn answer(content_type: &str, body: impl Into<Bytes>) -> TestResponse {
     let body = Full::new(body.into()).boxed();
     Response::builder().header("content-type", content_type).body(body).unwrap()
 }
 
 /// An answer in Prometheus's text format.
-pub fn text(body: impl Into<Bytes>) -> Answer {
+pub fn text(body: impl Into<Bytes>) -> TestResponse {
     answer("text/plain; version=0.0.4", body)
 }
 
 /// A redirect.
-pub fn redirect(location: &str) -> Answer {
+pub fn redirect(location: &str) -> TestResponse {
     let mut answer = text("");
     *answer.status_mut() = http::StatusCode::FOUND;
     answer.headers_mut().insert("location", location.parse().unwrap());
@@ -162,7 +164,7 @@ pub fn redirect(location: &str) -> Answer {
 }
 
 /// A body without end that repeats `piece`, a thousand times a frame.
-pub fn endless(piece: &[u8]) -> Answer {
+pub fn endless(piece: &[u8]) -> TestResponse {
     let piece = Bytes::from(piece.repeat(1_000));
     let frames = futures::stream::repeat_with(move || Ok(http_body::Frame::data(piece.clone())));
     let mut answer = text("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
@@ -171,13 +173,13 @@ pub fn endless(piece: &[u8]) -> Answer {
 }
 
 /// A body that begins and never goes on.
-pub fn stuck() -> Answer {
+pub fn stuck() -> TestResponse {
     let frames = futures::stream::pending::<Result<http_body::Frame<Bytes>, Infallible>>();
     text("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
 }
 
 /// An answer whose body is `body` compressed.
-pub fn gzip(body: &[u8]) -> Answer {
+pub fn gzip(body: &[u8]) -> TestResponse {
     use std::io::Write as _;
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     encoder.write_all(body).unwrap();
@@ -187,6 +189,9 @@ pub fn gzip(body: &[u8]) -> Answer {
 }
 
 /// What clients know of a node, for tests.
-pub fn common() -> Common {
-    Common { user_agent: http::HeaderValue::from_static("test"), clock: Arc::new(SystemClock::new()) }
+pub fn common() -> ConnectionContext {
+    ConnectionContext {
+        user_agent: http::HeaderValue::from_static("test"),
+        clock: Arc::new(SystemClock::new()),
+    }
 }

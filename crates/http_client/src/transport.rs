@@ -12,10 +12,10 @@ use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::{AlertDescription, PeerIncompatible};
 
-use crate::common::Common;
+use crate::common::ConnectionContext;
 use crate::config::HttpConfig;
 use crate::error::ClientError;
-use crate::proxy::{self, Kept, Proxy};
+use crate::proxy::{self, ConnectionReused, Proxy};
 use crate::tls;
 use crate::url::Url;
 
@@ -34,7 +34,7 @@ pub(crate) struct Transport {
     config: HttpConfig,
     proxy: Option<Proxy>,
     tls: tls::Reloading<Client>,
-    common: Common,
+    common: ConnectionContext,
 }
 
 /// Why there is no answer.
@@ -47,7 +47,7 @@ pub(crate) enum SendError {
 
 impl Transport {
     /// Connections as `config` says; reads the files that TLS needs.
-    pub(crate) fn new(config: &HttpConfig, common: &Common) -> Result<Self, ClientError> {
+    pub(crate) fn new(config: &HttpConfig, common: &ConnectionContext) -> Result<Self, ClientError> {
         let proxy = config.proxy.as_ref().map(Proxy::new).transpose()?;
         let files = tls::Files::read(&config.tls)?;
         let client = build(config, proxy.clone(), &files)?;
@@ -68,7 +68,7 @@ impl Transport {
         loop {
             match client.request(request.clone()).await {
                 Ok(response) => {
-                    if let Some(kept) = response.extensions().get::<Kept>() {
+                    if let Some(kept) = response.extensions().get::<ConnectionReused>() {
                         kept.note_answer();
                     }
                     return Ok(response);
@@ -118,7 +118,7 @@ fn was_closed(error: &legacy::Error) -> bool {
     if let Some(connected) = error.connect_info() {
         connected.get_extras(&mut extensions);
     }
-    let kept = extensions.get::<Kept>().is_some_and(Kept::has_answered);
+    let kept = extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_answered);
     let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
     kept && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
 }

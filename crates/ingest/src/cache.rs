@@ -34,7 +34,7 @@ struct Entry {
 
 /// What is known of a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Hit {
+pub(crate) struct CacheHit {
     /// Its placement key.
     pub(crate) key: u64,
     /// XOR-able hash of its canonical labels.
@@ -49,7 +49,7 @@ pub(crate) struct Hit {
 
 /// What a committed part taught about a series.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Lesson {
+pub(crate) struct CacheUpdate {
     pub(crate) fingerprint: u128,
     pub(crate) key: u64,
     pub(crate) check: u128,
@@ -62,7 +62,7 @@ pub(crate) struct Lesson {
 
 /// How look-ups went.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct LookupStats {
     pub(crate) predicted: u64,
     pub(crate) probed: u64,
     pub(crate) missed: u64,
@@ -109,9 +109,9 @@ impl Cache {
         &mut self,
         fingerprints: &[u128],
         epoch: Epoch,
-        out: &mut Vec<Option<Hit>>,
-    ) -> Tally {
-        let mut tally = Tally::default();
+        out: &mut Vec<Option<CacheHit>>,
+    ) -> LookupStats {
+        let mut tally = LookupStats::default();
         let mut previous = NONE;
         let mut last_shard = (ShardId(u32::MAX), 0);
         for fingerprint in fingerprints {
@@ -140,7 +140,7 @@ impl Cache {
             if last_shard.0 != entry.shard {
                 last_shard = (entry.shard, self.incarnations.get(&entry.shard).copied().unwrap_or(0));
             }
-            out.push(Some(Hit {
+            out.push(Some(CacheHit {
                 key: entry.key,
                 check: join(entry.check),
                 shard: entry.shard,
@@ -152,7 +152,7 @@ impl Cache {
     }
 
     /// Remembers what a committed part taught.
-    pub(crate) fn learn(&mut self, lesson: &Lesson) {
+    pub(crate) fn learn(&mut self, lesson: &CacheUpdate) {
         self.incarnations.insert(lesson.shard, lesson.incarnation);
         let fingerprint = split(lesson.fingerprint);
         let entry = Entry {
@@ -225,8 +225,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn lesson(number: u64, incarnation: u64) -> Lesson {
-        Lesson {
+    fn lesson(number: u64, incarnation: u64) -> CacheUpdate {
+        CacheUpdate {
             fingerprint: u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835),
             key: number,
             check: u128::from(number) << 70 | 1,
@@ -238,7 +238,7 @@ mod tests {
         }
     }
 
-    fn look_up(cache: &mut Cache, numbers: &[u64], epoch: u64) -> (Vec<Option<Hit>>, Tally) {
+    fn look_up(cache: &mut Cache, numbers: &[u64], epoch: u64) -> (Vec<Option<CacheHit>>, LookupStats) {
         let prints: Vec<u128> = numbers.iter().map(|number| lesson(*number, 0).fingerprint).collect();
         let mut out = Vec::new();
         let tally = cache.look_up(&prints, Epoch(epoch), &mut out);
@@ -248,20 +248,26 @@ mod tests {
     #[test]
     fn order_is_learnt() {
         let mut cache = Cache::new(0);
-        assert_eq!(look_up(&mut cache, &[1, 2, 3], 7).1, Tally { predicted: 0, probed: 0, missed: 3 });
+        assert_eq!(look_up(&mut cache, &[1, 2, 3], 7).1, LookupStats { predicted: 0, probed: 0, missed: 3 });
         for number in 1..=5 {
             cache.learn(&lesson(number, 9));
         }
-        assert_eq!(look_up(&mut cache, &[1, 2, 3, 4], 7).1, Tally { predicted: 0, probed: 4, missed: 0 });
+        assert_eq!(
+            look_up(&mut cache, &[1, 2, 3, 4], 7).1,
+            LookupStats { predicted: 0, probed: 4, missed: 0 }
+        );
         let (hits, tally) = look_up(&mut cache, &[1, 2, 3, 4], 7);
-        assert_eq!(tally, Tally { predicted: 3, probed: 1, missed: 0 });
+        assert_eq!(tally, LookupStats { predicted: 3, probed: 1, missed: 0 });
         let hit = hits[3].unwrap();
         assert_eq!(
             (hit.key, hit.shard, hit.version, hit.reference),
             (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
         );
         assert_eq!(hit.check, lesson(4, 9).check);
-        assert_eq!(look_up(&mut cache, &[2, 5, 6, 3], 7).1, Tally { predicted: 0, probed: 3, missed: 1 });
+        assert_eq!(
+            look_up(&mut cache, &[2, 5, 6, 3], 7).1,
+            LookupStats { predicted: 0, probed: 3, missed: 1 }
+        );
     }
 
     #[test]
@@ -271,7 +277,7 @@ mod tests {
             cache.learn(&lesson(number, 1));
         }
         cache.learn(&lesson(3, 2));
-        let reference = |hits: &[Option<Hit>], at: usize| hits[at].unwrap().reference.map(|r| r.0);
+        let reference = |hits: &[Option<CacheHit>], at: usize| hits[at].unwrap().reference.map(|r| r.0);
         let (hits, _) = look_up(&mut cache, &[0, 3, 1], 8);
         assert_eq!(reference(&hits, 0), None);
         assert_eq!(reference(&hits, 1), Some(1003));

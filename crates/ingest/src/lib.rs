@@ -38,7 +38,7 @@ use topology::ShardMap;
 use cache::Cache;
 use fingerprint::Fingerprints;
 use metrics::Metrics;
-use report::Outcome;
+use report::WriteOutcome;
 use targets::Targets;
 
 pub use limits::{Limits, RESERVED_LABEL};
@@ -99,7 +99,7 @@ impl Ingest {
 
     async fn write_batch(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
         let rules = self.rules.load_full();
-        let mut outcome = Outcome::default();
+        let mut outcome = WriteOutcome::default();
         let parts = self.plan(&batch, &rules, &mut outcome)?;
         let with_series = |part: &&part::Part| !part.origins.is_empty();
         let written: Vec<ShardId> = parts.iter().filter(with_series).map(|part| part.shard).collect();

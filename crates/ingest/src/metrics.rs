@@ -16,8 +16,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::cache::{Cache, Tally};
-use crate::report::Outcome;
+use crate::cache::{Cache, LookupStats};
+use crate::report::WriteOutcome;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct KindLabels {
@@ -36,18 +36,18 @@ struct ResultLabels {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CauseLabels {
-    cause: Cause,
+    cause: RetryCause,
 }
 
 /// Why a part is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Cause {
+pub(crate) enum RetryCause {
     UnknownRefs,
     WrongOwner,
     Unavailable,
 }
 
-impl EncodeLabelValue for Cause {
+impl EncodeLabelValue for RetryCause {
     fn encode(
         &self,
         encoder: &mut prometheus_client::encoding::LabelValueEncoder<'_>,
@@ -120,7 +120,7 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn looked_up(&self, tally: &Tally, cache: &Cache) {
+    pub(crate) fn looked_up(&self, tally: &LookupStats, cache: &Cache) {
         self.predicted.inc_by(tally.predicted);
         self.found.inc_by(tally.probed);
         self.missing.inc_by(tally.missed);
@@ -133,11 +133,11 @@ impl Metrics {
         self.predicted.inc_by(series as u64);
     }
 
-    pub(crate) fn retried(&self, cause: Cause) {
+    pub(crate) fn retried(&self, cause: RetryCause) {
         self.retries.get_or_create(&CauseLabels { cause }).inc();
     }
 
-    pub(crate) fn count(&self, outcome: &Outcome, committed: bool) {
+    pub(crate) fn count(&self, outcome: &WriteOutcome, committed: bool) {
         self.floats.inc_by(outcome.written.samples);
         self.histograms.inc_by(outcome.written.histograms);
         self.exemplars.inc_by(outcome.written.exemplars);

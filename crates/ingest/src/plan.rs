@@ -11,10 +11,10 @@ use model::seam::{RejectReason, ShardBatch, ShardSeries, WriteBatch};
 use model::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange};
 use topology::{ShardMap, family_key, placement_key};
 
-use crate::cache::Hit;
+use crate::cache::CacheHit;
 use crate::part::{Origin, Part};
-use crate::report::Outcome;
-use crate::scrape_plan::KnownScrape;
+use crate::report::WriteOutcome;
+use crate::scrape_plan::CachedScrapePlan;
 use crate::text::series_text;
 use crate::{Ingest, Rules, histogram, validate};
 
@@ -33,7 +33,7 @@ impl Ingest {
         &self,
         batch: &WriteBatch,
         rules: &Rules,
-        outcome: &mut Outcome,
+        outcome: &mut WriteOutcome,
     ) -> Result<Vec<Part>, Failure> {
         let map = self.map.load_full();
         if let Some(parts) = self.plan_again(batch, rules, &map) {
@@ -62,7 +62,7 @@ impl Ingest {
         }
         let parts = planner.finish()?;
         if let Some(mark) = batch.scrape
-            && let Some(known) = KnownScrape::new(batch, mark, rules, &map, &parts)
+            && let Some(known) = CachedScrapePlan::new(batch, mark, rules, &map, &parts)
         {
             self.targets.lock().know(&batch.tenant, mark.target, known);
         }
@@ -138,7 +138,7 @@ pub(crate) fn labels_again(batch: &WriteBatch, rules: &Rules, index: u32) -> Res
 struct Item<'a> {
     series: u32,
     key: u64,
-    known: Option<Known>,
+    known: Option<CachedSeries>,
     labels: Option<Labels>,
     samples: &'a [Sample],
     starts: &'a [i64],
@@ -150,7 +150,7 @@ struct Item<'a> {
 
 /// What the cache knows of a series.
 #[derive(Clone, Copy)]
-struct Known {
+struct CachedSeries {
     shard: ShardId,
     version: Option<u16>,
     reference: Option<SeriesRef>,
@@ -204,7 +204,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Validates and places series `index` of the batch.
-    fn series(&mut self, index: u32, hit: Option<&Hit>, outcome: &mut Outcome) {
+    fn series(&mut self, index: u32, hit: Option<&CacheHit>, outcome: &mut WriteOutcome) {
         let batch = self.batch;
         let series = &batch.series[index as usize];
         let samples = slice(&batch.samples, &series.samples);
@@ -239,8 +239,8 @@ impl<'a> Planner<'a> {
         match hit {
             Some(hit) => {
                 item.key = hit.key;
-                let Hit { shard, version, reference, check, .. } = *hit;
-                item.known = Some(Known { shard, version, reference, check });
+                let CacheHit { shard, version, reference, check, .. } = *hit;
+                item.known = Some(CachedSeries { shard, version, reference, check });
             }
             None => {
                 let bytes = batch.label_bytes(series);
@@ -265,7 +265,7 @@ impl<'a> Planner<'a> {
         index: u32,
         all: &[(i64, Arc<Histogram>)],
         starts: &[i64],
-        outcome: &mut Outcome,
+        outcome: &mut WriteOutcome,
     ) -> (Vec<(i64, Arc<Histogram>)>, Vec<i64>) {
         let mut good = Vec::with_capacity(all.len());
         let mut good_starts = Vec::with_capacity(starts.len());
@@ -287,7 +287,7 @@ impl<'a> Planner<'a> {
         (good, good_starts)
     }
 
-    fn good_exemplars(&self, index: u32, all: &[Exemplar], outcome: &mut Outcome) -> Vec<Exemplar> {
+    fn good_exemplars(&self, index: u32, all: &[Exemplar], outcome: &mut WriteOutcome) -> Vec<Exemplar> {
         let mut good = Vec::with_capacity(all.len());
         for exemplar in all {
             if fits(exemplar) {

@@ -12,14 +12,14 @@ use crate::text::series_text;
 const MAX_TEXTS: usize = 5;
 
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct WriteOutcome {
     pub(crate) written: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
     texts: Vec<String>,
     examples: BTreeMap<RejectReason, String>,
 }
 
-impl Outcome {
+impl WriteOutcome {
     /// Counts `n` samples as rejected; `text` is only made when there is room for it.
     pub(crate) fn reject(&mut self, reason: RejectReason, n: u64, text: impl FnOnce() -> String) {
         *self.rejected.entry(reason).or_default() += n;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use model::seam::{BatchSeries, MetSeries, ScrapeMark, ShardBatch, ShardSeries, Shared, WriteBatch};
+use model::seam::{BatchSeries, ScrapeMark, ShardBatch, ShardSeries, Shared, WeakSeriesRef, WriteBatch};
 use model::{Epoch, Sample, SeriesRef, ShardId, TimeRange};
 use topology::ShardMap;
 
@@ -12,8 +12,8 @@ use crate::part::{Origin, Part};
 
 /// The parts of a scrape without its values.
 #[derive(Debug)]
-pub(crate) struct KnownScrape {
-    series: MetSeries,
+pub(crate) struct CachedScrapePlan {
+    series: WeakSeriesRef,
     /// Of the rules and the map that it was planned by.
     epochs: (u64, Epoch),
     /// Scrapes at these times go to the same shards.
@@ -30,7 +30,7 @@ struct KnownPart {
     origins: Shared<Origin>,
 }
 
-impl KnownScrape {
+impl CachedScrapePlan {
     /// What is known from `parts`, which are those of `batch`; `None` where not all series have a ref and one float at the time of
     /// the scrape, or a part only tells a shard that it has none any more.
     pub(crate) fn new(

@@ -19,11 +19,11 @@ use model::seam::{RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWrite
 use model::{Code, Failure, ShardId};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::cache::Lesson;
-use crate::metrics::Cause;
+use crate::cache::CacheUpdate;
+use crate::metrics::RetryCause;
 use crate::part::Part;
 use crate::plan::labels_again;
-use crate::report::Outcome;
+use crate::report::WriteOutcome;
 use crate::{Ingest, Rules};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -45,7 +45,7 @@ impl Ingest {
         batch: &WriteBatch,
         rules: &Rules,
         parts: Vec<Part>,
-        outcome: &mut Outcome,
+        outcome: &mut WriteOutcome,
     ) -> Result<(), Failure> {
         let deadline = Instant::now() + patience(batch, rules);
         let mut by_shard: BTreeMap<ShardId, Vec<Part>> = BTreeMap::new();
@@ -90,7 +90,7 @@ impl Ingest {
                 Ok(report)
                     if batch.token.is_none() && report.rejected.contains_key(&RejectReason::Fenced) =>
                 {
-                    ("its epoch has changed".to_owned(), Cause::WrongOwner)
+                    ("its epoch has changed".to_owned(), RetryCause::WrongOwner)
                 }
                 // Not from the start, since older nodes do not know the exemption; they have no window either.
                 Ok(report)
@@ -110,23 +110,23 @@ impl Ingest {
                 }
                 Err(ShardWriteError::UnknownRefs) => {
                     self.cache.lock().forget(part.shard);
-                    self.metrics.retried(Cause::UnknownRefs);
+                    self.metrics.retried(RetryCause::UnknownRefs);
                     work.push(with_labels(batch, rules, part)?);
                     continue;
                 }
                 Err(ShardWriteError::WrongOwner { epoch }) => {
                     if self.map.load().epoch() > part.batch.epoch {
-                        self.metrics.retried(Cause::WrongOwner);
+                        self.metrics.retried(RetryCause::WrongOwner);
                         work.extend(self.replan(batch, rules, &part)?);
                         continue;
                     }
                     let reason =
                         format!("its shard map has epoch {epoch}, this node's has {}", part.batch.epoch);
-                    (reason, Cause::WrongOwner)
+                    (reason, RetryCause::WrongOwner)
                 }
                 // The writer has looked for the leader and not found it: an election is under way.
                 Err(ShardWriteError::NotLeader { .. }) => {
-                    ("its leader is currently unknown".to_owned(), Cause::Unavailable)
+                    ("its leader is currently unknown".to_owned(), RetryCause::Unavailable)
                 }
                 Err(ShardWriteError::Failed(failure)) => {
                     // What is wrong with samples is in a report. This is between nodes, and must not make the sender drop them.
@@ -137,7 +137,7 @@ impl Ingest {
                     if failure.code != Code::Unavailable || !soon {
                         return Err(failure);
                     }
-                    (failure.message, Cause::Unavailable)
+                    (failure.message, RetryCause::Unavailable)
                 }
             };
             let until = Instant::now() + pause;
@@ -177,7 +177,7 @@ impl Ingest {
         for ((series, origin), reference) in part.batch.series.iter().zip(&part.origins).zip(&report.refs) {
             let (ShardSeries::New { labels, key }, Some(reference)) = (series, reference) else { continue };
             let Some(source) = batch.series.get(origin.series as usize) else { continue };
-            lessons.push(Lesson {
+            lessons.push(CacheUpdate {
                 fingerprint: self.fingerprints.of(context, batch.region(source)),
                 key: *key,
                 check: labels.hash128(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use model::{ShardId, TenantId};
 
 use crate::TargetKey;
-use crate::scrape_plan::KnownScrape;
+use crate::scrape_plan::CachedScrapePlan;
 
 /// Targets remembered; beyond it all are forgotten, which costs one round of marks to all shards.
 const MAX_TARGETS: usize = 100_000;
@@ -24,7 +24,7 @@ pub(crate) struct Targets {
 struct Target {
     /// The shards that it may have series in.
     touched: Vec<ShardId>,
-    known: Option<Arc<KnownScrape>>,
+    known: Option<Arc<CachedScrapePlan>>,
 }
 
 impl Targets {
@@ -46,14 +46,14 @@ impl Targets {
     }
 
     /// Remembers what the series of a scrape of `target` came to.
-    pub(crate) fn know(&mut self, tenant: &TenantId, target: u64, known: KnownScrape) {
+    pub(crate) fn know(&mut self, tenant: &TenantId, target: u64, known: CachedScrapePlan) {
         if let Some(of) = self.all.get_mut(&(tenant.clone(), target)) {
             of.known = Some(Arc::new(known));
         }
     }
 
     /// What they came to the last time, where no other shard must be told of a scrape.
-    pub(crate) fn known(&self, tenant: &TenantId, target: u64) -> Option<Arc<KnownScrape>> {
+    pub(crate) fn known(&self, tenant: &TenantId, target: u64) -> Option<Arc<CachedScrapePlan>> {
         let Target { touched, known } = self.all.get(&(tenant.clone(), target))?;
         known.clone().filter(|known| touched.iter().all(|shard| known.has(*shard)))
     }

@@ -30,5 +30,5 @@ pub use log_limit::LogLimit;
 pub use matcher::{MatchOp, Matcher};
 pub use metadata::{MetricKind, MetricMetadata};
 pub use sample::{Exemplar, STALE_NAN_BITS, Sample, is_stale, stale_nan};
-pub use strings::{TextSet, Texts};
+pub use strings::{StringList, StringSet};
 pub use time::{StepGrid, TimeRange};

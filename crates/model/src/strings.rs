@@ -16,12 +16,12 @@ const MOST_AHEAD: usize = 7 << 10;
 
 /// A list of texts.
 #[derive(Clone, Default)]
-pub struct Texts {
+pub struct StringList {
     buffer: String,
     spans: Vec<Range<usize>>,
 }
 
-impl Texts {
+impl StringList {
     /// None yet, with room for `count` of a usual length.
     pub fn with_capacity(count: usize) -> Self {
         Self { buffer: String::with_capacity(count * USUAL_BYTES), spans: Vec::with_capacity(count) }
@@ -50,7 +50,7 @@ impl Texts {
     }
 }
 
-impl Index<usize> for Texts {
+impl Index<usize> for StringList {
     type Output = str;
 
     #[inline]
@@ -59,19 +59,19 @@ impl Index<usize> for Texts {
     }
 }
 
-impl PartialEq for Texts {
+impl PartialEq for StringList {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl fmt::Debug for Texts {
+impl fmt::Debug for StringList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()
     }
 }
 
-impl<S: AsRef<str>> FromIterator<S> for Texts {
+impl<S: AsRef<str>> FromIterator<S> for StringList {
     fn from_iter<I: IntoIterator<Item = S>>(texts: I) -> Self {
         let mut all = Self::default();
         texts.into_iter().for_each(|text| all.push(text.as_ref()));
@@ -79,23 +79,23 @@ impl<S: AsRef<str>> FromIterator<S> for Texts {
     }
 }
 
-impl From<&Texts> for Vec<String> {
-    fn from(texts: &Texts) -> Self {
+impl From<&StringList> for Vec<String> {
+    fn from(texts: &StringList) -> Self {
         texts.iter().map(str::to_owned).collect()
     }
 }
 
 /// Texts, each once.
 #[derive(Debug, Default)]
-pub struct TextSet {
+pub struct StringSet {
     /// In the order in which they came, which mostly is a few sorted runs.
-    texts: Texts,
+    texts: StringList,
     /// Hashes and positions: a table that grows needs no look at the texts. Small, so that it stays in the processor's cache.
     table: HashTable<(u32, u32)>,
     hasher: DefaultHashBuilder,
 }
 
-impl TextSet {
+impl StringSet {
     /// Whether `text` is among them.
     pub fn contains(&self, text: &str) -> bool {
         let hash = self.hasher.hash_one(text) as u32;
@@ -103,14 +103,14 @@ impl TextSet {
     }
 
     /// The first `limit` (0 = all), ascending.
-    pub fn into_sorted(self, limit: usize) -> Texts {
-        let Texts { buffer, mut spans } = self.texts;
+    pub fn into_sorted(self, limit: usize) -> StringList {
+        let StringList { buffer, mut spans } = self.texts;
         // The stable sort merges the runs.
         spans.sort_by(|a, b| compare(&buffer.as_bytes()[a.clone()], &buffer.as_bytes()[b.clone()]));
         if limit > 0 {
             spans.truncate(limit);
         }
-        Texts { buffer, spans }
+        StringList { buffer, spans }
     }
 }
 
@@ -132,7 +132,7 @@ pub fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-impl<S: AsRef<str>> Extend<S> for TextSet {
+impl<S: AsRef<str>> Extend<S> for StringSet {
     fn extend<I: IntoIterator<Item = S>>(&mut self, more: I) {
         let (Self { texts, table, hasher }, more) = (self, more.into_iter());
         // Far ahead: more shards follow, and growing moves all that is there.
@@ -165,7 +165,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_set_is_like_one_of_strings(texts in prop::collection::vec("(aaaaaaa|aaaaaaaaaaaaaaa)?[abé\\x00]{0,3}", 0..60), limit in 0..20usize) {
-            let (mut set, mut model) = (TextSet::default(), BTreeSet::new());
+            let (mut set, mut model) = (StringSet::default(), BTreeSet::new());
             for text in &texts {
                 prop_assert_eq!(set.contains(text), !model.insert(text.clone()));
                 set.extend([text]);

@@ -165,7 +165,7 @@ pub fn format_duration(ms: i64) -> String {
 
 /// A calendar date and time of day in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Civil {
+pub struct CivilTime {
     /// The year; proleptic Gregorian, 0 is 1 BC.
     pub year: i64,
     /// 1 to 12.
@@ -186,7 +186,7 @@ pub struct Civil {
     pub day_of_year: u16,
 }
 
-impl Civil {
+impl CivilTime {
     /// The date and time of `ms`.
     pub fn from_ms(ms: i64) -> Self {
         Self::of(ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000))
@@ -309,7 +309,7 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
 
 /// `ms` as RFC 3339 in UTC, with as many digits of the fraction as it needs: `2026-11-22T01:02:03.45Z`.
 pub fn format_rfc3339(ms: i64) -> String {
-    let c = Civil::from_ms(ms);
+    let c = CivilTime::from_ms(ms);
     let mut out = format!(
         "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}",
         c.year, c.month, c.day, c.hour, c.minute, c.second, c.millisecond
@@ -339,7 +339,7 @@ mod tests {
             (-62_135_596_801, (23, 59, 31, 0, 366, 31, 12, 0)),
             (-63_000_000_000, (8, 0, 11, 6, 223, 31, 8, -27)),
         ] {
-            let c = Civil::from_seconds(seconds);
+            let c = CivilTime::from_seconds(seconds);
             let found =
                 (c.hour, c.minute, c.day, c.weekday, c.day_of_year, c.days_in_month(), c.month, c.year);
             assert_eq!(found, expected, "{seconds}");
@@ -422,7 +422,7 @@ mod tests {
         }
         assert_eq!(format_rfc3339(1_433_337_718_550), "2015-06-03T13:21:58.55Z");
         assert_eq!(format_rfc3339(1_433_337_710_000), "2015-06-03T13:21:50Z");
-        let civil = Civil::from_ms(1_709_164_800_500);
+        let civil = CivilTime::from_ms(1_709_164_800_500);
         assert_eq!((civil.weekday, civil.day_of_year, civil.days_in_month()), (4, 60, 29));
     }
 

@@ -17,7 +17,7 @@ mod tests;
 use serde_json::{Value, json};
 
 use convert::Converter;
-pub use secrets::{Place, Secrets, Store};
+pub use secrets::{SecretRef, Secrets, Store};
 
 /// The kinds that are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,7 +51,7 @@ pub struct Object {
 
 /// What an object is as configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Made {
+pub enum ConvertedObject {
     /// A file for `scrape_config_files`.
     Jobs(String),
     /// A file for `rule_files`.
@@ -108,16 +108,16 @@ impl Object {
     ///
     /// # Errors
     /// What keeps the object from being used.
-    pub fn make(&self, secrets: &Secrets, files: bool) -> Result<Made, String> {
+    pub fn make(&self, secrets: &Secrets, files: bool) -> Result<ConvertedObject, String> {
         let with = Converter { namespace: &self.namespace, secrets, files };
-        let jobs = |jobs: Vec<Value>| Made::Jobs(json!({ "scrape_configs": jobs }).to_string());
+        let jobs = |jobs: Vec<Value>| ConvertedObject::Jobs(json!({ "scrape_configs": jobs }).to_string());
         Ok(match self.kind {
             Kind::ServiceMonitor => jobs(jobs::service_monitor(self, &with)?),
             Kind::PodMonitor => jobs(jobs::pod_monitor(self, &with)?),
             Kind::Probe => jobs(vec![jobs::probe(self, &with)?]),
             Kind::ScrapeConfig => jobs(vec![jobs::scrape_config(self, &with)?]),
-            Kind::PrometheusRule => Made::Rules(rules(&self.spec).to_string()),
-            Kind::AlertmanagerConfig => Made::Alerting(alerting::parts(self, &with)?.to_string()),
+            Kind::PrometheusRule => ConvertedObject::Rules(rules(&self.spec).to_string()),
+            Kind::AlertmanagerConfig => ConvertedObject::Alerting(alerting::parts(self, &with)?.to_string()),
         })
     }
 }

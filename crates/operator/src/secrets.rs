@@ -13,28 +13,28 @@ pub enum Store {
 }
 
 /// Which secret or config map: kind, namespace, name.
-pub type Place = (Store, String, String);
+pub type SecretRef = (Store, String, String);
 
 /// Texts by place and key; an error where one cannot be read.
 #[derive(Debug, Default)]
 pub struct Secrets {
-    known: BTreeMap<Place, Result<BTreeMap<String, String>, String>>,
-    wanted: RefCell<BTreeSet<Place>>,
+    known: BTreeMap<SecretRef, Result<BTreeMap<String, String>, String>>,
+    wanted: RefCell<BTreeSet<SecretRef>>,
 }
 
 impl Secrets {
     /// Keeps what was read at a place, or why it could not be read.
-    pub fn insert(&mut self, place: Place, read: Result<BTreeMap<String, String>, String>) {
+    pub fn insert(&mut self, place: SecretRef, read: Result<BTreeMap<String, String>, String>) {
         self.known.insert(place, read);
     }
 
     /// Places that were asked for and are not known yet; they are then forgotten.
-    pub fn take_wanted(&mut self) -> BTreeSet<Place> {
+    pub fn take_wanted(&mut self) -> BTreeSet<SecretRef> {
         std::mem::take(self.wanted.get_mut())
     }
 
     /// The text `key` at a place. Empty when the place is not known yet, `None` when it has no such text.
-    pub(crate) fn get(&self, place: Place, key: &str) -> Result<Option<String>, String> {
+    pub(crate) fn get(&self, place: SecretRef, key: &str) -> Result<Option<String>, String> {
         match self.known.get(&place) {
             Some(Ok(texts)) => Ok(texts.get(key).cloned()),
             Some(Err(reason)) => Err(reason.clone()),

@@ -20,7 +20,7 @@ fn secrets() -> Secrets {
 
 fn made(kind: Kind, spec: Value) -> Value {
     let text = match object(kind, spec).make(&secrets(), true).unwrap() {
-        Made::Jobs(text) | Made::Rules(text) | Made::Alerting(text) => text,
+        ConvertedObject::Jobs(text) | ConvertedObject::Rules(text) | ConvertedObject::Alerting(text) => text,
     };
     serde_json::from_str(&text).unwrap()
 }

@@ -8,17 +8,17 @@ use crate::ast::{
     AggregateOp, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Selector, Span, ValueType,
     VectorMatching,
 };
-use crate::error::Findings;
+use crate::error::Diagnostics;
 use crate::quote::quote;
 
 /// Checks the tree of `text`, which had no syntax errors.
-pub(crate) fn check(text: &str, expr: &mut Expr, findings: &mut Findings) {
+pub(crate) fn check(text: &str, expr: &mut Expr, findings: &mut Diagnostics) {
     Checker { text, findings }.expr(expr);
 }
 
 struct Checker<'a> {
     text: &'a str,
-    findings: &'a mut Findings,
+    findings: &'a mut Diagnostics,
 }
 
 /// A binary operation apart from its left side, of which the place is left.

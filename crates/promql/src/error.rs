@@ -15,19 +15,19 @@ pub struct ParseError {
     /// What is wrong, without the place.
     pub message: String,
     /// Line and column of the start.
-    pub place: Place,
+    pub place: LineColumn,
 }
 
 /// A line and a column, both from 1; the column counts bytes. Prints as `line:column`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct LineColumn {
     /// The line; 0 when the text is empty.
     pub line: u32,
     /// The column.
     pub column: u32,
 }
 
-impl Place {
+impl LineColumn {
     /// The place of byte `offset` in `text`.
     pub fn of(text: &str, offset: u32) -> Self {
         if text.is_empty() {
@@ -40,7 +40,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for LineColumn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.line == 0 {
             f.write_str("unknown position")
@@ -70,11 +70,11 @@ const MAX_FINDINGS: usize = 64;
 
 /// Collects findings while a text is read.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct Diagnostics {
     list: Vec<(Span, String)>,
 }
 
-impl Findings {
+impl Diagnostics {
     pub(crate) fn push(&mut self, span: Span, message: impl Into<String>) {
         if self.list.len() < MAX_FINDINGS {
             self.list.push((span, message.into()));
@@ -89,7 +89,7 @@ impl Findings {
         let located = |(span, message): (Span, String)| ParseError {
             span,
             message,
-            place: Place::of(text, span.start),
+            place: LineColumn::of(text, span.start),
         };
         ParseErrors(self.list.into_iter().map(located).collect())
     }
@@ -102,13 +102,13 @@ mod tests {
     #[test]
     fn places_count_lines_and_bytes() {
         let text = "sum(\n  é +\n)";
-        let check = |offset, expected: &str| assert_eq!(Place::of(text, offset).to_string(), expected);
+        let check = |offset, expected: &str| assert_eq!(LineColumn::of(text, offset).to_string(), expected);
         check(0, "1:1");
         check(4, "1:5");
         check(5, "2:1");
         check(10, "2:6");
         check(12, "3:1");
         check(99, "3:2");
-        assert_eq!(Place::of("", 0).to_string(), "unknown position");
+        assert_eq!(LineColumn::of("", 0).to_string(), "unknown position");
     }
 }

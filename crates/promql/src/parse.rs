@@ -16,7 +16,7 @@ mod selector;
 use model::{Labels, Matcher, number};
 
 use crate::ast::{Expr, Span};
-use crate::error::{Findings, ParseErrors};
+use crate::error::{Diagnostics, ParseErrors};
 use crate::lex::Lexer;
 use crate::quote::quote;
 use crate::token::{Kind, Token};
@@ -112,9 +112,9 @@ pub fn parse_metric(text: &str, options: &ParseOptions) -> Result<Labels, ParseE
 
 /// A syntax error has been recorded; nothing can be read after it.
 #[derive(Debug)]
-pub(crate) struct Stop;
+pub(crate) struct ParseAborted;
 
-pub(crate) type Parsed<T> = Result<T, Stop>;
+pub(crate) type ParseResult<T> = Result<T, ParseAborted>;
 
 /// What messages about an unexpected token add: where it is and what could stand there.
 #[derive(Clone, Copy)]
@@ -140,7 +140,7 @@ pub(crate) struct Parser<'a> {
     lex_error: Option<String>,
     /// Where the last token taken ends.
     last_end: u32,
-    pub(crate) findings: Findings,
+    pub(crate) findings: Diagnostics,
     depth: usize,
     operators: usize,
     /// How many aggregations are open: upstream says "in aggregation" of whatever is wrong inside one.
@@ -156,7 +156,7 @@ impl<'a> Parser<'a> {
             token: Token { kind: Kind::Eof, span: Span::default() },
             lex_error: None,
             last_end: 0,
-            findings: Findings::default(),
+            findings: Diagnostics::default(),
             depth: 0,
             operators: 0,
             open_aggregations: 0,
@@ -164,7 +164,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Checks the length and reads the first token.
-    pub(crate) fn start(&mut self) -> Parsed<()> {
+    pub(crate) fn start(&mut self) -> ParseResult<()> {
         let (length, limit) = (self.text.len(), self.options.limits.max_length.min(u32::MAX as usize));
         if length > limit {
             return self.stop(
@@ -176,7 +176,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Gives `result` unless there are findings.
-    pub(crate) fn finish<T>(self, result: Parsed<T>) -> Result<T, ParseErrors> {
+    pub(crate) fn finish<T>(self, result: ParseResult<T>) -> Result<T, ParseErrors> {
         match result {
             Ok(value) if self.findings.is_empty() => Ok(value),
             _ => Err(self.findings.into_errors(self.text)),
@@ -184,7 +184,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes the token to look at and reads the next.
-    fn advance(&mut self) -> Parsed<Token> {
+    fn advance(&mut self) -> ParseResult<Token> {
         let taken = self.token;
         self.last_end = taken.span.end;
         self.token = self.lexer.next_token().unwrap_or_else(|(span, message)| {
@@ -196,7 +196,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes the next token when it is of `kind`.
-    fn accept(&mut self, kind: Kind) -> Parsed<bool> {
+    fn accept(&mut self, kind: Kind) -> ParseResult<bool> {
         let found = self.token.kind == kind;
         if found {
             self.advance()?;
@@ -205,11 +205,11 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes the next token, which must be of `kind`.
-    fn expect(&mut self, kind: Kind, context: Option<Context>) -> Parsed<Token> {
+    fn expect(&mut self, kind: Kind, context: Option<Context>) -> ParseResult<Token> {
         if self.token.kind == kind { self.advance() } else { self.unexpected(context) }
     }
 
-    fn expect_end(&mut self) -> Parsed<()> {
+    fn expect_end(&mut self) -> ParseResult<()> {
         if self.token.kind == Kind::Eof { Ok(()) } else { self.unexpected(None) }
     }
 
@@ -218,7 +218,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Records that the next token cannot stand here.
-    fn unexpected<T>(&mut self, context: Option<Context>) -> Parsed<T> {
+    fn unexpected<T>(&mut self, context: Option<Context>) -> ParseResult<T> {
         if let Some(message) = self.lex_error.take() {
             return self.stop(self.token.span, message);
         }
@@ -233,13 +233,13 @@ impl<'a> Parser<'a> {
         self.stop(self.token.span, message)
     }
 
-    fn stop<T>(&mut self, span: Span, message: impl Into<String>) -> Parsed<T> {
+    fn stop<T>(&mut self, span: Span, message: impl Into<String>) -> ParseResult<T> {
         self.findings.push(span, message);
-        Err(Stop)
+        Err(ParseAborted)
     }
 
     /// Runs `inner` one level deeper.
-    fn nested<T>(&mut self, inner: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
+    fn nested<T>(&mut self, inner: impl FnOnce(&mut Self) -> ParseResult<T>) -> ParseResult<T> {
         let limit = self.options.limits.max_depth;
         if self.depth >= limit {
             return self.stop(
@@ -254,7 +254,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Counts an operator that stands at `span`.
-    fn count_operator(&mut self, span: Span) -> Parsed<()> {
+    fn count_operator(&mut self, span: Span) -> ParseResult<()> {
         let limit = self.options.limits.max_operators;
         self.operators += 1;
         if self.operators > limit {

@@ -12,16 +12,16 @@ use model::seam::{QueryBudget, SeriesSource};
 use model::{ShardId, StepGrid};
 use tokio::time::Instant;
 
-use crate::distributed::candidates::{self, Need};
+use crate::distributed::candidates::{self, SelectorNeeds};
 use crate::distributed::fan_out::is_here;
 use crate::distributed::snapshot;
 use crate::distributed::union::Union;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options, until_stopped};
-use crate::select_cache::{Repeated, Repeats};
+use crate::select_cache::{CachingSource, SelectCache};
 
 /// The answer to one of several expressions, and how long its evaluation took.
-pub type Timed = (Result<Value, QueryError>, Duration);
+pub type TimedResult = (Result<Value, QueryError>, Duration);
 
 /// Stops evaluations whose caller has left or waits no longer.
 struct Stop(Vec<Arc<QueryBudget>>);
@@ -34,7 +34,7 @@ impl Drop for Stop {
 
 impl Frontend {
     /// The value of each of `texts` at `time_ms`, as [`Frontend::instant`] gives it; each has the limits of a query for itself.
-    pub async fn instants(&self, texts: &[&str], time_ms: i64, options: &Options) -> Vec<Timed> {
+    pub async fn instants(&self, texts: &[&str], time_ms: i64, options: &Options) -> Vec<TimedResult> {
         // Each has its own line in the log of queries.
         if texts.len() > 1 && !self.inner().log.is_on() {
             match self.counted("rules", self.together(texts, time_ms, options)).await {
@@ -57,7 +57,7 @@ impl Frontend {
         texts: &[&str],
         time_ms: i64,
         options: &Options,
-    ) -> Result<Option<Vec<Timed>>, QueryError> {
+    ) -> Result<Option<Vec<TimedResult>>, QueryError> {
         let inner = self.inner();
         let call = self.admit("rules", texts.join("; "), options);
         let run = async {
@@ -68,14 +68,14 @@ impl Frontend {
             let (needed, repeats): (Vec<(Vec<ShardId>, bool)>, _) = {
                 let EvalContext { lookback_ms, subquery_step_ms, .. } = context;
                 let needs = |expr| candidates::needs(expr, grid, time_ms, lookback_ms, subquery_step_ms);
-                let needs: Vec<Vec<Need<'_>>> =
+                let needs: Vec<Vec<SelectorNeeds<'_>>> =
                     exprs.iter().map(|expr| expr.as_ref().map(needs).unwrap_or_default()).collect();
-                let shards = |needs: &Vec<Need<'_>>| {
+                let shards = |needs: &Vec<SelectorNeeds<'_>>| {
                     let shards = candidates::shards(reader, &call.tenant, needs);
                     let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
                     (shards, overlapping)
                 };
-                (needs.iter().map(shards).collect(), Arc::new(Repeats::of(needs.iter().flatten())))
+                (needs.iter().map(shards).collect(), Arc::new(SelectCache::of(needs.iter().flatten())))
             };
             let mut all: Vec<ShardId> = needed.iter().flat_map(|(shards, _)| shards).copied().collect();
             all.sort_unstable();
@@ -89,9 +89,9 @@ impl Frontend {
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {
                 let of = |shard| all.binary_search(&shard).ok().map(|at| Arc::clone(&taken[at]));
                 let sources: Vec<Arc<dyn SeriesSource>> = shards.into_iter().filter_map(of).collect();
-                Repeated { source: Union::new(sources, overlapping), repeats: Arc::clone(&repeats) }
+                CachingSource { source: Union::new(sources, overlapping), repeats: Arc::clone(&repeats) }
             };
-            let sources: Vec<Repeated<Union>> = needed.into_iter().map(source).collect();
+            let sources: Vec<CachingSource<Union>> = needed.into_iter().map(source).collect();
             let budgets: Vec<Arc<QueryBudget>> = texts
                 .iter()
                 .map(|_| crate::scheduler::threads::budget(inner.config.max_memory_bytes))
@@ -100,7 +100,7 @@ impl Frontend {
             let metrics = inner.metrics.clone();
             let work = move || {
                 let one = |((expr, source), budget): (
-                    (Result<_, QueryError>, Repeated<Union>),
+                    (Result<_, QueryError>, CachingSource<Union>),
                     Arc<QueryBudget>,
                 )| {
                     let began = Instant::now();

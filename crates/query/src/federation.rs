@@ -33,7 +33,7 @@ use crate::distributed::lookup::{LOOKUP, Lookup};
 use digests::Digests;
 use local::LocalRegion;
 use missing_regions::Warnings;
-use region_label::Labelled;
+use region_label::RegionLabelledSource;
 use transport::{REGION_LABEL, RegionLink, RegionTransport};
 
 /// A region of a federation.
@@ -215,7 +215,7 @@ impl ShardReader for Federation {
         }
         let found = regions.1.get(shard.0 as usize).map(|region| {
             let label = region.label_pair();
-            Arc::new(Labelled::new(Box::new(Raw(region.clone())), label)) as Arc<dyn SeriesSource>
+            Arc::new(RegionLabelledSource::new(Box::new(Raw(region.clone())), label)) as Arc<dyn SeriesSource>
         });
         let gone = || Failure::new(Code::WrongOwner, "the regions have changed");
         Box::pin(std::future::ready(found.ok_or_else(gone)))

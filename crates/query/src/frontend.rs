@@ -14,19 +14,19 @@ use promql::ast::Expr;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::distributed::candidates::{self, Need};
+use crate::distributed::candidates::{self, SelectorNeeds};
 use crate::distributed::fan_out::{FanOut, Group, has_left, is_here};
 use crate::distributed::union::Union;
 use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
 use crate::federation::Federation;
-use crate::federation::missing_regions::Lacks;
-use crate::log::{Logged, Origin, QueryLog};
+use crate::federation::missing_regions::MissingRegions;
+use crate::log::{LoggedQuery, Origin, QueryLog};
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
 use crate::scheduler::active::{ActiveGuard, ActiveQuery, ActiveTable};
-use crate::scheduler::pool::{Place, Pool};
+use crate::scheduler::pool::{Permit, PermitPool};
 use crate::scheduler::threads::Priority;
-use crate::stats::{Between, QueryStats, StepSamples, Timings};
+use crate::stats::{NetworkStats, QueryStats, StepSamples, Timings};
 use crate::syntax_tree;
 
 /// Whose question, and under which limits.
@@ -47,7 +47,7 @@ pub struct Options {
     /// Count samples by step, see [`QueryStats::steps`].
     pub per_step: bool,
     /// Where it is noted what the answer lacks; without it, an answer is complete or an error.
-    pub lacks: Option<Lacks>,
+    pub lacks: Option<MissingRegions>,
     /// A frontend over several regions asks for what is stored. Its own questions, which wait for this, may have all places
     /// here, so this gets one of others.
     pub for_frontend: bool,
@@ -73,7 +73,7 @@ impl Options {
 
 /// The answer to a query.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct QueryOutcome {
     /// The value; of a range query always a matrix.
     pub value: Value,
     /// Warnings and infos, each once.
@@ -97,20 +97,20 @@ pub(crate) struct Inner {
     subquery_step_ms: AtomicI64,
     pub(crate) clock: Arc<dyn Clock>,
     /// Evaluations; label calls have places of their own, so that completion in a page never waits for dashboards.
-    evaluations: Pool,
-    lookups: Pool,
+    evaluations: PermitPool,
+    lookups: PermitPool,
     /// Parts of queries over several nodes, whoever asks; see `runner.rs` for why they are apart.
-    pub(crate) leaves: Pool,
+    pub(crate) leaves: PermitPool,
     /// The same two for rules, which never queue behind ad-hoc queries.
-    rule_evaluations: Pool,
-    rule_leaves: Pool,
+    rule_evaluations: PermitPool,
+    rule_leaves: PermitPool,
     pub(crate) active: Arc<ActiveTable>,
     pub(crate) log: QueryLog,
     pub(crate) metrics: Metrics,
 }
 
 /// What one call carries through its stages.
-pub(crate) struct Call {
+pub(crate) struct CallContext {
     pub(crate) tenant: TenantId,
     pub(crate) level: ReadLevel,
     pub(crate) deadline: Instant,
@@ -118,7 +118,7 @@ pub(crate) struct Call {
     pub(crate) budget: Arc<QueryBudget>,
     pub(crate) active: ActiveGuard,
     per_step: bool,
-    lacks: Option<Lacks>,
+    lacks: Option<MissingRegions>,
 }
 
 /// Samples by step, if they were counted.
@@ -137,7 +137,8 @@ impl Frontend {
         registry: &mut Registry,
     ) -> Self {
         let metrics = Metrics::register(registry, config.max_concurrency);
-        let pool = |priority| Pool::new(config.max_concurrency, config.max_queued, priority, metrics.clone());
+        let pool =
+            |priority| PermitPool::new(config.max_concurrency, config.max_queued, priority, metrics.clone());
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
             clock,
@@ -192,7 +193,7 @@ impl Frontend {
     }
 
     /// The pool of evaluations.
-    pub(crate) fn evaluations(&self) -> &Pool {
+    pub(crate) fn evaluations(&self) -> &PermitPool {
         match self.priority {
             Priority::Low => &self.inner.evaluations,
             Priority::Normal => &self.inner.rule_evaluations,
@@ -205,7 +206,12 @@ impl Frontend {
     }
 
     /// The value of `text` at `time_ms`.
-    pub async fn instant(&self, text: &str, time_ms: i64, options: &Options) -> Result<Outcome, QueryError> {
+    pub async fn instant(
+        &self,
+        text: &str,
+        time_ms: i64,
+        options: &Options,
+    ) -> Result<QueryOutcome, QueryError> {
         let run = self.evaluate("instant", text, StepGrid::instant(time_ms), time_ms, true, options);
         self.counted("instant", run).await
     }
@@ -219,7 +225,7 @@ impl Frontend {
         end_ms: i64,
         step_ms: i64,
         options: &Options,
-    ) -> Result<Outcome, QueryError> {
+    ) -> Result<QueryOutcome, QueryError> {
         if step_ms <= 0 || end_ms < start_ms {
             return Err(QueryError::Invalid(
                 "a range query requires a positive step and an end after its start".into(),
@@ -312,7 +318,7 @@ impl Frontend {
         end_ms: i64,
         is_instant: bool,
         options: &Options,
-    ) -> Result<Outcome, QueryError> {
+    ) -> Result<QueryOutcome, QueryError> {
         let call = self.admit_unmirrored(kind, text.to_owned(), options);
         let expr = self.parse(text)?;
         let run = self.run(&call, Arc::new(expr), grid, end_ms, is_instant, options);
@@ -337,12 +343,12 @@ impl Frontend {
 
     fn log(
         &self,
-        call: &Call,
+        call: &CallContext,
         text: &str,
         grid: StepGrid,
         end_ms: i64,
         options: &Options,
-        result: &Result<Outcome, QueryError>,
+        result: &Result<QueryOutcome, QueryError>,
     ) {
         let stats = match result {
             Ok(outcome) => outcome.stats.clone(),
@@ -353,7 +359,7 @@ impl Frontend {
                 ..QueryStats::default()
             },
         };
-        let logged = Logged {
+        let logged = LoggedQuery {
             now_ms: self.inner.clock.now_ms(),
             query: text,
             tenant: call.tenant.as_str(),
@@ -369,13 +375,13 @@ impl Frontend {
 
     async fn run(
         &self,
-        call: &Call,
+        call: &CallContext,
         expr: Arc<Expr>,
         grid: StepGrid,
         end_ms: i64,
         is_instant: bool,
         options: &Options,
-    ) -> Result<Outcome, QueryError> {
+    ) -> Result<QueryOutcome, QueryError> {
         let inner = &self.inner;
         let parsed = call.started.elapsed();
 
@@ -406,7 +412,7 @@ impl Frontend {
                 if has_left(self.reader(), &here, &answer) {
                     continue;
                 }
-                break (answer?, Between::default(), shards, prepared, evaluating.elapsed());
+                break (answer?, NetworkStats::default(), shards, prepared, evaluating.elapsed());
             }
             let prepared = preparing.elapsed();
             let evaluating = Instant::now();
@@ -436,19 +442,19 @@ impl Frontend {
             steps: step_samples(steps.as_deref()),
         };
         let annotations = answer.annotations.iter().cloned().collect();
-        Ok(Outcome { value: answer.value, annotations, stats })
+        Ok(QueryOutcome { value: answer.value, annotations, stats })
     }
 
     /// Evaluates over this node's shards alone, as one source.
     async fn evaluate_here(
         &self,
-        place: Place,
+        place: Permit,
         expr: Arc<Expr>,
         grid: StepGrid,
         source: Union,
         context: EvalContext,
-        call: &Call,
-    ) -> Result<engine::Answer, QueryError> {
+        call: &CallContext,
+    ) -> Result<engine::EvalResult, QueryError> {
         let may_be_small = source.announces_waits() && crate::scheduler::small::may_be_small(&expr, &context);
         let work = move || {
             let answer = engine::evaluate(&expr, grid, &source, &context);
@@ -493,13 +499,18 @@ impl Frontend {
         self.placed(reader, &context.tenant, &needs)
     }
 
-    fn placed(&self, reader: &dyn ShardReader, tenant: &TenantId, needs: &[Need<'_>]) -> (Vec<Group>, bool) {
+    fn placed(
+        &self,
+        reader: &dyn ShardReader,
+        tenant: &TenantId,
+        needs: &[SelectorNeeds<'_>],
+    ) -> (Vec<Group>, bool) {
         let shards = candidates::shards(reader, tenant, needs);
         let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
         (reader.placement(&shards), overlapping)
     }
 
-    pub(crate) fn fan_out<'f>(&'f self, call: &'f Call, epoch: Epoch) -> FanOut<'f> {
+    pub(crate) fn fan_out<'f>(&'f self, call: &'f CallContext, epoch: Epoch) -> FanOut<'f> {
         let inner = &self.inner;
         FanOut {
             reader: self.reader(),
@@ -521,20 +532,20 @@ impl Frontend {
         }
     }
 
-    pub(crate) fn admit(&self, kind: &'static str, text: String, options: &Options) -> Call {
+    pub(crate) fn admit(&self, kind: &'static str, text: String, options: &Options) -> CallContext {
         let call = self.admit_unmirrored(kind, text, options);
         call.active.mirror();
         call
     }
 
-    fn admit_unmirrored(&self, kind: &'static str, text: String, options: &Options) -> Call {
+    fn admit_unmirrored(&self, kind: &'static str, text: String, options: &Options) -> CallContext {
         let inner = &self.inner;
         let limit = inner.config.timeout;
         let started = Instant::now();
         let budget = crate::scheduler::threads::budget(inner.config.max_memory_bytes);
         let now_ms = inner.clock.now_ms();
         let active = inner.active.enter(options.tenant.clone(), kind, text, now_ms, Arc::clone(&budget));
-        Call {
+        CallContext {
             tenant: options.tenant.clone(),
             level: options.read_level,
             deadline: started + options.timeout.map_or(limit, |asked| asked.min(limit)),
@@ -547,7 +558,11 @@ impl Frontend {
     }
 
     /// Snapshots of the shards that `needs` ask for, wherever these are: series of other nodes come over the wire.
-    pub(crate) async fn anywhere(&self, needs: &[Need<'_>], call: &Call) -> Result<Union, QueryError> {
+    pub(crate) async fn anywhere(
+        &self,
+        needs: &[SelectorNeeds<'_>],
+        call: &CallContext,
+    ) -> Result<Union, QueryError> {
         let reader = self.reader();
         let shards = candidates::shards(reader, &call.tenant, needs);
         let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
@@ -559,7 +574,7 @@ impl Frontend {
         &self,
         shards: &[ShardId],
         overlapping: bool,
-        call: &Call,
+        call: &CallContext,
     ) -> Result<Union, QueryError> {
         let inner = &self.inner;
         let taken = snapshot::take(self.reader(), shards, call.level, call.deadline, &inner.metrics).await?;

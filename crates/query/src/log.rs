@@ -31,7 +31,7 @@ pub struct Origin {
 }
 
 /// What a line says of a query.
-pub(crate) struct Logged<'a> {
+pub(crate) struct LoggedQuery<'a> {
     pub(crate) now_ms: i64,
     pub(crate) query: &'a str,
     pub(crate) tenant: &'a str,
@@ -72,7 +72,7 @@ impl QueryLog {
     }
 
     /// Hands a line over.
-    pub(crate) fn write(&self, logged: &Logged<'_>, metrics: &Metrics) {
+    pub(crate) fn write(&self, logged: &LoggedQuery<'_>, metrics: &Metrics) {
         let open = self.open.read();
         let Some(open) = open.as_ref() else { return };
         match open.lines.try_send(line(logged)) {
@@ -115,7 +115,7 @@ fn append(mut file: &File, line: &str) -> io::Result<()> {
     file.write_all(line.as_bytes())
 }
 
-fn line(logged: &Logged<'_>) -> String {
+fn line(logged: &LoggedQuery<'_>) -> String {
     let mut all = Map::new();
     all.insert("time".into(), time::format_rfc3339(logged.now_ms).into());
     all.insert("level".into(), "INFO".into());
@@ -185,7 +185,7 @@ mod tests {
         let origin =
             Origin { client: "127.0.0.1".into(), method: "GET".into(), path: "/api/v1/query".into() };
         let error = QueryError::Execution("no".into());
-        let logged = Logged {
+        let logged = LoggedQuery {
             now_ms: 1_000,
             query: "up == \"x\n\"",
             tenant: "anonymous",

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use model::seam::{SelectRequest, SeriesData, SeriesSource as _};
 use model::{MatchOp, Matcher, TimeRange};
 
-use crate::distributed::candidates::Need;
+use crate::distributed::candidates::SelectorNeeds;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options, until_stopped};
 
 /// What one selector of a raw read wants.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct RawSelection {
     /// All must match; none means every series.
     pub matchers: Vec<Matcher>,
     /// Which samples.
@@ -26,7 +26,7 @@ impl Frontend {
     pub async fn select<A: Send + 'static>(
         &self,
         kind: &'static str,
-        wanted: Vec<Wanted>,
+        wanted: Vec<RawSelection>,
         options: &Options,
         into: A,
         each: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
@@ -37,7 +37,7 @@ impl Frontend {
     async fn run_select<A: Send + 'static>(
         &self,
         kind: &'static str,
-        mut wanted: Vec<Wanted>,
+        mut wanted: Vec<RawSelection>,
         options: &Options,
         mut into: A,
         mut each: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
@@ -50,15 +50,17 @@ impl Frontend {
         let run = async {
             let pool = if options.for_frontend { &self.inner().leaves } else { self.evaluations() };
             let place = pool.place(call.deadline).await?;
-            let needs: Vec<Need<'_>> =
-                wanted.iter().map(|one| Need { matchers: &one.matchers, range: one.range }).collect();
+            let needs: Vec<SelectorNeeds<'_>> = wanted
+                .iter()
+                .map(|one| SelectorNeeds { matchers: &one.matchers, range: one.range })
+                .collect();
             let source = self.anywhere(&needs, &call).await?;
             drop(needs);
             let budget = Arc::clone(&call.budget);
             let tenant = call.tenant.clone();
             let work = move || {
                 for (index, one) in wanted.into_iter().enumerate() {
-                    let Wanted { matchers, range } = one;
+                    let RawSelection { matchers, range } = one;
                     let budget = Arc::clone(&budget);
                     let request = SelectRequest { tenant: tenant.clone(), matchers, range, budget };
                     let mut series = source.select(&request)?;

@@ -10,26 +10,26 @@ use model::seam::{SelectRequest, SeriesData, SeriesExemplars, SeriesIter, Series
 use model::{Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};
 use parking_lot::Mutex;
 
-use crate::distributed::candidates::Need;
+use crate::distributed::candidates::SelectorNeeds;
 
 /// The most that is kept of all selectors together, bytes; what is more is read again.
 const MOST: usize = 16 << 20;
 
 /// Series by the matchers and times that selected them.
-type Found = HashMap<(String, TimeRange), Arc<[SeriesData]>>;
+type CachedSelections = HashMap<(String, TimeRange), Arc<[SeriesData]>>;
 
 /// What is kept for expressions that come later. They must read the same snapshots.
 #[derive(Debug, Default)]
-pub(crate) struct Repeats {
+pub(crate) struct SelectCache {
     /// Matchers that several selectors have.
     wanted: HashSet<String>,
-    found: Mutex<Found>,
+    found: Mutex<CachedSelections>,
     bytes: AtomicUsize,
 }
 
-impl Repeats {
+impl SelectCache {
     /// For the selectors `needs` of all expressions.
-    pub(crate) fn of<'n>(needs: impl Iterator<Item = &'n Need<'n>>) -> Self {
+    pub(crate) fn of<'n>(needs: impl Iterator<Item = &'n SelectorNeeds<'n>>) -> Self {
         let (mut seen, mut wanted) = (HashSet::new(), HashSet::new());
         for need in needs {
             let key = (text(need.matchers), need.range);
@@ -60,12 +60,12 @@ fn size(data: &SeriesData) -> usize {
 }
 
 /// `source` for one of the expressions.
-pub(crate) struct Repeated<S> {
+pub(crate) struct CachingSource<S> {
     pub(crate) source: S,
-    pub(crate) repeats: Arc<Repeats>,
+    pub(crate) repeats: Arc<SelectCache>,
 }
 
-impl<S: SeriesSource> SeriesSource for Repeated<S> {
+impl<S: SeriesSource> SeriesSource for CachingSource<S> {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let repeats = &*self.repeats;
         if repeats.wanted.is_empty() {
@@ -112,7 +112,7 @@ impl<S: SeriesSource> SeriesSource for Repeated<S> {
 /// Reads, and keeps what it reads.
 struct First<'a> {
     source: Box<dyn SeriesIter + 'a>,
-    repeats: &'a Repeats,
+    repeats: &'a SelectCache,
     /// None once it is kept, or too much.
     key: Option<(String, TimeRange)>,
     kept: Vec<SeriesData>,
@@ -250,9 +250,9 @@ mod tests {
         let counting = counting(3);
         let (a, b) = ([Matcher::equal("__name__", "a")], [Matcher::equal("__name__", "b")]);
         let range = TimeRange { after: 0, until: 2 };
-        let needs = [&a, &b, &a].map(|matchers| Need { matchers, range });
-        let repeats = Arc::new(Repeats::of(needs.iter()));
-        let source = || Repeated { source: &counting, repeats: Arc::clone(&repeats) };
+        let needs = [&a, &b, &a].map(|matchers| SelectorNeeds { matchers, range });
+        let repeats = Arc::new(SelectCache::of(needs.iter()));
+        let source = || CachingSource { source: &counting, repeats: Arc::clone(&repeats) };
         let asked = || counting.1.swap(0, Ordering::Relaxed);
         assert_eq!(read(&source(), &a[0], 2, 1), 1);
         assert_eq!(
@@ -270,10 +270,11 @@ mod tests {
         let counting = counting(2);
         let a = [Matcher::equal("__name__", "a")];
         let range = TimeRange { after: 0, until: 2 };
-        let repeats =
-            Arc::new(Repeats::of([Need { matchers: &a, range }, Need { matchers: &a, range }].iter()));
+        let repeats = Arc::new(SelectCache::of(
+            [SelectorNeeds { matchers: &a, range }, SelectorNeeds { matchers: &a, range }].iter(),
+        ));
         repeats.bytes.store(MOST - 200, Ordering::Relaxed);
-        let source = Repeated { source: &counting, repeats: Arc::clone(&repeats) };
+        let source = CachingSource { source: &counting, repeats: Arc::clone(&repeats) };
         assert_eq!((read(&source, &a[0], 2, 9), read(&source, &a[0], 2, 9)), (2, 2));
         assert_eq!(counting.1.load(Ordering::Relaxed), 2);
         assert_eq!(repeats.bytes.load(Ordering::Relaxed), MOST - 200, "nothing is held");

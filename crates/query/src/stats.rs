@@ -40,14 +40,14 @@ pub struct QueryStats {
     /// Shards that took part.
     pub shards: u64,
     /// What went between nodes.
-    pub between: Between,
+    pub between: NetworkStats,
     /// By step; empty unless [`crate::Options::per_step`] asked for it.
     pub steps: Vec<StepSamples>,
 }
 
 /// What went between nodes for one query; all zero when this node alone answered it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Between {
+pub struct NetworkStats {
     /// Places that took part, this node among them if it has any of the shards.
     pub nodes: u64,
     /// Fragments sent to other nodes.
@@ -68,7 +68,7 @@ pub struct Between {
     pub regions: std::collections::BTreeMap<String, RegionCost>,
 }
 
-impl Between {
+impl NetworkStats {
     /// Adds what went to and from further places.
     pub(crate) fn add(&mut self, other: Self) {
         self.fragments += other.fragments;

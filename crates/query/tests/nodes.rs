@@ -11,7 +11,7 @@ use model::seam::{
 };
 use model::{Epoch, Failure, Labels, MatchOp, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use prometheus_client::registry::Registry;
-use query::{Config, Frontend, Leaf, Options, Outcome, QueryError};
+use query::{Config, Frontend, Leaf, Options, QueryError, QueryOutcome};
 
 const SHARDS: u32 = 8;
 
@@ -145,7 +145,7 @@ fn options() -> Options {
     Options::of(TenantId::anonymous())
 }
 
-async fn ask(frontend: &Frontend, text: &str) -> Result<Outcome, QueryError> {
+async fn ask(frontend: &Frontend, text: &str) -> Result<QueryOutcome, QueryError> {
     frontend.range(text, 300_000, 1_170_000, 30_000, &options()).await
 }
 
@@ -166,7 +166,7 @@ async fn three_nodes_answer_as_one_does_and_say_what_went_between_them() {
         let three = cluster(3, overlapping, &Config::default());
         for text in QUERIES {
             let expected = ask(&one.frontends[0], text).await.unwrap();
-            assert_eq!(expected.stats.between, query::Between::default());
+            assert_eq!(expected.stats.between, query::NetworkStats::default());
             for frontend in &three.frontends {
                 let outcome = ask(frontend, text).await.unwrap();
                 assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value), "{text}");

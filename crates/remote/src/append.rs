@@ -12,7 +12,7 @@ const MAX_REASONS: usize = 3;
 
 /// What became of a batch.
 #[derive(Debug, Default)]
-pub(crate) struct Taken {
+pub(crate) struct AppendOutcome {
     /// For whoever gave it.
     pub(crate) report: WriteReport,
     /// Samples and histograms in the record, markers too.
@@ -24,8 +24,8 @@ pub(crate) struct Taken {
 }
 
 /// Writes `batch` to a record of `segment`.
-pub(crate) fn put(batch: &WriteBatch, table: &mut Table, segment: u64, writer: &mut Writer) -> Taken {
-    let mut taken = Taken::default();
+pub(crate) fn put(batch: &WriteBatch, table: &mut Table, segment: u64, writer: &mut Writer) -> AppendOutcome {
+    let mut taken = AppendOutcome::default();
     // First, so that it is known when the first samples are sent.
     for metadata in &batch.metadata {
         writer.put(&Item::Metadata(metadata.clone()));
@@ -92,7 +92,7 @@ pub(crate) fn put(batch: &WriteBatch, table: &mut Table, segment: u64, writer: &
 }
 
 /// Says what the number of a series means, where the segment does not yet.
-fn define(number: u32, table: &mut Table, segment: u64, writer: &mut Writer, taken: &mut Taken) {
+fn define(number: u32, table: &mut Table, segment: u64, writer: &mut Writer, taken: &mut AppendOutcome) {
     if let Some(labels) = table.define(number, segment) {
         let before = writer.out.len();
         writer.put(&Item::Series { number, labels: labels.as_bytes() });

@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::cursor::{self, Mark};
+use crate::cursor::{self, QueueMark};
 use crate::sender::Sender;
 
 /// How often it is written unless somebody waits for it: what was sent since is sent again after a crash.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the file in `dir`, which says `stored`, up to date; a last time after `done`.
-pub(crate) async fn run(dir: PathBuf, sender: Arc<Sender>, mut stored: Mark, done: CancellationToken) {
+pub(crate) async fn run(dir: PathBuf, sender: Arc<Sender>, mut stored: QueueMark, done: CancellationToken) {
     let Sender { outstanding, figures, to, .. } = &*sender;
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -10,7 +10,7 @@ use model::{Histogram, Labels, LabelsBuilder, METRIC_NAME, Sample, stale_nan};
 
 /// The classic series of a histogram: buckets, count, sum.
 #[derive(Debug)]
-pub(crate) struct Classic {
+pub(crate) struct ClassicSeries {
     bounds: Arc<[f64]>,
     series: Vec<Arc<SentSeries>>,
 }
@@ -18,7 +18,7 @@ pub(crate) struct Classic {
 /// A sample of one of them.
 pub(crate) type Part = (Arc<SentSeries>, Sample);
 
-impl Classic {
+impl ClassicSeries {
     fn new(of: &Labels, bounds: &Arc<[f64]>, version: Version) -> Self {
         let name = of.get(METRIC_NAME).unwrap_or_default();
         let series = |suffix: &str, bound: Option<f64>| {
@@ -127,7 +127,7 @@ mod tests {
         let of = SentSeries::new(Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap(), Version::V1);
         let mut known = None;
         let mut parts = |at, histogram: &Histogram| {
-            Classic::parts(&mut known, &of, (at, histogram), Version::V1).map(|parts| text(&parts))
+            ClassicSeries::parts(&mut known, &of, (at, histogram), Version::V1).map(|parts| text(&parts))
         };
         assert_eq!(
             parts(1, &histogram(&[1.0, 2.5])).unwrap(),

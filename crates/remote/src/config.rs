@@ -105,7 +105,7 @@ pub struct Request {
 
 /// What a receiver answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reply {
+pub struct EndpointResponse {
     /// The HTTP status.
     pub status: u16,
     /// `Retry-After`, or empty.
@@ -119,5 +119,5 @@ pub struct Reply {
 /// Brings requests to a receiver.
 pub trait Transport: Send + Sync {
     /// Sends a request once; the error says why there is no answer.
-    fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, String>>;
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>>;
 }

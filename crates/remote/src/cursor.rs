@@ -13,7 +13,7 @@ use crate::segment::Position;
 
 /// A place in the queue with the samples that come before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Mark {
+pub(crate) struct QueueMark {
     pub(crate) at: Position,
     pub(crate) samples: u64,
 }
@@ -39,7 +39,7 @@ pub(crate) fn keep_only<'a>(dir: &Path, names: impl Iterator<Item = &'a str>) ->
 
 /// What the file says; `None` without one. One that does not make sense is the beginning of the queue: what is there may be sent
 /// once more, and nothing is left out.
-pub(crate) fn load(path: &Path) -> io::Result<Option<Mark>> {
+pub(crate) fn load(path: &Path) -> io::Result<Option<QueueMark>> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -47,16 +47,16 @@ pub(crate) fn load(path: &Path) -> io::Result<Option<Mark>> {
     };
     let numbers: Vec<u64> = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
     Ok(Some(match numbers[..] {
-        [segment, offset, samples] => Mark { at: Position { segment, offset }, samples },
+        [segment, offset, samples] => QueueMark { at: Position { segment, offset }, samples },
         _ => {
             tracing::warn!(file = %path.display(), "invalid remote write cursor; resending all queued samples");
-            Mark::default()
+            QueueMark::default()
         }
     }))
 }
 
 /// Replaces the file. It is on the disk when this returns.
-pub(crate) fn store(path: &Path, mark: Mark) -> io::Result<()> {
+pub(crate) fn store(path: &Path, mark: QueueMark) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
     writeln!(file, "{} {} {}", mark.at.segment, mark.at.offset, mark.samples)?;
@@ -74,38 +74,38 @@ pub(crate) struct Progress {
 
 #[derive(Debug, Default)]
 struct State {
-    read: Mark,
-    open: BTreeSet<(Mark, u64)>,
+    read: QueueMark,
+    open: BTreeSet<(QueueMark, u64)>,
     requests: u64,
 }
 
 /// A request that is not answered yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Open(Mark, u64);
+pub(crate) struct PendingRequest(QueueMark, u64);
 
 impl Progress {
     /// Everything before `mark` has been put into requests.
-    pub(crate) fn read(&self, mark: Mark) {
+    pub(crate) fn read(&self, mark: QueueMark) {
         self.state.lock().read = mark;
     }
 
     /// A request begins with something of the record at `mark`.
-    pub(crate) fn begin(&self, mark: Mark) -> Open {
+    pub(crate) fn begin(&self, mark: QueueMark) -> PendingRequest {
         let mut state = self.state.lock();
         state.requests += 1;
-        let open = Open(mark, state.requests);
+        let open = PendingRequest(mark, state.requests);
         state.open.insert((open.0, open.1));
         open
     }
 
     /// It is answered, and not to be sent again.
-    pub(crate) fn end(&self, open: Open) {
+    pub(crate) fn end(&self, open: PendingRequest) {
         self.state.lock().open.remove(&(open.0, open.1));
         self.advanced.notify_one();
     }
 
     /// From where on a restart has to go on.
-    pub(crate) fn cursor(&self) -> Mark {
+    pub(crate) fn cursor(&self) -> QueueMark {
         let state = self.state.lock();
         state.open.first().map_or(state.read, |(mark, _)| *mark)
     }
@@ -115,8 +115,8 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn mark(offset: u64) -> Mark {
-        Mark { at: Position { segment: 1, offset }, samples: offset }
+    fn mark(offset: u64) -> QueueMark {
+        QueueMark { at: Position { segment: 1, offset }, samples: offset }
     }
 
     #[test]
@@ -142,7 +142,7 @@ mod tests {
         store(&file, mark(7)).unwrap();
         assert_eq!(load(&file).unwrap(), Some(mark(7)));
         std::fs::write(&file, "7").unwrap();
-        assert_eq!(load(&file).unwrap(), Some(Mark::default()));
+        assert_eq!(load(&file).unwrap(), Some(QueueMark::default()));
         keep_only(dir.path(), ["b"].into_iter()).unwrap();
         assert_eq!(load(&file).unwrap(), None);
     }

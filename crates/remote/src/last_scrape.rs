@@ -16,7 +16,7 @@ const USUAL: i64 = 60_000;
 
 /// The last scrape of a target before this process began.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Last {
+pub(crate) struct LastScrape {
     pub(crate) series: Vec<Labels>,
     /// When it was, ms.
     pub(crate) timestamp: i64,
@@ -25,8 +25,8 @@ pub(crate) struct Last {
 }
 
 /// The last scrapes in these segments, which are ascending, by target. What cannot be read is left out.
-pub(crate) fn read(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, Last>> {
-    let mut targets: HashMap<u64, Last> = HashMap::new();
+pub(crate) fn read(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
+    let mut targets: HashMap<u64, LastScrape> = HashMap::new();
     for number in segments {
         let file = File::open(segment::path(dir, *number))?;
         let end = file.metadata()?.len();
@@ -46,7 +46,7 @@ pub(crate) fn read(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, Last
 }
 
 /// Takes note of a record; `series` are those that its segment has named so far.
-fn take(mut items: Items<'_>, series: &mut HashMap<u32, Labels>, targets: &mut HashMap<u64, Last>) {
+fn take(mut items: Items<'_>, series: &mut HashMap<u32, Labels>, targets: &mut HashMap<u64, LastScrape>) {
     let mut has = Vec::new();
     while let Ok(Some(item)) = items.next() {
         match item {
@@ -64,7 +64,7 @@ fn take(mut items: Items<'_>, series: &mut HashMap<u32, Labels>, targets: &mut H
                 let before = targets.remove(&target).map(|last| timestamp - last.timestamp);
                 let interval = before.filter(|interval| *interval > 0).unwrap_or(USUAL);
                 if !found.is_empty() {
-                    targets.insert(target, Last { series: found, timestamp, interval });
+                    targets.insert(target, LastScrape { series: found, timestamp, interval });
                 }
             }
         }

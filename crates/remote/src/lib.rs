@@ -42,25 +42,25 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub use config::{Destination, Reply, Request, Settings, Transport};
+pub use config::{Destination, EndpointResponse, Request, Settings, Transport};
 pub use formats::remote_write::encode::Version;
 pub use journal::Limits;
 pub use order::{Peers, fuzz};
 pub use tap::{Forwarder, Tap};
 
-use cursor::Mark;
+use cursor::QueueMark;
 use intake::{Intake, Readers};
 use journal::{End, Journal};
-use metrics::{Figures, Metrics};
+use metrics::{EndpointMetrics, Metrics};
 use order::{Outstanding, StatusRequest};
 use queue::Queue;
 use sender::Sender;
 
-/// How often [`Remote::flush`] looks at what is left.
+/// How often [`RemoteWriter::flush`] looks at what is left.
 const FLUSH_POLL: Duration = Duration::from_millis(20);
 
 /// Sends samples on, to whatever receivers the configuration names. Must be used inside a tokio runtime.
-pub struct Remote {
+pub struct RemoteWriter {
     limits: Limits,
     clock: Arc<dyn Clock>,
     metrics: Metrics,
@@ -81,7 +81,7 @@ struct Running {
 
 struct Active {
     to: Destination,
-    figures: Figures,
+    figures: EndpointMetrics,
     outstanding: Arc<Outstanding>,
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -95,7 +95,7 @@ impl Active {
     }
 }
 
-impl Remote {
+impl RemoteWriter {
     /// Without receivers so far. An agent has no `peers`.
     pub fn new(
         limits: Limits,
@@ -150,8 +150,9 @@ impl Remote {
         let end = match &running.end {
             Some(end) => end.clone(),
             None => {
-                let cursors =
-                    names().filter_map(|name| load(name).transpose()).collect::<io::Result<Vec<Mark>>>()?;
+                let cursors = names()
+                    .filter_map(|name| load(name).transpose())
+                    .collect::<io::Result<Vec<QueueMark>>>()?;
                 let cursors: Vec<_> = cursors.into_iter().map(|mark| mark.at).collect();
                 let journal = Journal::open(self.limits.clone(), Arc::clone(&self.clock), &cursors)?;
                 let (intake, end) = Intake::start(journal, Arc::clone(&self.readers), self.metrics.clone());
@@ -169,7 +170,7 @@ impl Remote {
                 // It gets what comes from now on, also when the node stops before it got anything.
                 None => {
                     let end = *end.borrow();
-                    let mark = Mark { at: end.position, samples: end.samples };
+                    let mark = QueueMark { at: end.position, samples: end.samples };
                     cursor::store(&cursor::path(&self.limits.dir, &name), mark)?;
                     mark
                 }
@@ -213,7 +214,7 @@ impl Remote {
         }
     }
 
-    fn start(&self, to: Destination, from: Mark, end: watch::Receiver<End>) -> Active {
+    fn start(&self, to: Destination, from: QueueMark, end: watch::Receiver<End>) -> Active {
         let outstanding = Arc::new(Outstanding::new(end, Arc::clone(&self.clock), to.settings.deadline));
         let figures = self.metrics.of(&to.settings.name, &to.settings.url);
         let stop = CancellationToken::new();

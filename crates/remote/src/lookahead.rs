@@ -15,13 +15,13 @@ use crate::segment::{Chunk, Position, Record};
 const MAX_KEYS: usize = 1_000_000;
 
 /// A record that has been read and not yet put into requests.
-pub(crate) struct Waiting {
+pub(crate) struct PendingRecord {
     chunk: Arc<Chunk>,
     pub(crate) record: Record,
     pub(crate) summary: Arc<Summary>,
 }
 
-impl Waiting {
+impl PendingRecord {
     pub(crate) fn items(&self) -> Items<'_> {
         Items::new(&self.chunk.bytes[self.record.payload.clone()])
     }
@@ -41,14 +41,14 @@ impl Lookahead {
     }
 
     /// The next records before `end`; none there. Their summaries have keys only `with_keys`. Blocks.
-    pub(crate) fn next(&mut self, end: Position, with_keys: bool) -> io::Result<Vec<Waiting>> {
+    pub(crate) fn next(&mut self, end: Position, with_keys: bool) -> io::Result<Vec<PendingRecord>> {
         let Some(chunk) = self.reader.next(end)?.map(Arc::new) else { return Ok(Vec::new()) };
         let waiting = |record: &Record| {
             let items = Items::new(&chunk.bytes[record.payload.clone()]);
             let summary =
                 self.keys.as_mut().map(|keys| summarise(items, keys, with_keys)).unwrap_or_default();
             let summary = Arc::new(Summary { at: record.at, ..summary });
-            Waiting { chunk: Arc::clone(&chunk), record: record.clone(), summary }
+            PendingRecord { chunk: Arc::clone(&chunk), record: record.clone(), summary }
         };
         Ok(chunk.records.iter().map(waiting).collect())
     }

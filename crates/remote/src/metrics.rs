@@ -13,7 +13,7 @@ type Float = Gauge<f64, AtomicU64>;
 
 /// Which receiver.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct To {
+pub(crate) struct EndpointLabels {
     /// Its name in the configuration.
     pub(crate) remote_name: String,
     /// Where it is.
@@ -22,7 +22,7 @@ pub(crate) struct To {
 
 /// Which receiver, and why it did not get something.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Dropped {
+pub(crate) struct DroppedLabels {
     /// Its name in the configuration.
     pub(crate) remote_name: String,
     /// Where it is.
@@ -47,20 +47,20 @@ pub(crate) struct Metrics {
     newest: Float,
     pub(crate) lost_writes: Counter,
     pub(crate) queue_bytes: Gauge,
-    sent: [Family<To, Counter>; 4],
-    failed: [Family<To, Counter>; 4],
-    retried: [Family<To, Counter>; 4],
-    dropped: [Family<Dropped, Counter>; 3],
-    pending: [Family<To, Gauge>; 3],
-    bytes: Family<To, Counter>,
-    metadata_bytes: Family<To, Counter>,
-    duration: Family<To, Histogram>,
-    highest: Family<To, Float>,
-    highest_sent: Family<To, Float>,
-    shards: [Family<To, Gauge>; 5],
-    desired: Family<To, Float>,
-    waiting: Family<To, Gauge>,
-    unordered: Family<Dropped, Counter>,
+    sent: [Family<EndpointLabels, Counter>; 4],
+    failed: [Family<EndpointLabels, Counter>; 4],
+    retried: [Family<EndpointLabels, Counter>; 4],
+    dropped: [Family<DroppedLabels, Counter>; 3],
+    pending: [Family<EndpointLabels, Gauge>; 3],
+    bytes: Family<EndpointLabels, Counter>,
+    metadata_bytes: Family<EndpointLabels, Counter>,
+    duration: Family<EndpointLabels, Histogram>,
+    highest: Family<EndpointLabels, Float>,
+    highest_sent: Family<EndpointLabels, Float>,
+    shards: [Family<EndpointLabels, Gauge>; 5],
+    desired: Family<EndpointLabels, Float>,
+    waiting: Family<EndpointLabels, Gauge>,
+    unordered: Family<DroppedLabels, Counter>,
 }
 
 impl Metrics {
@@ -200,9 +200,9 @@ impl Metrics {
     }
 
     /// The figures of one receiver, which are there from now on.
-    pub(crate) fn of(&self, name: &str, url: &str) -> Figures {
-        let to = To { remote_name: name.to_owned(), url: url.to_owned() };
-        let figures = Figures { all: self.clone(), to };
+    pub(crate) fn of(&self, name: &str, url: &str) -> EndpointMetrics {
+        let to = EndpointLabels { remote_name: name.to_owned(), url: url.to_owned() };
+        let figures = EndpointMetrics { all: self.clone(), to };
         for family in figures.all.sent.iter().chain(&figures.all.failed).chain(&figures.all.retried) {
             drop(family.get_or_create(&figures.to));
         }
@@ -215,15 +215,15 @@ impl Metrics {
 
 /// The figures of one receiver.
 #[derive(Clone, Debug)]
-pub(crate) struct Figures {
+pub(crate) struct EndpointMetrics {
     all: Metrics,
-    to: To,
+    to: EndpointLabels,
 }
 
-impl Figures {
-    fn with(&self, reason: &'static str) -> Dropped {
-        let To { remote_name, url } = self.to.clone();
-        Dropped { remote_name, url, reason }
+impl EndpointMetrics {
+    fn with(&self, reason: &'static str) -> DroppedLabels {
+        let EndpointLabels { remote_name, url } = self.to.clone();
+        DroppedLabels { remote_name, url, reason }
     }
 
     /// Another node was not waited for.
@@ -231,7 +231,7 @@ impl Figures {
         self.all.unordered.get_or_create(&self.with(reason)).inc();
     }
 
-    fn count(&self, families: &[Family<To, Counter>], counts: CountsByKind) {
+    fn count(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
         for (family, count) in families.iter().zip(counts).filter(|(_, count)| *count > 0) {
             family.get_or_create(&self.to).inc_by(count);
         }

@@ -52,12 +52,12 @@ pub trait Peers: Send + Sync {
     /// The other members with their names; `None` until this node knows its cluster.
     fn others(&self) -> Option<Vec<(NodeId, String)>>;
 
-    /// What [`crate::Remote::respond`] gives on `node`; `None` where its version has no such thing.
+    /// What [`crate::RemoteWriter::respond`] gives on `node`; `None` where its version has no such thing.
     fn ask(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
 }
 
 /// Decides which records may be sent to one receiver.
-pub(crate) struct Order {
+pub(crate) struct SendOrder {
     peers: Arc<dyn Peers>,
     sender: Arc<Sender>,
     others: BTreeMap<NodeId, Peer>,
@@ -68,7 +68,7 @@ pub(crate) struct Order {
     conflicts: Option<(Instant, u32)>,
 }
 
-impl Order {
+impl SendOrder {
     pub(crate) fn new(peers: Arc<dyn Peers>, sender: Arc<Sender>) -> Self {
         Self {
             peers,

@@ -16,15 +16,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::classic::Classic;
-use crate::cursor::{Mark, Open};
+use crate::classic::ClassicSeries;
+use crate::cursor::{PendingRequest, QueueMark};
 use crate::journal::End;
-use crate::lookahead::{Lookahead, Waiting};
+use crate::lookahead::{Lookahead, PendingRecord};
 use crate::metrics::CountsByKind;
-use crate::order::{Order, Peers};
+use crate::order::{Peers, SendOrder};
 use crate::record::Item;
 use crate::segment::Position;
-use crate::sender::{BY_RULE, Outgoing, QUEUE, Sender, TOO_OLD};
+use crate::sender::{BY_RULE, OutgoingRequest, QUEUE, Sender, TOO_OLD};
 
 /// How much a number of shards may be off.
 const TOLERANCE: f64 = 0.3;
@@ -35,7 +35,7 @@ const MAX_FAMILIES: usize = 100_000;
 
 /// What a series is to this receiver.
 #[derive(Debug)]
-struct Known {
+struct EndpointSeries {
     labels: Labels,
     /// `None` when the rules leave it out.
     sent: Option<SentSeries>,
@@ -44,7 +44,7 @@ struct Known {
     /// Its family's metadata, as of that version of all.
     about: (u64, Option<Arc<MetricMetadata>>),
     /// What goes instead of its native histograms.
-    classic: Option<Classic>,
+    classic: Option<ClassicSeries>,
 }
 
 /// A request at a time, and what waits for the next one.
@@ -52,10 +52,10 @@ struct Shard {
     builder: RequestBuilder,
     counts: CountsByKind,
     newest: i64,
-    open: Option<Open>,
+    open: Option<PendingRequest>,
     /// When it is sent though it is not full.
     due: Instant,
-    requests: mpsc::Sender<Outgoing>,
+    requests: mpsc::Sender<OutgoingRequest>,
     task: JoinHandle<()>,
 }
 
@@ -65,20 +65,20 @@ pub(crate) struct Queue {
     pub(crate) sender: Arc<Sender>,
     pub(crate) end: watch::Receiver<End>,
     /// What has been put into requests.
-    read: Mark,
+    read: QueueMark,
     /// Up to here a restart reads what series there are, and sends nothing.
-    from: Mark,
+    from: QueueMark,
     /// Taken while it reads.
     lookahead: Option<Lookahead>,
     /// How far it has read, and the same with the count of samples when that is the end of the queue.
-    scanned: (Position, Option<Mark>),
-    waiting: VecDeque<Waiting>,
+    scanned: (Position, Option<QueueMark>),
+    waiting: VecDeque<PendingRecord>,
     waiting_bytes: usize,
     /// `None` in an agent.
-    order: Option<Order>,
+    order: Option<SendOrder>,
     /// When the stop was noticed.
     stopped: OnceLock<Instant>,
-    series: Vec<Option<Known>>,
+    series: Vec<Option<EndpointSeries>>,
     metadata: HashMap<String, Arc<MetricMetadata>>,
     /// How often `metadata` changed.
     version: u64,
@@ -92,13 +92,18 @@ struct Stopped;
 
 impl Queue {
     /// A queue that goes on at `from`.
-    pub(crate) fn new(dir: PathBuf, sender: Arc<Sender>, peers: Option<Arc<dyn Peers>>, from: Mark) -> Self {
+    pub(crate) fn new(
+        dir: PathBuf,
+        sender: Arc<Sender>,
+        peers: Option<Arc<dyn Peers>>,
+        from: QueueMark,
+    ) -> Self {
         let end = sender.outstanding.end.clone();
         let before = (Instant::now(), *end.borrow());
         sender.outstanding.progress.read(from);
         let mut queue = Self {
             dir,
-            order: peers.map(|peers| Order::new(peers, Arc::clone(&sender))),
+            order: peers.map(|peers| SendOrder::new(peers, Arc::clone(&sender))),
             sender,
             end,
             read: from,
@@ -118,10 +123,10 @@ impl Queue {
         queue
     }
 
-    async fn record(&mut self, waiting: &Waiting) -> Result<(), Stopped> {
+    async fn record(&mut self, waiting: &PendingRecord) -> Result<(), Stopped> {
         let record = &waiting.record;
         let mark =
-            Some(Mark { at: record.at, samples: record.before }).filter(|mark| mark.at >= self.from.at);
+            Some(QueueMark { at: record.at, samples: record.before }).filter(|mark| mark.at >= self.from.at);
         if let Some(mark) = mark {
             let gone = record.before.saturating_sub(self.read.samples);
             if gone > 0 {
@@ -148,14 +153,14 @@ impl Queue {
             }
         }
         if mark.is_some() {
-            self.read = Mark { at: record.end(), samples: record.before + u64::from(record.samples) };
+            self.read = QueueMark { at: record.end(), samples: record.before + u64::from(record.samples) };
             self.sender.outstanding.progress.read(self.read);
         }
         Ok(())
     }
 
     /// Takes an item of the record at `mark`; without one only what later records need of it.
-    async fn item(&mut self, item: &Item<'_>, mark: Option<Mark>) -> Result<(), Stopped> {
+    async fn item(&mut self, item: &Item<'_>, mark: Option<QueueMark>) -> Result<(), Stopped> {
         let (series, kind, timestamp) = match item {
             Item::Series { number, labels } => {
                 self.define(*number as usize, labels);
@@ -185,8 +190,9 @@ impl Queue {
             return Ok(());
         };
         let classic = match item {
-            Item::Histogram { encoded, .. } if settings.classic => read_histogram(encoded)
-                .and_then(|it| Classic::parts(&mut known.classic, sent, (timestamp, &it), settings.version)),
+            Item::Histogram { encoded, .. } if settings.classic => read_histogram(encoded).and_then(|it| {
+                ClassicSeries::parts(&mut known.classic, sent, (timestamp, &it), settings.version)
+            }),
             // The series has ended, or has other samples now.
             Item::Float { .. } => known.classic.take().map(|classic| classic.end(timestamp)),
             _ => None,
@@ -251,7 +257,7 @@ impl Queue {
             let kept = kept.filter(|labels| !labels.is_empty());
             let hash = kept.as_ref().map_or(0, |labels| labels.hash128() as u64);
             let sent = kept.map(|labels| SentSeries::new(labels, settings.version));
-            Known { labels, sent, hash, about: (u64::MAX, None), classic: None }
+            EndpointSeries { labels, sent, hash, about: (u64::MAX, None), classic: None }
         });
     }
 
@@ -267,13 +273,13 @@ impl Queue {
     }
 
     /// What waits in a shard, as a request.
-    fn take(&mut self, at: usize) -> Option<Outgoing> {
+    fn take(&mut self, at: usize) -> Option<OutgoingRequest> {
         let shard = &mut self.shards[at];
         let open = shard.open.take()?;
         let counts = std::mem::take(&mut shard.counts);
         self.sender.figures.pending(counts, 1);
         self.sender.figures.read(shard.newest);
-        Some(Outgoing { body: shard.builder.take(), counts, newest: shard.newest, open: Some(open) })
+        Some(OutgoingRequest { body: shard.builder.take(), counts, newest: shard.newest, open: Some(open) })
     }
 
     /// Gives the request of a shard to its sender; waits while that has enough.
@@ -284,7 +290,7 @@ impl Queue {
         }
     }
 
-    async fn give(&self, at: usize, request: Outgoing) -> Result<(), Stopped> {
+    async fn give(&self, at: usize, request: OutgoingRequest) -> Result<(), Stopped> {
         tokio::select! {
             biased;
             given = self.shards[at].requests.send(request) => given.map_err(|_| Stopped),
@@ -309,7 +315,7 @@ impl Queue {
             let mut builder = RequestBuilder::new(Version::V1);
             some.iter().for_each(|metadata| builder.metadata(metadata));
             let counts = [0, 0, 0, some.len() as u64];
-            self.give(0, Outgoing { body: builder.take(), counts, newest: 0, open: None }).await?;
+            self.give(0, OutgoingRequest { body: builder.take(), counts, newest: 0, open: None }).await?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use model::{Exemplar, Labels, MetricKind, MetricMetadata, Sample};
 
 /// Bytes that are no record, though their checksum fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Damaged;
+pub(crate) struct CorruptRecord;
 
 /// One item of a record.
 #[derive(Clone, Debug, PartialEq)]
@@ -137,12 +137,12 @@ impl<'a> Items<'a> {
     }
 
     /// The next item; `None` at the end.
-    pub(crate) fn next(&mut self) -> Result<Option<Item<'a>>, Damaged> {
+    pub(crate) fn next(&mut self) -> Result<Option<Item<'a>>, CorruptRecord> {
         let Some((kind, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
         let item = match *kind {
             SERIES => {
-                let number = u32::try_from(self.varint()?).map_err(|_| Damaged)?;
+                let number = u32::try_from(self.varint()?).map_err(|_| CorruptRecord)?;
                 Item::Series { number, labels: self.bytes()? }
             }
             kind @ (FLOAT | STARTED_FLOAT) => {
@@ -157,47 +157,47 @@ impl<'a> Items<'a> {
             EXEMPLAR => {
                 let (series, timestamp) = self.at()?;
                 let value = self.float()?;
-                let labels = Labels::from_canonical(self.bytes()?).map_err(|_| Damaged)?;
+                let labels = Labels::from_canonical(self.bytes()?).map_err(|_| CorruptRecord)?;
                 Item::Exemplar { series, exemplar: Exemplar { labels, value, timestamp } }
             }
             METADATA => {
-                let (kind, rest) = self.rest.split_first().ok_or(Damaged)?;
+                let (kind, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
                 self.rest = rest;
                 let kind = MetricKind::from_number(u64::from(*kind));
                 let (family, help, unit) = (self.text()?, self.text()?, self.text()?);
                 Item::Metadata(MetricMetadata { family, kind, help, unit })
             }
             SCRAPE => {
-                let (target, rest) = self.rest.split_first_chunk().ok_or(Damaged)?;
+                let (target, rest) = self.rest.split_first_chunk().ok_or(CorruptRecord)?;
                 self.rest = rest;
                 let (target, timestamp, count) =
                     (u64::from_le_bytes(*target), self.signed()?, self.varint()?);
                 if (target, count) == (0, 0) {
                     return Ok(Some(Item::Received(timestamp)));
                 }
-                let number = |_| u32::try_from(self.varint()?).map_err(|_| Damaged);
+                let number = |_| u32::try_from(self.varint()?).map_err(|_| CorruptRecord);
                 Item::Scrape {
                     target,
                     timestamp,
                     untracked: (0..count).map(number).collect::<Result<_, _>>()?,
                 }
             }
-            _ => return Err(Damaged),
+            _ => return Err(CorruptRecord),
         };
         Ok(Some(item))
     }
 
-    fn at(&mut self) -> Result<(u32, i64), Damaged> {
-        let series = self.before.series.checked_add(self.signed()?).ok_or(Damaged)?;
+    fn at(&mut self) -> Result<(u32, i64), CorruptRecord> {
+        let series = self.before.series.checked_add(self.signed()?).ok_or(CorruptRecord)?;
         let timestamp = self.before.timestamp.wrapping_add(self.signed()?);
         self.before = Before { series, timestamp };
-        Ok((u32::try_from(series).map_err(|_| Damaged)?, timestamp))
+        Ok((u32::try_from(series).map_err(|_| CorruptRecord)?, timestamp))
     }
 
-    fn varint(&mut self) -> Result<u64, Damaged> {
+    fn varint(&mut self) -> Result<u64, CorruptRecord> {
         let (mut value, mut shift) = (0, 0);
         loop {
-            let (byte, rest) = self.rest.split_first().ok_or(Damaged)?;
+            let (byte, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
             self.rest = rest;
             value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
@@ -205,29 +205,29 @@ impl<'a> Items<'a> {
             }
             shift += 7;
             if shift > 63 {
-                return Err(Damaged);
+                return Err(CorruptRecord);
             }
         }
     }
 
-    fn signed(&mut self) -> Result<i64, Damaged> {
+    fn signed(&mut self) -> Result<i64, CorruptRecord> {
         let value = self.varint()?;
         Ok((value >> 1) as i64 ^ -((value & 1) as i64))
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], Damaged> {
-        let length = usize::try_from(self.varint()?).map_err(|_| Damaged)?;
-        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(Damaged)?;
+    fn bytes(&mut self) -> Result<&'a [u8], CorruptRecord> {
+        let length = usize::try_from(self.varint()?).map_err(|_| CorruptRecord)?;
+        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(CorruptRecord)?;
         self.rest = rest;
         Ok(bytes)
     }
 
-    fn text(&mut self) -> Result<String, Damaged> {
-        String::from_utf8(self.bytes()?.to_vec()).map_err(|_| Damaged)
+    fn text(&mut self) -> Result<String, CorruptRecord> {
+        String::from_utf8(self.bytes()?.to_vec()).map_err(|_| CorruptRecord)
     }
 
-    fn float(&mut self) -> Result<f64, Damaged> {
-        let (bytes, rest) = self.rest.split_first_chunk().ok_or(Damaged)?;
+    fn float(&mut self) -> Result<f64, CorruptRecord> {
+        let (bytes, rest) = self.rest.split_first_chunk().ok_or(CorruptRecord)?;
         self.rest = rest;
         Ok(f64::from_le_bytes(*bytes))
     }

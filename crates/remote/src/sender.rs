@@ -17,9 +17,9 @@ use model::{LabelsBuilder, Sample, TenantId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Destination, Reply, Request};
-use crate::cursor::Open;
-use crate::metrics::{CountsByKind, Figures};
+use crate::config::{Destination, EndpointResponse, Request};
+use crate::cursor::PendingRequest;
+use crate::metrics::{CountsByKind, EndpointMetrics};
 use crate::order::Outstanding;
 
 /// Relabelling left the series out.
@@ -36,7 +36,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10 * 60);
 
 /// A whole request.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingRequest {
     /// The message, before compression.
     pub(crate) body: Vec<u8>,
     /// What is in it.
@@ -44,23 +44,23 @@ pub(crate) struct Outgoing {
     /// Its newest timestamp, ms.
     pub(crate) newest: i64,
     /// What the cursor waits for; nothing does for metadata.
-    pub(crate) open: Option<Open>,
+    pub(crate) open: Option<PendingRequest>,
 }
 
 /// What all senders to one receiver share.
 pub(crate) struct Sender {
     pub(crate) to: Destination,
     pub(crate) outstanding: Arc<Outstanding>,
-    pub(crate) figures: Figures,
+    pub(crate) figures: EndpointMetrics,
     pub(crate) clock: Arc<dyn Clock>,
     /// Samples and time spent on them, ms, since it was last asked; whether a request had to be sent again.
-    pub(crate) pace: parking_lot::Mutex<Pace>,
+    pub(crate) pace: parking_lot::Mutex<SendRate>,
     pub(crate) stop: CancellationToken,
 }
 
 /// How fast the receiver takes requests.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct SendRate {
     pub(crate) samples: u64,
     pub(crate) seconds: f64,
     pub(crate) retried: bool,
@@ -76,7 +76,7 @@ enum Outcome {
 
 impl Sender {
     /// Sends what comes until there is no more, or until the stop finds it waiting to send something again.
-    pub(crate) async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<Outgoing>) {
+    pub(crate) async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<OutgoingRequest>) {
         while let Some(request) = requests.recv().await {
             let is_done = self.send(&request).await;
             self.figures.pending(request.counts, -1);
@@ -102,7 +102,7 @@ impl Sender {
     }
 
     /// False when it was stopped first.
-    async fn send(&self, request: &Outgoing) -> bool {
+    async fn send(&self, request: &OutgoingRequest) -> bool {
         let settings = &self.to.settings;
         let body = match snappy::compress(&request.body) {
             Ok(body) => Bytes::from(body),
@@ -157,7 +157,7 @@ impl Sender {
     }
 
     /// Shows a request that failed in the log, where that is asked for.
-    fn show(&self, request: &Outgoing, reason: &str) {
+    fn show(&self, request: &OutgoingRequest, reason: &str) {
         let settings = &self.to.settings;
         if settings.log_failed && tracing::enabled!(tracing::Level::DEBUG) {
             let request = shown(&request.body, settings.version);
@@ -166,7 +166,7 @@ impl Sender {
     }
 
     /// Whether everything in `request` has become too old while it was tried; then it is counted.
-    fn is_too_old(&self, request: &Outgoing) -> bool {
+    fn is_too_old(&self, request: &OutgoingRequest) -> bool {
         let limit = self.to.settings.max_age;
         let old = limit > 0 && request.newest > 0 && request.newest < self.clock.now_ms() - limit;
         if old {
@@ -177,7 +177,7 @@ impl Sender {
         old
     }
 
-    fn judge(&self, answer: Result<Reply, String>, counts: CountsByKind) -> Outcome {
+    fn judge(&self, answer: Result<EndpointResponse, String>, counts: CountsByKind) -> Outcome {
         let reply = match answer {
             Ok(reply) => reply,
             Err(reason) => return Outcome::Again { reason, after: None },
@@ -249,7 +249,7 @@ fn shown(body: &[u8], version: Version) -> String {
     text
 }
 
-fn said(reply: &Reply) -> String {
+fn said(reply: &EndpointResponse) -> String {
     format!("server returned HTTP status {}: {}", reply.status, reply.text.trim())
 }
 

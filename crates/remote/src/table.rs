@@ -7,20 +7,20 @@ use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, Hasher};
 
-use model::seam::{BatchSeries, MetSeries, ScrapeMark, WriteBatch};
+use model::seam::{BatchSeries, ScrapeMark, WeakSeriesRef, WriteBatch};
 use model::{LabelError, Labels, LabelsBuilder, TenantId};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use crate::last_scrape::Last;
+use crate::last_scrape::LastScrape;
 
 /// A target that was not scraped for so long is forgotten, ms: what it had has ended for every reader by then.
 const FORGET_TARGET: i64 = 60 * 60 * 1000;
 
 /// Keys are hashes already.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Same(u64);
+pub(crate) struct IdentityHasher(u64);
 
-impl Hasher for Same {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -35,7 +35,7 @@ impl Hasher for Same {
 }
 
 #[derive(Debug)]
-struct Known {
+struct SeriesDefinition {
     key: u128,
     labels: Labels,
     /// The last segment that says what the number means.
@@ -49,7 +49,7 @@ struct Known {
 struct Target {
     series: Vec<u32>,
     /// The batch's list, if it has just these.
-    list: Option<MetSeries>,
+    list: Option<WeakSeriesRef>,
     timestamp: i64,
     /// The segment that says so.
     segment: u64,
@@ -58,18 +58,18 @@ struct Target {
 #[derive(Debug)]
 pub(crate) struct Table {
     seed: u64,
-    numbers: HashMap<u128, u32, BuildHasherDefault<Same>>,
-    series: Vec<Option<Known>>,
+    numbers: HashMap<u128, u32, BuildHasherDefault<IdentityHasher>>,
+    series: Vec<Option<SeriesDefinition>>,
     free: Vec<u32>,
     targets: HashMap<u64, Target>,
     /// Those that were scraped before this process began and have not been since.
-    before: HashMap<u64, Last>,
+    before: HashMap<u64, LastScrape>,
     scrapes: u64,
     builder: LabelsBuilder,
 }
 
 impl Table {
-    pub(crate) fn new(before: HashMap<u64, Last>) -> Self {
+    pub(crate) fn new(before: HashMap<u64, LastScrape>) -> Self {
         Self {
             // Senders choose labels, so what their hashes are must not be known to them.
             seed: RandomState::new().hash_one(0),
@@ -105,7 +105,8 @@ impl Table {
             Entry::Occupied(known) => return Ok(*known.get()),
             Entry::Vacant(entry) => entry,
         };
-        let known = Known { key, labels: batch.labels(series, &mut self.builder)?, defined: 0, scrape: 0 };
+        let known =
+            SeriesDefinition { key, labels: batch.labels(series, &mut self.builder)?, defined: 0, scrape: 0 };
         let number = match self.free.pop() {
             Some(number) => {
                 self.series[number as usize] = Some(known);
@@ -131,7 +132,7 @@ impl Table {
         &mut self,
         mark: ScrapeMark,
         series: Vec<u32>,
-        list: Option<MetSeries>,
+        list: Option<WeakSeriesRef>,
     ) -> Vec<u32> {
         let ended = series.is_empty();
         let before = self.targets.remove(&mark.target).map(|target| target.series).unwrap_or_default();
@@ -158,7 +159,7 @@ impl Table {
     }
 
     /// What of a target's series of before the start is not among `series`.
-    fn gone_since(&mut self, last: &Last, series: &[u32]) -> Vec<u32> {
+    fn gone_since(&mut self, last: &LastScrape, series: &[u32]) -> Vec<u32> {
         let has: HashSet<&[u8]> = series
             .iter()
             .filter_map(|number| Some(self.series.get(*number as usize)?.as_ref()?.labels.as_bytes()))
@@ -185,7 +186,7 @@ impl Table {
 
     /// Targets that were scraped before this process began at `start`, and are not at `now` (ms) though they should be.
     pub(crate) fn missing(&self, start: i64, now: i64) -> Vec<u64> {
-        let is_late = |last: &Last| now - start > 2 * last.interval + last.interval / 10;
+        let is_late = |last: &LastScrape| now - start > 2 * last.interval + last.interval / 10;
         self.before.iter().filter(|(_, last)| is_late(last)).map(|(target, _)| *target).collect()
     }
 

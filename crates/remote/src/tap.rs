@@ -5,13 +5,13 @@ use std::sync::Arc;
 use model::seam::{BoxFuture, RejectReason, SampleSink, WriteBatch, WriteReport};
 use model::{Failure, TenantId};
 
-use crate::Remote;
+use crate::RemoteWriter;
 use crate::intake::Intake;
 
 /// Gives what is written to the own store, if there is one, and once that has answered to the receivers: also those samples that
 /// the store knew already or refused.
 pub struct Tap {
-    remote: Arc<Remote>,
+    remote: Arc<RemoteWriter>,
     store: Option<Arc<dyn SampleSink>>,
     /// Receivers have no tenants: they get the series of this one.
     tenant: TenantId,
@@ -19,7 +19,7 @@ pub struct Tap {
 
 impl Tap {
     /// A tap in front of `store`.
-    pub fn new(remote: Arc<Remote>, store: Option<Arc<dyn SampleSink>>, tenant: TenantId) -> Self {
+    pub fn new(remote: Arc<RemoteWriter>, store: Option<Arc<dyn SampleSink>>, tenant: TenantId) -> Self {
         Self { remote, store, tenant }
     }
 }
@@ -52,7 +52,7 @@ impl SampleSink for Tap {
 }
 
 /// Gives what is written to the receivers alone, if there are any: for scrapes, which reach the store on a way of their own.
-pub struct Forwarder(pub Arc<Remote>);
+pub struct Forwarder(pub Arc<RemoteWriter>);
 
 impl SampleSink for Forwarder {
     /// Never fails: what the disk does not take is counted and logged here.
@@ -66,7 +66,7 @@ impl SampleSink for Forwarder {
     }
 }
 
-async fn forward(remote: &Remote, intake: &Intake, batch: WriteBatch) {
+async fn forward(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
     if let Err(error) = intake.put(batch).await {
         remote.metrics.lost_writes.inc();
         tracing::error!(%error, "failed to queue stored samples for remote write");

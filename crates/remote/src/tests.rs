@@ -29,7 +29,7 @@ struct Receiver {
 }
 
 impl Transport for Receiver {
-    fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, String>> {
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
         self.attempts.lock().push(request.attempt);
         let status = self.always.lock().or_else(|| self.answers.lock().pop_front()).unwrap_or(204);
         let mut written = [0; 3];
@@ -51,11 +51,11 @@ impl Transport for Receiver {
         Box::pin(async move {
             match status {
                 0 => Err("connection refused".into()),
-                status => Ok(Reply {
+                status => Ok(EndpointResponse {
                     status,
                     written: Some(written),
                     retry_after: self.retry_after.clone(),
-                    ..Reply::default()
+                    ..EndpointResponse::default()
                 }),
             }
         })
@@ -102,7 +102,7 @@ struct World {
     clock: Arc<ManualClock>,
     max_bytes: u64,
     peers: Option<Arc<dyn Peers>>,
-    remote: Arc<Remote>,
+    remote: Arc<RemoteWriter>,
     tap: Tap,
     registry: Registry,
 }
@@ -120,11 +120,11 @@ impl World {
         clock: &Arc<ManualClock>,
         max_bytes: u64,
         peers: Option<Arc<dyn Peers>>,
-    ) -> (Arc<Remote>, Tap, Registry) {
+    ) -> (Arc<RemoteWriter>, Tap, Registry) {
         let limits =
             Limits { dir: dir.path().join("queue"), max_bytes, max_age: 1 << 40, alone: peers.is_none() };
         let mut registry = Registry::default();
-        let remote = Remote::new(limits, peers, Arc::clone(clock) as _, &mut registry);
+        let remote = RemoteWriter::new(limits, peers, Arc::clone(clock) as _, &mut registry);
         let tap = Tap::new(Arc::clone(&remote), None, TenantId::anonymous());
         (remote, tap, registry)
     }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use crate::config::PeerSecret;
-use crate::data_dir::{Agreement, DataFolder, Standing};
+use crate::data_dir::{BootstrapAgreement, DataDir, MembershipState};
 use crate::meta::members::Member;
 use crate::node_test::{START, batch, config, expect, read, run};
 use crate::{Peering, Replication, ReplicationConfig};
@@ -111,8 +111,8 @@ async fn purge_all(node: &Replication) {
 
 fn cluster_id(node: &Replication) -> Option<u64> {
     match node.identity().standing {
-        Standing::Member { cluster_id, .. } => Some(cluster_id),
-        Standing::Empty | Standing::Forming(_) => None,
+        MembershipState::Member { cluster_id, .. } => Some(cluster_id),
+        MembershipState::Empty | MembershipState::Forming(_) => None,
     }
 }
 
@@ -526,7 +526,7 @@ fn a_join_list_never_forms_alone_and_too_many_do_not_form() {
         let (site, listener) = Site::new("a").await;
         let node = site.start_with(listener, site.config(&["127.0.0.1:1".to_owned()], 1)).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(node.identity().standing, Standing::Empty);
+        assert_eq!(node.identity().standing, MembershipState::Empty);
         assert!(node.progress().waits_for.contains("--cluster.join"), "{:?}", node.progress());
         let refused = node.write(ShardId(1), batch(0..1, 0)).await;
         assert!(refused.is_err());
@@ -535,12 +535,12 @@ fn a_join_list_never_forms_alone_and_too_many_do_not_form() {
 }
 
 /// Three sites whose folders say that they agreed to form, with `a` as the one that asked; what they agreed to.
-async fn agreed() -> (Vec<Site>, Vec<TcpListener>, Agreement) {
+async fn agreed() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
     let (mut sites, mut listeners, mut founders) = (Vec::new(), Vec::new(), BTreeMap::new());
     let mut initiator = NodeId(0);
     for (name, meta_replica) in [("a", 1), ("b", 2), ("c", 3)] {
         let (site, listener) = Site::new(name).await;
-        let node = DataFolder::open(site.dir.path(), None).unwrap().identity().node;
+        let node = DataDir::open(site.dir.path(), None).unwrap().identity().node;
         if name == "a" {
             initiator = node;
         }
@@ -549,7 +549,7 @@ async fn agreed() -> (Vec<Site>, Vec<TcpListener>, Agreement) {
         sites.push(site);
         listeners.push(listener);
     }
-    (sites, listeners, Agreement { cluster_id: 0xabcd, initiator, founders })
+    (sites, listeners, BootstrapAgreement { cluster_id: 0xabcd, initiator, founders })
 }
 
 #[test]
@@ -557,8 +557,8 @@ fn what_was_agreed_is_formed_after_everybody_stopped() {
     run(async {
         let (sites, listeners, agreement) = agreed().await;
         for site in &sites {
-            let folder = DataFolder::open(site.dir.path(), None).unwrap();
-            folder.set_standing(Standing::Forming(agreement.clone())).unwrap();
+            let folder = DataDir::open(site.dir.path(), None).unwrap();
+            folder.set_standing(MembershipState::Forming(agreement.clone())).unwrap();
         }
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
         let mut nodes = Vec::new();
@@ -580,8 +580,8 @@ fn an_agreement_that_came_to_nothing_is_given_up() {
         let (sites, listeners, agreement) = agreed().await;
         // The one that asked lost its mind before it had everybody's word: it never forms that cluster.
         for site in &sites[1..] {
-            let folder = DataFolder::open(site.dir.path(), None).unwrap();
-            folder.set_standing(Standing::Forming(agreement.clone())).unwrap();
+            let folder = DataDir::open(site.dir.path(), None).unwrap();
+            folder.set_standing(MembershipState::Forming(agreement.clone())).unwrap();
         }
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
         let mut nodes = Vec::new();

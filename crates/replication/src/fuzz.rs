@@ -6,9 +6,9 @@ use openraft::raft::VoteRequest;
 use crate::messages::{Request, Response};
 use crate::meta::members::Member;
 use crate::raft::command::Command;
-use crate::raft::encoding::{Mark, decode_membership, encode_membership, log_id};
+use crate::raft::encoding::{AppliedMark, decode_membership, encode_membership, log_id};
 use crate::raft::types::RaftVote;
-use crate::raft::wire::{Answer, Message};
+use crate::raft::wire::{Message, RaftResponse};
 
 /// What decodes has bytes that decode to what has the same bytes.
 fn again<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T) -> Vec<u8>) {
@@ -22,10 +22,10 @@ fn again<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T)
 pub fn messages(data: &[u8]) {
     let copy = |data: &[u8]| Bytes::copy_from_slice(data);
     again(data, |data| Message::decode(copy(data)).ok(), |message| message.encode().to_vec());
-    again(data, |data| Answer::decode(copy(data)).ok(), |answer| answer.encode());
+    again(data, |data| RaftResponse::decode(copy(data)).ok(), |answer| answer.encode());
     again(data, Command::decode, |command| command.encode());
     again(data, decode_membership, |membership| encode_membership(&membership));
-    again(data, Mark::decode, |mark| mark.encode());
+    again(data, AppliedMark::decode, |mark| mark.encode());
     again(data, Member::decode, |member| member.encode());
     again(data, |data| Request::decode(data).ok(), |ask| ask.encode());
     again(data, Response::decode, |reply| reply.encode());
@@ -45,7 +45,7 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("vote", Message::Vote(vote).encode().to_vec()),
         ("command", command.encode()),
-        ("mark", Mark::default().encode()),
+        ("mark", AppliedMark::default().encode()),
         ("membership", encode_membership(&crate::raft::types::Membership::default())),
     ]
 }

@@ -52,8 +52,8 @@ mod timeouts;
 pub use storage::log::SeededBug;
 
 pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
-pub use context::Findings;
-pub use data_dir::DataFolder;
+pub use context::ConfigMismatches;
+pub use data_dir::DataDir;
 pub use error::ReplicationError;
 pub use node::{Operator, Progress, Replication, SalvageLine};
 pub use storage::scheduling::ask_for_short_slices;

@@ -10,17 +10,17 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use model::seam::{BoxFuture, SeriesSource, ShardBatch};
 use model::{LogIndex, NodeId, ShardId};
-use rpc::convert::report::WriteAnswer;
-use rpc::{Lane, Need, PeerError, Peers, ReadRefusal, RemoteReplica};
+use rpc::convert::report::WriteResponse;
+use rpc::{Lane, PeerError, Peers, ReadRejection, ReadRequirement, RemoteReplica};
 
 /// Read indexes of shards, in the order of the question.
-pub(crate) type ReadIndexes = Vec<Result<LogIndex, ReadRefusal>>;
+pub(crate) type ReadIndexes = Vec<Result<LogIndex, ReadRejection>>;
 
 /// The pieces of a group's state, as they come.
-pub(crate) type Pieces = BoxStream<'static, Result<Bytes, PeerError>>;
+pub(crate) type SnapshotPieces = BoxStream<'static, Result<Bytes, PeerError>>;
 
 /// Calls to other nodes. What each does, and its limits, stands at the method of the same name of [`Peers`].
-pub(crate) trait Calls: Send + Sync + Debug {
+pub(crate) trait PeerCalls: Send + Sync + Debug {
     fn set_address(&self, node: NodeId, address: &str);
     fn forget(&self, node: NodeId);
 
@@ -62,7 +62,7 @@ pub(crate) trait Calls: Send + Sync + Debug {
         shard: ShardId,
         batch: Arc<ShardBatch>,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<WriteAnswer, PeerError>>;
+    ) -> BoxFuture<'_, Result<WriteResponse, PeerError>>;
 
     fn read_index<'a>(
         &'a self,
@@ -92,19 +92,19 @@ pub(crate) trait Calls: Send + Sync + Debug {
         node: NodeId,
         what: Bytes,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<Pieces, PeerError>>;
+    ) -> BoxFuture<'_, Result<SnapshotPieces, PeerError>>;
 
     /// Something to read a shard's replica on one of `nodes` from, as [`RemoteReplica`] does.
     fn replica(
         self: Arc<Self>,
         nodes: &[NodeId],
         shard: ShardId,
-        need: Need,
+        need: ReadRequirement,
         silence: Duration,
     ) -> Arc<dyn SeriesSource>;
 }
 
-impl Calls for Peers {
+impl PeerCalls for Peers {
     fn set_address(&self, node: NodeId, address: &str) {
         Self::set_address(self, node, address);
     }
@@ -159,7 +159,7 @@ impl Calls for Peers {
         shard: ShardId,
         batch: Arc<ShardBatch>,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<WriteAnswer, PeerError>> {
+    ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
         Box::pin(async move { Self::write(self, node, shard, &batch, limit).await })
     }
 
@@ -199,7 +199,7 @@ impl Calls for Peers {
         node: NodeId,
         what: Bytes,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<Pieces, PeerError>> {
+    ) -> BoxFuture<'_, Result<SnapshotPieces, PeerError>> {
         Box::pin(async move {
             let snapshot = Self::snapshot(self, node, what, limit).await?;
             let next = |mut snapshot: rpc::Snapshot| async move {
@@ -214,7 +214,7 @@ impl Calls for Peers {
         self: Arc<Self>,
         nodes: &[NodeId],
         shard: ShardId,
-        need: Need,
+        need: ReadRequirement,
         silence: Duration,
     ) -> Arc<dyn SeriesSource> {
         Arc::new(RemoteReplica::new(self, nodes, shard, need, silence))

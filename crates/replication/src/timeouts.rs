@@ -11,7 +11,7 @@ pub(crate) const ROUND_TRIPS: (Duration, Duration) = (Duration::from_millis(15),
 
 /// How long things take and may take. By default, with round trips of up to 150 ms, as the comments say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Times {
+pub(crate) struct Timeouts {
     /// Between two heartbeats of a leader: 200 ms. The answer to one may take three quarters of that.
     pub(crate) heartbeat: Duration,
     /// How long a member waits for its leader before it stands for election, at least and at most: 0.6 to 1 s. The longer
@@ -37,7 +37,7 @@ pub(crate) struct Times {
     pub(crate) leaderless: Duration,
 }
 
-impl Times {
+impl Timeouts {
     /// Those for round trips of up to `round_trip`, which is taken as the nearest that is possible.
     pub(crate) fn of(round_trip: Duration) -> Self {
         let heartbeat = round_trip.clamp(ROUND_TRIPS.0, ROUND_TRIPS.1) * 4 / 3;
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn by_default_times_are_those_that_are_documented() {
         let ms = Duration::from_millis;
-        let times = Times::of(crate::ReplicationConfig::default().round_trip);
+        let times = Timeouts::of(crate::ReplicationConfig::default().round_trip);
         assert_eq!((times.heartbeat, times.election), (ms(200), (ms(600), ms(1000))));
         assert_eq!((times.look, times.answer, times.silence), (ms(250), ms(1000), ms(1200)));
         assert_eq!((times.append, times.leaderless), (ms(2000), ms(5000)));
@@ -75,7 +75,7 @@ mod tests {
     fn whatever_is_set_openraft_takes_it_and_heartbeats_have_the_round_trip() {
         for ms in [0, 15, 40, 151, 700, 2_000, 60_000] {
             let asked = Duration::from_millis(ms);
-            let times = Times::of(asked);
+            let times = Timeouts::of(asked);
             crate::raft::group::settings("a test", &times).unwrap();
             let given = openraft::network::RPCOption::new(times.heartbeat).soft_ttl();
             assert!(given + Duration::from_millis(1) >= asked.min(ROUND_TRIPS.1), "{asked:?}: {given:?}");

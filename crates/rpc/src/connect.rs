@@ -18,8 +18,8 @@ use tonic::body::Body;
 
 use crate::error::PeerError;
 use crate::handshake::{self, HandshakeError};
-use crate::identity::{Identity, Lane, Names, WIRE_VERSION};
-use crate::io::{Counted, Stream};
+use crate::identity::{Identity, Lane, NodeNames, WIRE_VERSION};
+use crate::io::{CountingStream, Stream};
 use crate::metrics::{Metrics, PeerLane};
 use crate::security::Security;
 use crate::wire::peer_client::PeerClient;
@@ -60,9 +60,9 @@ impl tower::Service<http::Request<Body>> for Channel {
 
 /// Runs hyper's tasks on a given runtime.
 #[derive(Clone, Debug)]
-pub(crate) struct On(pub(crate) Handle);
+pub(crate) struct RuntimeExecutor(pub(crate) Handle);
 
-impl<F> hyper::rt::Executor<F> for On
+impl<F> hyper::rt::Executor<F> for RuntimeExecutor
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
@@ -73,7 +73,7 @@ where
 }
 
 /// What a connection is made with.
-pub(crate) struct Dial<'a> {
+pub(crate) struct DialOptions<'a> {
     pub(crate) me: Arc<Identity>,
     pub(crate) security: &'a Security,
     pub(crate) lane: Lane,
@@ -81,11 +81,11 @@ pub(crate) struct Dial<'a> {
     pub(crate) expected: Option<NodeId>,
     pub(crate) address: &'a str,
     pub(crate) limit: Duration,
-    pub(crate) names: &'a Names,
+    pub(crate) names: &'a NodeNames,
     pub(crate) metrics: &'a Metrics,
 }
 
-impl Dial<'_> {
+impl DialOptions<'_> {
     pub(crate) fn peer(&self) -> String {
         match self.expected {
             Some(node) => self.names.at(node, self.address),
@@ -135,12 +135,12 @@ impl Dial<'_> {
             return Err(PeerError::Refused { peer: self.peer(), reason });
         }
         let which = PeerLane::new(peer.node, self.lane);
-        let counted = Counted {
+        let counted = CountingStream {
             stream,
             sent: self.metrics.sent.get_or_create_owned(&which),
             received: self.metrics.received.get_or_create_owned(&which),
         };
-        let here = On(Handle::current());
+        let here = RuntimeExecutor(Handle::current());
         let (sender, connection) = Builder::new(here.clone())
             .timer(TokioTimer::new())
             .keep_alive_interval(PING_AFTER)

@@ -16,9 +16,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::convert::{batch, report, series, status};
 use crate::identity::Identity;
-use crate::rate_limit::Pace;
+use crate::rate_limit::RateLimiter;
 use crate::remote::{need_of, request_of};
-use crate::service::{Entry, PeerService, ReadRefusal};
+use crate::service::{AdmissionKind, PeerService, ReadRejection};
 use crate::wire;
 use crate::wire::peer_server::Peer;
 
@@ -32,17 +32,17 @@ const PART_BYTES: usize = 128 << 10;
 const PARTS_AHEAD: usize = 2;
 
 /// Answers one connection.
-pub(crate) struct Answerer {
+pub(crate) struct GrpcHandler {
     pub(crate) service: Arc<dyn PeerService>,
     /// Who is at the other end.
     pub(crate) peer: Identity,
-    pub(crate) pace: Arc<Pace>,
+    pub(crate) pace: Arc<RateLimiter>,
 }
 
 type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl Peer for Answerer {
+impl Peer for GrpcHandler {
     type ExchangeStream = ReceiverStream<Result<wire::AnswerFrame, Status>>;
     type SelectStream = Parts<wire::SeriesPart>;
     type SnapshotStream = Parts<wire::SnapshotPart>;
@@ -155,9 +155,11 @@ impl Peer for Answerer {
     }
 }
 
-impl Answerer {
+impl GrpcHandler {
     fn expect_member(&self) -> Result<(), Status> {
-        self.service.admits(self.peer.node, Entry::Data).map_err(|failure| status::to_status(&failure))
+        self.service
+            .admits(self.peer.node, AdmissionKind::Data)
+            .map_err(|failure| status::to_status(&failure))
     }
 
     async fn source(&self, replica: Option<wire::Replica>) -> Result<Arc<dyn SeriesSource>, Status> {
@@ -325,8 +327,10 @@ fn carry_out<'a>(
     Box::pin(async move {
         let work = async {
             let kind = wire::Kind::try_from(kind);
-            service
-                .admits(peer.node, if kind == Ok(wire::Kind::Raft) { Entry::Raft } else { Entry::Data })?;
+            service.admits(
+                peer.node,
+                if kind == Ok(wire::Kind::Raft) { AdmissionKind::Raft } else { AdmissionKind::Data },
+            )?;
             match kind {
                 Ok(wire::Kind::Raft) => service.raft(peer.node, group, body).await.map(Bytes::from),
                 Ok(wire::Kind::Write) => write(service, peer, group, &body, limit).await,
@@ -365,12 +369,12 @@ async fn read_index(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Fai
     let indexes = service.read_index(request.shards.into_iter().map(ShardId).collect()).await;
     let indexes = indexes.into_iter().map(|index| match index {
         Ok(index) => wire::ReadIndex { index: index.0, ..Default::default() },
-        Err(ReadRefusal::NotLeader(leader)) => wire::ReadIndex {
+        Err(ReadRejection::NotLeader(leader)) => wire::ReadIndex {
             not_leader: true,
             leader: leader.map_or(0, |node| node.0),
             ..Default::default()
         },
-        Err(ReadRefusal::Failed(failure)) => {
+        Err(ReadRejection::Failed(failure)) => {
             wire::ReadIndex { failure: Some(status::to_wire(&failure)), ..Default::default() }
         }
     });

@@ -74,14 +74,14 @@ pub(crate) async fn call<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// A caller that was answered: who it is, what it wants, and by which secret it was known.
-pub(crate) type Met = (Identity, Lane, SecretId);
+pub(crate) type AcceptedPeer = (Identity, Lane, SecretId);
 
 /// Answers a caller's greeting. What breaks a rule is told to it.
 pub(crate) async fn answer_call<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     me: &Identity,
     secret: &Secret,
-) -> Result<Met, HandshakeError> {
+) -> Result<AcceptedPeer, HandshakeError> {
     let result = answer_steps(stream, me, secret).await;
     if let Err(HandshakeError::Refused(reason)) = &result {
         let mut message = vec![REFUSAL];
@@ -97,7 +97,7 @@ async fn answer_steps<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     me: &Identity,
     secret: &Secret,
-) -> Result<Met, HandshakeError> {
+) -> Result<AcceptedPeer, HandshakeError> {
     let hello = receive(stream).await?;
     let (version, lane, peer) =
         parse_hello(&hello).ok_or_else(|| refused("this port is for nodes of an Isobar cluster"))?;

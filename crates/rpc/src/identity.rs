@@ -23,13 +23,13 @@ pub struct Identity {
 }
 
 /// This node's identity, which changes once: when it joins.
-pub type Me = Arc<ArcSwap<Identity>>;
+pub type LocalIdentity = Arc<ArcSwap<Identity>>;
 
 /// What people call the nodes: in messages and logs that stands instead of ids. Clones share what they hold.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Names(Arc<RwLock<HashMap<NodeId, Arc<str>>>>);
+pub(crate) struct NodeNames(Arc<RwLock<HashMap<NodeId, Arc<str>>>>);
 
-impl Names {
+impl NodeNames {
     pub(crate) fn set(&self, node: NodeId, name: &str) {
         if self.0.read().get(&node).is_none_or(|known| **known != *name) {
             self.0.write().insert(node, name.into());

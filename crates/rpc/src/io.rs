@@ -16,13 +16,13 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 pub(crate) type Stream = Box<dyn Duplex>;
 
 /// Counts what passes through a stream.
-pub(crate) struct Counted {
+pub(crate) struct CountingStream {
     pub(crate) stream: Stream,
     pub(crate) sent: Counter,
     pub(crate) received: Counter,
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for CountingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -35,7 +35,7 @@ impl AsyncRead for Counted {
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for CountingStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -21,10 +21,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::connect::{Client, Dial};
+use crate::connect::{Client, DialOptions};
 use crate::convert::status;
 use crate::error::PeerError;
-use crate::identity::{Lane, Me, Names};
+use crate::identity::{Lane, LocalIdentity, NodeNames};
 use crate::metrics::{Metrics, PeerLane};
 use crate::security::Security;
 use crate::wire;
@@ -80,7 +80,7 @@ pub(crate) struct LaneHandle {
     budget: Arc<Semaphore>,
     budget_bytes: usize,
     address: watch::Receiver<Arc<str>>,
-    names: Names,
+    names: NodeNames,
     metrics: Metrics,
     refused: Arc<AtomicBool>,
 }
@@ -88,10 +88,10 @@ pub(crate) struct LaneHandle {
 /// What all lanes are made with.
 #[derive(Clone)]
 pub(crate) struct LaneContext {
-    pub(crate) me: Me,
+    pub(crate) me: LocalIdentity,
     pub(crate) security: Security,
     pub(crate) connect_limit: Duration,
-    pub(crate) names: Names,
+    pub(crate) names: NodeNames,
     pub(crate) metrics: Metrics,
 }
 
@@ -218,7 +218,7 @@ impl Runner {
                 continue;
             }
             let address = Arc::clone(&self.address.borrow_and_update());
-            let dial = Dial {
+            let dial = DialOptions {
                 me: self.context.me.load_full(),
                 security: &self.context.security,
                 lane: self.lane,

@@ -5,7 +5,7 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | identify this node | [`Identity`] in a [`Me`], which changes once: when the node joins |
+//! | identify this node | [`Identity`] in a [`LocalIdentity`], which changes once: when the node joins |
 //! | secure connections | [`Security`]: a [`Secret`] and [`Tls`], both reloaded when their files change |
 //! | call peers | [`Peers`]: [`Peers::set_address`], [`Peers::forget`], and one method per request |
 //! | read a remote replica | [`RemoteReplica`], a blocking `SeriesSource` |
@@ -45,12 +45,14 @@ mod service;
 pub(crate) mod wire;
 
 pub use error::{PeerError, SetupError};
-pub use identity::{Identity, Lane, Me, WIRE_VERSION};
+pub use identity::{Identity, Lane, LocalIdentity, WIRE_VERSION};
 pub use metrics::Metrics;
 pub use peers::{Peers, PeersConfig, Runtimes, Snapshot};
-pub use rate_limit::Pace;
+pub use rate_limit::RateLimiter;
 pub use remote::RemoteReplica;
 pub use secret::Secret;
 pub use security::{Security, Tls, TlsFiles};
-pub use serve::{ServeConfig, Serving, serve};
-pub use service::{Entry, GivePart, Need, PeerService, ReadRefusal, SnapshotParts};
+pub use serve::{ServeConfig, ServerHandle, serve};
+pub use service::{
+    AdmissionKind, PeerService, ReadRejection, ReadRequirement, SnapshotPartSink, SnapshotParts,
+};

@@ -14,15 +14,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use crate::connect::{Client, Dial};
-use crate::convert::report::WriteAnswer;
+use crate::connect::{Client, DialOptions};
+use crate::convert::report::WriteResponse;
 use crate::convert::{Malformed, batch, report, status};
 use crate::error::PeerError;
-use crate::identity::{Identity, Lane, Me, Names};
+use crate::identity::{Identity, Lane, LocalIdentity, NodeNames};
 use crate::lane::{Call, LaneContext, LaneHandle};
 use crate::metrics::Metrics;
 use crate::security::Security;
-use crate::service::ReadRefusal;
+use crate::service::ReadRejection;
 use crate::wire;
 
 /// How peers are called.
@@ -98,13 +98,13 @@ impl std::fmt::Debug for Peers {
 impl Peers {
     /// No peers yet.
     pub fn new(
-        me: Me,
+        me: LocalIdentity,
         security: Security,
         config: PeersConfig,
         runtimes: Runtimes,
         metrics: Metrics,
     ) -> Arc<Self> {
-        let (connect_limit, names) = (config.connect_limit, Names::default());
+        let (connect_limit, names) = (config.connect_limit, NodeNames::default());
         let context = LaneContext { me, security, connect_limit, names, metrics };
         Arc::new(Self { context, config, runtimes, peers: RwLock::default() })
     }
@@ -225,7 +225,7 @@ impl Peers {
         shard: ShardId,
         batch: &ShardBatch,
         limit: Duration,
-    ) -> Result<WriteAnswer, PeerError> {
+    ) -> Result<WriteResponse, PeerError> {
         let body = Bytes::from(batch::encode(batch));
         let call = Call { kind: wire::Kind::Write, group: shard.0.into(), body, limit, patient: false };
         let answer = self.call(node, Lane::Request, call).await?;
@@ -238,7 +238,7 @@ impl Peers {
         node: NodeId,
         shards: &[ShardId],
         limit: Duration,
-    ) -> Result<Vec<Result<LogIndex, ReadRefusal>>, PeerError> {
+    ) -> Result<Vec<Result<LogIndex, ReadRejection>>, PeerError> {
         let request = wire::ReadIndexRequest { shards: shards.iter().map(|shard| shard.0).collect() };
         let body = Bytes::from(request.encode_to_vec());
         let call = Call { kind: wire::Kind::ReadIndex, group: 0, body, limit, patient: false };
@@ -250,10 +250,10 @@ impl Peers {
         }
         let indexes = answer.indexes.into_iter().map(|index| match index {
             wire::ReadIndex { failure: Some(failure), .. } => {
-                Err(ReadRefusal::Failed(status::from_wire(failure)))
+                Err(ReadRejection::Failed(status::from_wire(failure)))
             }
             wire::ReadIndex { not_leader: true, leader, .. } => {
-                Err(ReadRefusal::NotLeader((leader != 0).then_some(NodeId(leader))))
+                Err(ReadRejection::NotLeader((leader != 0).then_some(NodeId(leader))))
             }
             wire::ReadIndex { index, .. } => Ok(LogIndex(index)),
         });
@@ -298,7 +298,7 @@ impl Peers {
         body: Bytes,
         limit: Duration,
     ) -> Result<(Identity, Bytes), PeerError> {
-        let dial = Dial {
+        let dial = DialOptions {
             me: self.context.me.load_full(),
             security: &self.context.security,
             lane: Lane::Control,

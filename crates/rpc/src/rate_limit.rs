@@ -8,13 +8,13 @@ use tokio::time::Instant;
 
 /// Bytes a second, shared by all who wait for it.
 #[derive(Debug)]
-pub struct Pace {
+pub struct RateLimiter {
     bytes_per_second: AtomicU64,
     next: Mutex<Option<Instant>>,
     taken: AtomicU64,
 }
 
-impl Pace {
+impl RateLimiter {
     /// A pace; 0 = no bound.
     pub(crate) fn new(bytes_per_second: u64) -> Self {
         Self {
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn bytes_take_their_time() {
-        let (pace, now) = (Pace::new(1000), Instant::now());
+        let (pace, now) = (RateLimiter::new(1000), Instant::now());
         let ms = Duration::from_millis;
         assert_eq!(pace.turn(500, now), None, "the first goes at once");
         assert_eq!(pace.turn(500, now), Some(now + ms(500)));
@@ -72,6 +72,6 @@ mod tests {
         pace.set(100);
         assert_eq!(pace.turn(100, now + ms(5200)), None);
         assert_eq!(pace.turn(100, now + ms(5300)), Some(now + ms(6200)), "slower from now on");
-        assert_eq!(Pace::new(0).turn(1 << 30, now), None);
+        assert_eq!(RateLimiter::new(0).turn(1 << 30, now), None);
     }
 }

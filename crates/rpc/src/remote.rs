@@ -22,7 +22,7 @@ use crate::convert::batch::labels;
 use crate::convert::{Malformed, series};
 use crate::error::PeerError;
 use crate::peers::{Peers, failed};
-use crate::service::Need;
+use crate::service::ReadRequirement;
 use crate::wire;
 
 /// Parts of a select that are read ahead.
@@ -39,7 +39,7 @@ pub struct RemoteReplica {
     peers: Arc<Peers>,
     nodes: Arc<[NodeId]>,
     shard: ShardId,
-    need: Need,
+    need: ReadRequirement,
     /// How long the peer may take to begin to answer, and between two parts.
     silence: Duration,
 }
@@ -48,7 +48,13 @@ impl RemoteReplica {
     /// The replicas of `shard` on `nodes`, best first (at least one), read once they have what is needed. Nothing is sent
     /// before the first call, each of which fails when nothing is heard for `silence`. Its methods block: not for async
     /// tasks.
-    pub fn new(peers: Arc<Peers>, nodes: &[NodeId], shard: ShardId, need: Need, silence: Duration) -> Self {
+    pub fn new(
+        peers: Arc<Peers>,
+        nodes: &[NodeId],
+        shard: ShardId,
+        need: ReadRequirement,
+        silence: Duration,
+    ) -> Self {
         Self { peers, nodes: nodes.into(), shard, need, silence }
     }
 
@@ -85,8 +91,10 @@ impl RemoteReplica {
 
     fn replica(&self) -> wire::Replica {
         let (applied, max_staleness_ms) = match self.need {
-            Need::Applied(LogIndex(index)) => (index, 0),
-            Need::MaxStaleness(age) => (0, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1)),
+            ReadRequirement::Applied(LogIndex(index)) => (index, 0),
+            ReadRequirement::MaxStaleness(age) => {
+                (0, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1))
+            }
         };
         wire::Replica { shard: self.shard.0, applied, max_staleness_ms }
     }
@@ -359,9 +367,9 @@ pub(crate) fn request_of(selector: wire::Selector) -> Result<SelectRequest, Fail
 }
 
 /// What a replica must have reached, from the wire.
-pub(crate) fn need_of(replica: &wire::Replica) -> Need {
+pub(crate) fn need_of(replica: &wire::Replica) -> ReadRequirement {
     match replica.max_staleness_ms {
-        0 => Need::Applied(LogIndex(replica.applied)),
-        age => Need::MaxStaleness(Duration::from_millis(age)),
+        0 => ReadRequirement::Applied(LogIndex(replica.applied)),
+        age => ReadRequirement::MaxStaleness(Duration::from_millis(age)),
     }
 }

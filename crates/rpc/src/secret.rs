@@ -16,7 +16,7 @@ use aws_lc_rs::{digest, hmac, rand};
 use parking_lot::Mutex;
 
 use crate::SetupError;
-use crate::security::Stamp;
+use crate::security::FileStamp;
 
 /// Secrets that are valid at a time, at most.
 pub(crate) const MOST: usize = 2;
@@ -41,7 +41,7 @@ impl Key {
 struct Held {
     keys: ArcSwap<Vec<Key>>,
     file: Option<PathBuf>,
-    seen: Mutex<Option<Stamp>>,
+    seen: Mutex<Option<FileStamp>>,
 }
 
 /// What the nodes of a cluster know and nobody else: one secret, or two while it is changed. Clones share what they hold.
@@ -52,7 +52,7 @@ impl Secret {
     /// The shortest secret, bytes.
     pub const MIN_LEN: usize = 16;
 
-    fn with(keys: Vec<Key>, file: Option<PathBuf>, seen: Option<Stamp>) -> Self {
+    fn with(keys: Vec<Key>, file: Option<PathBuf>, seen: Option<FileStamp>) -> Self {
         Self(Arc::new(Held { keys: ArcSwap::from_pointee(keys), file, seen: Mutex::new(seen) }))
     }
 
@@ -64,7 +64,7 @@ impl Secret {
 
     /// The secret in `file`, kept current with it.
     pub fn file(file: PathBuf) -> Result<Self, SetupError> {
-        let seen = Stamp::of(&file)?;
+        let seen = FileStamp::of(&file)?;
         let keys = read(&file)?;
         Ok(Self::with(keys, Some(file), Some(seen)))
     }
@@ -102,7 +102,7 @@ impl Secret {
     pub fn refresh(&self) -> Result<bool, SetupError> {
         let Some(file) = &self.0.file else { return Ok(false) };
         let mut seen = self.0.seen.lock();
-        let now = Stamp::of(file)?;
+        let now = FileStamp::of(file)?;
         if *seen == Some(now) {
             return Ok(false);
         }

@@ -48,12 +48,12 @@ pub struct TlsFiles {
 pub struct Tls {
     files: TlsFiles,
     cluster: ServerName<'static>,
-    current: ArcSwap<Loaded>,
-    seen: Mutex<Option<[Stamp; 3]>>,
+    current: ArcSwap<LoadedTls>,
+    seen: Mutex<Option<[FileStamp; 3]>>,
 }
 
 /// One reading of the files.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedTls {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) client: Arc<ClientConfig>,
     /// When the first of the chain's certificates runs out, s since 1970.
@@ -62,13 +62,13 @@ pub(crate) struct Loaded {
 
 /// What tells that a file changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct FileStamp {
     modified: Option<SystemTime>,
     len: u64,
     inode: u64,
 }
 
-impl Stamp {
+impl FileStamp {
     pub(crate) fn of(path: &Path) -> Result<Self, SetupError> {
         let data =
             std::fs::metadata(path).map_err(|error| SetupError::new(path.display().to_string(), &error))?;
@@ -111,7 +111,7 @@ impl Tls {
         Ok(true)
     }
 
-    pub(crate) fn current(&self) -> Arc<Loaded> {
+    pub(crate) fn current(&self) -> Arc<LoadedTls> {
         self.current.load_full()
     }
 
@@ -134,8 +134,8 @@ impl Tls {
     }
 }
 
-fn stamps(files: &TlsFiles) -> Result<[Stamp; 3], SetupError> {
-    Ok([Stamp::of(&files.cert)?, Stamp::of(&files.key)?, Stamp::of(&files.ca)?])
+fn stamps(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError> {
+    Ok([FileStamp::of(&files.cert)?, FileStamp::of(&files.key)?, FileStamp::of(&files.ca)?])
 }
 
 /// When the first of `chain` runs out, s since 1970.
@@ -149,7 +149,7 @@ fn runs_out(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
     Ok(until)
 }
 
-fn read(files: &TlsFiles) -> Result<Loaded, SetupError> {
+fn read(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
     let at = |path: &PathBuf| path.display().to_string();
     let certificates = |path: &PathBuf| {
         let read: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(|found| found.collect());
@@ -188,7 +188,7 @@ fn read(files: &TlsFiles) -> Result<Loaded, SetupError> {
         .map_err(|error| SetupError::new(at(&files.cert), &error))?;
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
-    Ok(Loaded { server: Arc::new(server), client: Arc::new(client), until })
+    Ok(LoadedTls { server: Arc::new(server), client: Arc::new(client), until })
 }
 
 fn versions<S: rustls::ConfigSide>(

@@ -20,17 +20,19 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-use crate::connect::{CONNECTION_WINDOW, MAX_MESSAGE, On, PING_AFTER, PING_LIMIT, STREAM_WINDOW, refresh};
-use crate::grpc_handler::Answerer;
-use crate::handshake::{self, HandshakeError, Met};
-use crate::identity::{Lane, Me};
-use crate::io::{Counted, Stream};
+use crate::connect::{
+    CONNECTION_WINDOW, MAX_MESSAGE, PING_AFTER, PING_LIMIT, RuntimeExecutor, STREAM_WINDOW, refresh,
+};
+use crate::grpc_handler::GrpcHandler;
+use crate::handshake::{self, AcceptedPeer, HandshakeError};
+use crate::identity::{Lane, LocalIdentity};
+use crate::io::{CountingStream, Stream};
 use crate::metrics::{Metrics, PeerLane};
 use crate::peers::Runtimes;
-use crate::rate_limit::Pace;
+use crate::rate_limit::RateLimiter;
 use crate::secret::SecretId;
 use crate::security::Security;
-use crate::service::{Entry, PeerService};
+use crate::service::{AdmissionKind, PeerService};
 use crate::wire::peer_server::PeerServer;
 
 /// Connections in TLS or handshake at a time.
@@ -96,20 +98,20 @@ impl Default for ServeConfig {
 
 /// A served port; dropping it closes the port and every connection to it.
 #[derive(Debug)]
-pub struct Serving {
+pub struct ServerHandle {
     task: JoinHandle<()>,
     close: tokio::sync::watch::Sender<bool>,
-    pace: Arc<Pace>,
+    pace: Arc<RateLimiter>,
 }
 
-impl Serving {
+impl ServerHandle {
     /// How fast snapshots are sent, all together.
-    pub fn pace(&self) -> Arc<Pace> {
+    pub fn pace(&self) -> Arc<RateLimiter> {
         Arc::clone(&self.pace)
     }
 }
 
-impl Drop for Serving {
+impl Drop for ServerHandle {
     fn drop(&mut self) {
         self.close.send_replace(true);
         self.task.abort();
@@ -118,12 +120,12 @@ impl Drop for Serving {
 
 struct Port {
     service: Arc<dyn PeerService>,
-    me: Me,
+    me: LocalIdentity,
     security: Security,
     config: ServeConfig,
     runtimes: Runtimes,
     metrics: Metrics,
-    pace: Arc<Pace>,
+    pace: Arc<RateLimiter>,
     open: AtomicUsize,
     refusals: Mutex<Refusals>,
     close: tokio::sync::watch::Receiver<bool>,
@@ -133,14 +135,14 @@ struct Port {
 pub fn serve(
     listener: TcpListener,
     service: Arc<dyn PeerService>,
-    me: Me,
+    me: LocalIdentity,
     security: Security,
     config: ServeConfig,
     runtimes: Runtimes,
     metrics: Metrics,
-) -> Serving {
+) -> ServerHandle {
     let (close, closed) = tokio::sync::watch::channel(false);
-    let pace = Arc::new(Pace::new(config.snapshot_bytes_per_second));
+    let pace = Arc::new(RateLimiter::new(config.snapshot_bytes_per_second));
     let open = AtomicUsize::new(0);
     let data = runtimes.data.clone();
     let refusals = Mutex::default();
@@ -148,7 +150,7 @@ pub fn serve(
     let port = Port { service, me, security, config, runtimes, metrics, pace, open, refusals, close: closed };
     let port = Arc::new(port);
     data.spawn(keep_current(Arc::clone(&port)));
-    Serving { task: data.spawn(accept(listener, port)), close, pace: shared }
+    ServerHandle { task: data.spawn(accept(listener, port)), close, pace: shared }
 }
 
 /// Looks at the files of certificates and secret until the port is closed.
@@ -215,7 +217,7 @@ impl Port {
     }
 
     /// TLS and handshake; or what kind of thing went wrong, and what.
-    async fn greet(&self, stream: TcpStream) -> Result<(Stream, Met), (&'static str, String)> {
+    async fn greet(&self, stream: TcpStream) -> Result<(Stream, AcceptedPeer), (&'static str, String)> {
         stream.set_nodelay(true).map_err(|error| ("io", error.to_string()))?;
         refresh(&self.security, &self.metrics).await;
         let mut stream: Stream = match &self.security.tls {
@@ -243,31 +245,31 @@ impl Port {
             if !self.security.secret.holds(&secret) {
                 return "the secret that it was opened with is no longer valid".to_owned();
             }
-            if let Err(failure) = self.service.admits(node, Entry::Raft) {
+            if let Err(failure) = self.service.admits(node, AdmissionKind::Raft) {
                 return failure.message;
             }
         }
     }
 
     /// Serves the connection on the runtime of its lane, until it ends, may not stay, or the port is closed.
-    fn connected(self: Arc<Self>, stream: Stream, (peer, lane, secret): Met) {
+    fn connected(self: Arc<Self>, stream: Stream, (peer, lane, secret): AcceptedPeer) {
         let runtime = match lane {
             Lane::Control => self.runtimes.raft.clone(),
             Lane::Data | Lane::Request => self.runtimes.data.clone(),
         };
         let which = PeerLane::new(peer.node, lane);
-        let stream = Counted {
+        let stream = CountingStream {
             stream,
             sent: self.metrics.sent.get_or_create_owned(&which),
             received: self.metrics.received.get_or_create_owned(&which),
         };
-        let on = On(runtime.clone());
+        let on = RuntimeExecutor(runtime.clone());
         let node = peer.node;
         runtime.spawn(async move {
             self.open.fetch_add(1, Ordering::Relaxed);
             self.metrics.accepted.inc();
             let answerer =
-                Answerer { service: Arc::clone(&self.service), peer, pace: Arc::clone(&self.pace) };
+                GrpcHandler { service: Arc::clone(&self.service), peer, pace: Arc::clone(&self.pace) };
             let service = PeerServer::new(answerer).max_decoding_message_size(MAX_MESSAGE);
             let connection = Builder::new(on)
                 .timer(TokioTimer::new())

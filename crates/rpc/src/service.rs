@@ -14,7 +14,7 @@ use crate::identity::Identity;
 
 /// Why a node gave no read index for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReadRefusal {
+pub enum ReadRejection {
     /// This node does not lead the shard, and takes that one for the leader.
     NotLeader(Option<NodeId>),
     /// It leads, or should, and could not make sure in time.
@@ -23,7 +23,7 @@ pub enum ReadRefusal {
 
 /// What a replica must have reached before it answers a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum ReadRequirement {
     /// This entry of the shard's log is applied: with a read index, the read is linearizable.
     Applied(LogIndex),
     /// The replica heard of its leader within this time.
@@ -31,15 +31,15 @@ pub enum Need {
 }
 
 /// Takes a part of a snapshot; false = nobody wants more.
-pub type GivePart<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
+pub type SnapshotPartSink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
 
 /// Gives the parts of a snapshot one after the other until its end, a failure, or nobody wants more. Run on a blocking
 /// thread; giving a part waits while the receiver or the bound of bytes a second is behind.
-pub type SnapshotParts = Box<dyn FnOnce(&mut GivePart<'_>) -> Result<(), Failure> + Send>;
+pub type SnapshotParts = Box<dyn FnOnce(&mut SnapshotPartSink<'_>) -> Result<(), Failure> + Send>;
 
 /// What a node is let in for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Entry {
+pub enum AdmissionKind {
     /// Raft messages, which a node that joined a moment ago may send before this one has heard of it.
     Raft,
     /// Writes, reads, parts of queries and states.
@@ -49,8 +49,8 @@ pub enum Entry {
 /// Answers peers. Every method is cancelled by dropping its future when the caller goes away or its time is up.
 pub trait PeerService: Send + Sync + 'static {
     /// Whether the node `from` may make such calls: asked before each one but [`PeerService::meta`], and every second of each
-    /// connection, which ends when the answer is no for [`Entry::Raft`]. So it must be quick.
-    fn admits(&self, from: NodeId, entry: Entry) -> Result<(), Failure>;
+    /// connection, which ends when the answer is no for [`AdmissionKind::Raft`]. So it must be quick.
+    fn admits(&self, from: NodeId, entry: AdmissionKind) -> Result<(), Failure>;
 
     /// What people call the node `from`, for the log.
     fn name_of(&self, from: NodeId) -> String {
@@ -70,10 +70,14 @@ pub trait PeerService: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<ShardReport, ShardWriteError>>;
 
     /// For each shard the log index up to which a replica must have applied to see everything acknowledged so far.
-    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRefusal>>>;
+    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>>;
 
     /// This node's replica of the shard, once it is as far as needed.
-    fn replica(&self, shard: ShardId, need: Need) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>>;
+    fn replica(
+        &self,
+        shard: ShardId,
+        need: ReadRequirement,
+    ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>>;
 
     /// Evaluates a plan fragment, which carries its own deadline, into a partial; both opaque here.
     fn fragment(&self, from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;

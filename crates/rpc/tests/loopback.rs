@@ -14,7 +14,7 @@ use model::seam::{
     QueryBudget, SelectRequest, SeriesData, SeriesSource, ShardBatch, ShardSeries, ShardWriteError,
 };
 use model::{Code, Failure, LogIndex, Matcher, NodeId, SeriesRef, ShardId, TenantId, TimeRange};
-use rpc::{Lane, Need, PeerError, ReadRefusal, RemoteReplica};
+use rpc::{Lane, PeerError, ReadRejection, ReadRequirement, RemoteReplica};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
@@ -49,8 +49,8 @@ async fn every_call_has_its_answer() {
 
     let indexes = a.peers.read_index(b.id(), &[ShardId(1), ShardId(2), ShardId(3)], LIMIT).await.unwrap();
     assert_eq!(indexes[0], Ok(LogIndex(1234)));
-    assert_eq!(indexes[1], Err(ReadRefusal::NotLeader(None)));
-    assert_eq!(indexes[2], Err(ReadRefusal::Failed(Failure::internal("no such shard"))));
+    assert_eq!(indexes[1], Err(ReadRejection::NotLeader(None)));
+    assert_eq!(indexes[2], Err(ReadRejection::Failed(Failure::internal("no such shard"))));
 
     assert_eq!(a.peers.fragment(b.id(), Bytes::from_static(b"abc"), LIMIT).await.unwrap(), b"cba");
     let large = a.peers.fragment(b.id(), Bytes::from_static(b"large"), LIMIT).await.unwrap();
@@ -103,10 +103,20 @@ fn read_all(source: &dyn SeriesSource, budget: &Arc<QueryBudget>) -> Vec<SeriesD
 async fn a_remote_replica_reads_like_a_local_one() {
     let local = Arc::new(series(3000));
     let (a, b) = pair(plain(), Echo { series: Some(Arc::clone(&local)), ..Echo::default() }).await;
-    let remote =
-        RemoteReplica::new(Arc::clone(&a.peers), &[b.id()], ShardId(1), Need::Applied(LogIndex(7)), LIMIT);
-    let elsewhere =
-        RemoteReplica::new(Arc::clone(&a.peers), &[b.id()], ShardId(9), Need::Applied(LogIndex(7)), LIMIT);
+    let remote = RemoteReplica::new(
+        Arc::clone(&a.peers),
+        &[b.id()],
+        ShardId(1),
+        ReadRequirement::Applied(LogIndex(7)),
+        LIMIT,
+    );
+    let elsewhere = RemoteReplica::new(
+        Arc::clone(&a.peers),
+        &[b.id()],
+        ShardId(9),
+        ReadRequirement::Applied(LogIndex(7)),
+        LIMIT,
+    );
     let compare = move || {
         let budget = QueryBudget::new(64 << 20);
         let (far, near) = (read_all(&remote, &budget), read_all(local.as_ref(), &QueryBudget::unlimited()));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use model::Failure;
 
-use crate::seam::Board;
+use crate::seam::CoordinationStore;
 
 /// Groups of a node: `HAS` and its id.
 const HAS: &str = "has/";
@@ -73,7 +73,7 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    pub(crate) fn read(board: &dyn Board) -> Result<Self, Failure> {
+    pub(crate) fn read(board: &dyn CoordinationStore) -> Result<Self, Failure> {
         let mut has = BTreeMap::new();
         for (key, value) in board.read(HAS)? {
             let node = key.strip_prefix(HAS).and_then(|node| u64::from_str_radix(node, 16).ok());

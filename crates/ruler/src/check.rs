@@ -9,7 +9,7 @@ use crate::file::{RuleFile, parse};
 
 /// What a check says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckReport {
     /// For standard output.
     pub out: String,
     /// For standard error.
@@ -28,8 +28,8 @@ pub fn check_text(
     lint: bool,
     lenient: bool,
     options: &ParseOptions,
-) -> Checked {
-    let mut checked = Checked { out: format!("Checking {shown}\n"), ..Checked::default() };
+) -> CheckReport {
+    let mut checked = CheckReport { out: format!("Checking {shown}\n"), ..CheckReport::default() };
     let before = if name.is_empty() { String::new() } else { format!("{name}: ") };
     let parsed = text.map_err(|error| vec![error]).and_then(|text| parse(&text, lenient, options));
     // Writing into a String cannot fail.
@@ -64,7 +64,7 @@ pub fn check_files<'a>(
     lint: bool,
     lenient: bool,
     options: &ParseOptions,
-) -> Vec<Checked> {
+) -> Vec<CheckReport> {
     files.into_iter().map(|(name, text)| check_text(name, name, text, lint, lenient, options)).collect()
 }
 

@@ -30,7 +30,7 @@ pub struct GroupSpec {
     pub labels: BTreeMap<String, String>,
     /// Its rules, in order.
     pub rules: Vec<RuleSpec>,
-    place: Place,
+    place: FilePosition,
 }
 
 /// A rule as written: either `record` or `alert` is set.
@@ -54,15 +54,15 @@ pub struct RuleSpec {
 }
 
 /// Line and column.
-type Place = (u64, u64);
+type FilePosition = (u64, u64);
 
 /// Where the parts of a rule stand; what is not there, where the rule does.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Places {
-    rule: Place,
-    record: Place,
-    alert: Place,
-    expr: Place,
+    rule: FilePosition,
+    record: FilePosition,
+    alert: FilePosition,
+    expr: FilePosition,
 }
 
 impl RuleSpec {
@@ -176,7 +176,7 @@ fn check(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
         let bad = group.labels.keys().filter_map(|name| bad_label(name));
         errors.extend(bad.map(|message| format!("{line}:{column}: {message}")));
         for (index, rule) in group.rules.iter().enumerate() {
-            let place = |(line, column): Place| format!("{line}:{column}: ");
+            let place = |(line, column): FilePosition| format!("{line}:{column}: ");
             for (places, message) in check_rule(rule, options) {
                 let places: String = places.into_iter().map(place).collect();
                 let (group, name) = (golang::quote(&group.name), golang::quote(rule.name()));
@@ -191,8 +191,8 @@ fn bad_label(name: &str) -> Option<String> {
     (name.is_empty() || name == model::METRIC_NAME).then(|| format!("invalid label name: {name}"))
 }
 
-fn check_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<Place>, String)> {
-    let mut found: Vec<(Vec<Place>, String)> = Vec::new();
+fn check_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePosition>, String)> {
+    let mut found: Vec<(Vec<FilePosition>, String)> = Vec::new();
     let Places { rule: whole, record, alert, expr } = rule.places;
     let is_record = !rule.record.is_empty();
     match (is_record, rule.alert.is_empty()) {

@@ -18,9 +18,9 @@ use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, restore, wanted};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
-use crate::seam::{AlertSink, Answer, Board, Queries};
-use crate::step::{AlertState, Moment, Outcome, RuleState, Step, step};
-use crate::templates::{Answers, Surroundings};
+use crate::seam::{AlertSink, CoordinationStore, Queries, TimedQueryResult};
+use crate::step::{AlertState, EvaluationTime, Outcome, RuleState, Step, step};
+use crate::templates::{TemplateEnvironment, TemplateQueryResults};
 use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 
 /// Different queries that the templates of one rule may ask in an evaluation.
@@ -69,11 +69,11 @@ pub(crate) struct Shared {
     pub(crate) sink: Arc<dyn SampleSink>,
     pub(crate) alerts: Arc<dyn AlertSink>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) board: Arc<dyn Board>,
+    pub(crate) board: Arc<dyn CoordinationStore>,
     /// Who evaluates what, as the board says.
     pub(crate) roster: watch::Sender<Roster>,
     pub(crate) metrics: Metrics,
-    pub(crate) around: RwLock<Arc<Surroundings>>,
+    pub(crate) around: RwLock<Arc<TemplateEnvironment>>,
     /// One permit an evaluation.
     pub(crate) places: Semaphore,
     pub(crate) shutdown: CancellationToken,
@@ -81,7 +81,7 @@ pub(crate) struct Shared {
 
 /// How the last evaluation of a rule went.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct EvaluationReport {
     pub(crate) health: Health,
     pub(crate) error: String,
     pub(crate) at: i64,
@@ -89,7 +89,7 @@ pub(crate) struct Report {
 }
 
 /// What evaluating a rule gave.
-pub(crate) struct Computed {
+pub(crate) struct RuleResult {
     pub(crate) index: usize,
     /// When it was evaluated, ms, and how long that took.
     pub(crate) at: i64,
@@ -98,11 +98,11 @@ pub(crate) struct Computed {
 }
 
 /// A group that runs.
-pub(crate) struct Running {
+pub(crate) struct RunningGroup {
     pub(crate) group: Group,
     pub(crate) shared: Arc<Shared>,
     /// One for each rule, so that those of a batch do not wait for each other.
-    pub(crate) rules: Vec<Mutex<(RuleState, Report)>>,
+    pub(crate) rules: Vec<Mutex<(RuleState, EvaluationReport)>>,
     /// The rest of the group's state, when it was last evaluated, and how long that took.
     pub(crate) rest: Mutex<(GroupState, i64, Duration)>,
     /// The latest slot that the state of the rules reflects, if only in part.
@@ -115,7 +115,7 @@ pub(crate) struct Running {
 
 /// A slot that is to be evaluated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Due {
+pub(crate) struct DueEvaluation {
     /// The slot, ms.
     pub(crate) slot: i64,
     /// Until when queries are asked again that find not all data, ms.
@@ -126,7 +126,7 @@ pub(crate) struct Due {
     pub(crate) claimed: Duration,
 }
 
-impl Running {
+impl RunningGroup {
     /// The group with the state it goes on from.
     pub(crate) fn new(group: Group, mut state: GroupState, shared: &Arc<Shared>) -> Self {
         let tenant = if group.tenant == TenantId::anonymous() { "" } else { group.tenant.as_str() };
@@ -134,7 +134,8 @@ impl Running {
         // The source of a stored group differs from its namespace only where a file has that name.
         let file = if group.stored { &group.source } else { &group.file };
         let label = GroupLabel { rule_group: format!("{tenant}{slash}{file};{}", group.name) };
-        let rules = state.rules.drain(..).map(|rule| Mutex::new((rule, Report::default()))).collect();
+        let rules =
+            state.rules.drain(..).map(|rule| Mutex::new((rule, EvaluationReport::default()))).collect();
         Self {
             group,
             shared: Arc::clone(shared),
@@ -177,7 +178,7 @@ impl Running {
     }
 
     /// Evaluates all rules at a slot.
-    pub(crate) async fn evaluate(&self, mut due: Due) {
+    pub(crate) async fn evaluate(&self, mut due: DueEvaluation) {
         let (slot, shared) = (due.slot, &self.shared);
         shared.metrics.iterations.get_or_create(&self.label).inc();
         let (started, started_ms) = (shared.clock.monotonic(), shared.clock.now_ms());
@@ -212,7 +213,7 @@ impl Running {
     }
 
     /// What the expressions of rules give that do not wait for each other, in their order; asked once.
-    async fn ask_all(&self, batch: &[usize], due: Due) -> Vec<Answer> {
+    async fn ask_all(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
         let (group, shared) = (&self.group, &self.shared);
         let some = batch.chunks(TOGETHER).map(|some| async {
             // The semaphore is never closed.
@@ -227,10 +228,10 @@ impl Running {
     async fn compute(
         &self,
         index: usize,
-        due: Due,
-        around: &Surroundings,
-        (answer, asked): Answer,
-    ) -> Computed {
+        due: DueEvaluation,
+        around: &TemplateEnvironment,
+        (answer, asked): TimedQueryResult,
+    ) -> RuleResult {
         let shared = &self.shared;
         let (started, at) = (shared.clock.monotonic(), shared.clock.now_ms());
         shared.metrics.evaluations.get_or_create(&self.label).inc();
@@ -243,7 +244,7 @@ impl Running {
         };
         let took = asked + shared.clock.monotonic().saturating_sub(started);
         shared.metrics.duration.observe(took.as_secs_f64());
-        Computed { index, at, took, outcome }
+        RuleResult { index, at, took, outcome }
     }
 
     /// Notes how the evaluation of a rule went, which ended with `error` or well.
@@ -255,7 +256,7 @@ impl Running {
             let (Group { file, name, .. }, rule) = (&self.group, &self.group.rules[index]);
             tracing::warn!(%file, group = %name, rule = %rule.name, index, slot, %error, "failed to evaluate a rule");
         }
-        self.rules[index].lock().1 = Report { health, error, at, took };
+        self.rules[index].lock().1 = EvaluationReport { health, error, at, took };
     }
 
     /// What evaluating a rule gives, without any effect.
@@ -263,13 +264,13 @@ impl Running {
         &self,
         rule: &Rule,
         before: &RuleState,
-        due: Due,
-        around: &Surroundings,
+        due: DueEvaluation,
+        around: &TemplateEnvironment,
         result: &[Sample],
     ) -> Result<Outcome, String> {
         let (group, slot) = (&self.group, due.slot);
-        let moment = Moment { slot, resend_delay: self.shared.settings.resend_delay };
-        let mut answers = Answers::new();
+        let moment = EvaluationTime { slot, resend_delay: self.shared.settings.resend_delay };
+        let mut answers = TemplateQueryResults::new();
         loop {
             match step(group, rule, before, moment, result, around, &answers) {
                 Step::Done(outcome) => return Ok(outcome),
@@ -349,7 +350,7 @@ impl Running {
         &self,
         expr: &str,
         time: i64,
-        due: Due,
+        due: DueEvaluation,
         rule: &Rule,
         first: Option<Result<Vec<Sample>, Failure>>,
     ) -> Result<Vec<Sample>, Failure> {
@@ -458,7 +459,7 @@ impl Running {
     }
 }
 
-fn rule_view(rule: &Rule, (state, report): &(RuleState, Report)) -> RuleView {
+fn rule_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> RuleView {
     let alerting = match &rule.kind {
         RuleKind::Recording => None,
         RuleKind::Alerting { hold, keep_firing, annotations } => {

@@ -8,7 +8,7 @@ use promql::ParseOptions;
 use super::*;
 use crate::restore::LastSample;
 use crate::sample::SampleValue;
-use crate::step::Notice;
+use crate::step::OutgoingAlert;
 use crate::templates::metric_text;
 use crate::{Defaults, Manager, Peer};
 
@@ -49,10 +49,10 @@ impl Queries for Script {
 }
 
 #[derive(Default)]
-struct Taken(Mutex<Vec<Notice>>);
+struct Taken(Mutex<Vec<OutgoingAlert>>);
 
 impl AlertSink for Taken {
-    fn send(&self, notices: Vec<Notice>) -> BoxFuture<'_, ()> {
+    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
         self.0.lock().extend(notices);
         Box::pin(async {})
     }
@@ -61,7 +61,7 @@ impl AlertSink for Taken {
 /// A table on which nobody evaluates rules: these tests do it themselves.
 struct Nobody;
 
-impl Board for Nobody {
+impl CoordinationStore for Nobody {
     fn me(&self) -> Peer {
         Peer { node: 1, life: 1, since: 0 }
     }
@@ -100,8 +100,8 @@ impl Board for Nobody {
     }
 }
 
-fn due(slot: i64) -> Due {
-    Due { slot, until: slot + 60_000, is_begun: false, claimed: Duration::MAX }
+fn due(slot: i64) -> DueEvaluation {
+    DueEvaluation { slot, until: slot + 60_000, is_begun: false, claimed: Duration::MAX }
 }
 
 struct Bench {
@@ -138,10 +138,10 @@ fn groups(rules: &str) -> Vec<Group> {
 }
 
 impl Bench {
-    fn running(&self, rules: &str) -> Running {
+    fn running(&self, rules: &str) -> RunningGroup {
         let group = groups(rules).remove(0);
         let state = GroupState::new(&group, true);
-        Running::new(group, state, &self.manager.shared_for_tests())
+        RunningGroup::new(group, state, &self.manager.shared_for_tests())
     }
 
     fn written(&self) -> Vec<String> {
@@ -169,9 +169,9 @@ async fn results_are_written_at_the_time_they_are_of() {
 #[tokio::test]
 async fn alerts_carry_external_labels_and_answers_to_their_templates() {
     let bench = bench();
-    let around = Surroundings {
+    let around = TemplateEnvironment {
         external_labels: Labels::from_pairs([("region", "eu"), ("i", "x")]).unwrap(),
-        ..Surroundings::default()
+        ..TemplateEnvironment::default()
     };
     *bench.manager.shared_for_tests().around.write() = Arc::new(around);
     let rule = r#"  - {alert: A, expr: up, annotations: {a: '{{ with query "load" }}{{ . | first | value }}{{ end }}'}}"#;
@@ -202,7 +202,7 @@ async fn the_tenant_of_a_group_wins_over_the_label_of_a_series_or_rule() {
         let group = group.of(TenantId::new("a").unwrap());
         let state = GroupState::new(&group, true);
         bench.queries.answers.lock().push_back(Ok(vec![(series, 1.0)]));
-        Running::new(group, state, &bench.manager.shared_for_tests()).evaluate(due(1_000_000)).await;
+        RunningGroup::new(group, state, &bench.manager.shared_for_tests()).evaluate(due(1_000_000)).await;
         assert_eq!(metric_text(&bench.alerts.0.lock().pop().unwrap().labels), expected);
     }
 }
@@ -228,18 +228,18 @@ async fn a_query_without_all_data_is_asked_again_and_then_fails() {
 async fn groups_run_by_themselves_and_reload() {
     let bench = bench();
     let rules = "  - {record: r, expr: up}\n";
-    bench.manager.apply(groups(rules), Surroundings::default()).await;
+    bench.manager.apply(groups(rules), TemplateEnvironment::default()).await;
     assert_eq!(bench.manager.groups()[0].rules[0].health, Health::Unknown);
     let before = Arc::clone(&bench.manager.running_for_tests()[0]);
-    bench.manager.apply(groups(rules), Surroundings::default()).await;
+    bench.manager.apply(groups(rules), TemplateEnvironment::default()).await;
     assert!(Arc::ptr_eq(&before, &bench.manager.running_for_tests()[0]), "an unchanged group goes on");
     before.evaluate(due(1_000_000)).await;
-    bench.manager.apply(groups("  - {record: s, expr: up}\n"), Surroundings::default()).await;
+    bench.manager.apply(groups("  - {record: s, expr: up}\n"), TemplateEnvironment::default()).await;
     let after = Arc::clone(&bench.manager.running_for_tests()[0]);
     bench.written();
     after.evaluate(due(1_060_000)).await;
     assert_eq!(bench.written(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
-    bench.manager.apply(Vec::new(), Surroundings::default()).await;
+    bench.manager.apply(Vec::new(), TemplateEnvironment::default()).await;
     assert!(bench.manager.groups().is_empty());
     bench.manager.shutdown().await;
 }

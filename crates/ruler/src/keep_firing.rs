@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::{Failure, Labels};
 
-use crate::group::Running;
+use crate::group::RunningGroup;
 use crate::rule::Group;
 use crate::step::{Alert, AlertState};
 use crate::view::AlertView;
@@ -37,7 +37,7 @@ fn rule_prefixes(group: &Group) -> Vec<(usize, String)> {
     rules.collect()
 }
 
-impl Running {
+impl RunningGroup {
     /// The alerts that were kept firing after the slot `last`, for each rule.
     pub(crate) fn kept_alerts(&self, last: i64) -> Vec<BTreeMap<Labels, Alert>> {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];

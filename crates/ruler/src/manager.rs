@@ -17,12 +17,12 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::{Roster, told};
-use crate::group::{Running, Settings, Shared};
+use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
 use crate::restore::GroupState;
 use crate::rule::{Defaults, Group};
-use crate::seam::{AlertSink, Board, Queries};
-use crate::templates::Surroundings;
+use crate::seam::{AlertSink, CoordinationStore, Queries};
+use crate::templates::TemplateEnvironment;
 use crate::view::GroupView;
 use crate::wire;
 
@@ -41,7 +41,7 @@ pub struct LoadError(
 );
 
 /// Groups with their tasks, by [`Group::id`].
-type Groups = BTreeMap<(String, String, String), (Arc<Running>, JoinHandle<()>)>;
+type Groups = BTreeMap<(String, String, String), (Arc<RunningGroup>, JoinHandle<()>)>;
 
 /// The rules of a node. Must be used inside a tokio runtime.
 pub struct Manager {
@@ -60,7 +60,7 @@ impl Manager {
         queries: Arc<dyn Queries>,
         sink: Arc<dyn SampleSink>,
         alerts: Arc<dyn AlertSink>,
-        board: Arc<dyn Board>,
+        board: Arc<dyn CoordinationStore>,
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
@@ -101,7 +101,7 @@ impl Manager {
 
     /// Makes `groups` the ones that run. Groups that did not change go on untouched; of those that did, rules with the same name
     /// and labels keep their state; series of rules that are gone end.
-    pub async fn apply(&self, groups: Vec<Group>, around: Surroundings) {
+    pub async fn apply(&self, groups: Vec<Group>, around: TemplateEnvironment) {
         let mut applied = self.applying.lock().await;
         if self.shared.shutdown.is_cancelled() {
             return;
@@ -134,7 +134,7 @@ impl Manager {
             let state = GroupState::new(&group, *applied);
             next.insert(id, self.start(group, state));
         }
-        let ids = next.values().map(|(group, _): &(Arc<Running>, _)| group.group.hash());
+        let ids = next.values().map(|(group, _): &(Arc<RunningGroup>, _)| group.group.hash());
         self.has.send_replace(Some(told(self.shared.board.me().node, ids).1));
         *self.groups.lock() = next;
         *applied = true;
@@ -149,13 +149,13 @@ impl Manager {
         }
     }
 
-    fn start(&self, group: Group, state: GroupState) -> (Arc<Running>, JoinHandle<()>) {
-        let running = Arc::new(Running::new(group, state, &self.shared));
+    fn start(&self, group: Group, state: GroupState) -> (Arc<RunningGroup>, JoinHandle<()>) {
+        let running = Arc::new(RunningGroup::new(group, state, &self.shared));
         let task = tokio::spawn(Arc::clone(&running).run());
         (running, task)
     }
 
-    fn running(&self) -> Vec<Arc<Running>> {
+    fn running(&self) -> Vec<Arc<RunningGroup>> {
         self.groups.lock().values().map(|(group, _)| Arc::clone(group)).collect()
     }
 
@@ -208,7 +208,7 @@ impl Manager {
     }
 
     #[cfg(test)]
-    pub(crate) fn running_for_tests(&self) -> Vec<Arc<Running>> {
+    pub(crate) fn running_for_tests(&self) -> Vec<Arc<RunningGroup>> {
         self.running()
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use discovery::TargetGroup;
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method};
-use http_client::{Call, Caller, Secret};
+use http_client::{OutboundRequest, RequestClient, Secret};
 use model::relabel::relabel;
 use model::seam::Clock;
 use model::{Labels, LabelsBuilder, LogLimit};
@@ -28,9 +28,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::metrics::{Alertmanager, Metrics};
-use crate::Notice;
+use crate::OutgoingAlert;
 
-pub use self::config::{AlertmanagerSet, Outside};
+pub use self::config::{AlertingSection, AlertmanagerSet};
 
 /// The label that holds the path of requests while alertmanagers are relabelled.
 const PATH: &str = "__alerts_path__";
@@ -71,13 +71,13 @@ struct Receiver {
 }
 
 /// Who is there by URL, and who was dropped by relabelling.
-type Found = (BTreeMap<String, Arc<Receiver>>, Vec<String>);
+type DiscoveredAlertmanagers = (BTreeMap<String, Arc<Receiver>>, Vec<String>);
 
 /// Alertmanagers that are found and reached in the same way.
 struct Set {
     config: AlertmanagerSet,
-    caller: Arc<Caller>,
-    found: Mutex<Found>,
+    caller: Arc<RequestClient>,
+    found: Mutex<DiscoveredAlertmanagers>,
     stop: CancellationToken,
 }
 
@@ -98,9 +98,9 @@ pub struct Alertmanagers {
 }
 
 /// A configuration that was checked.
-pub struct Prepared {
-    config: Outside,
-    callers: Vec<Arc<Caller>>,
+pub struct PreparedNotifier {
+    config: AlertingSection,
+    callers: Vec<Arc<RequestClient>>,
 }
 
 /// Where an alertmanager takes alerts.
@@ -184,18 +184,18 @@ impl Alertmanagers {
     }
 
     /// Checks a configuration. Reads the files that it names.
-    pub fn prepare(&self, config: &Outside) -> Result<Prepared, String> {
+    pub fn prepare(&self, config: &AlertingSection) -> Result<PreparedNotifier, String> {
         let caller = |set: &AlertmanagerSet| {
-            let caller = Caller::new(&set.http, http_client::USER_AGENT, Arc::clone(&self.clock));
+            let caller = RequestClient::new(&set.http, http_client::USER_AGENT, Arc::clone(&self.clock));
             caller.check().map_err(|error| format!("alerting.alertmanagers: {error}"))?;
             Ok(Arc::new(caller))
         };
         let callers = config.sets.iter().map(caller).collect::<Result<_, String>>()?;
-        Ok(Prepared { config: config.clone(), callers })
+        Ok(PreparedNotifier { config: config.clone(), callers })
     }
 
     /// Makes a configuration the one in force. Sets that did not change keep what waits.
-    pub fn apply(self: &Arc<Self>, prepared: Prepared, discovery: &discovery::Context) {
+    pub fn apply(self: &Arc<Self>, prepared: PreparedNotifier, discovery: &discovery::Context) {
         let before = Arc::clone(&self.current.lock());
         let mut old: Vec<Arc<Set>> = before.sets.clone();
         let mut sets = Vec::new();
@@ -273,16 +273,16 @@ impl Alertmanagers {
     }
 
     /// The rules for all alerts, and whether anybody outside may be told.
-    pub fn relabel(&self, notices: Vec<Notice>) -> Vec<Notice> {
+    pub fn relabel(&self, notices: Vec<OutgoingAlert>) -> Vec<OutgoingAlert> {
         let current = Arc::clone(&self.current.lock());
         let kept = notices.into_iter().filter_map(|notice| {
-            Some(Notice { labels: relabelled(&current.relabel, &notice.labels)?, ..notice })
+            Some(OutgoingAlert { labels: relabelled(&current.relabel, &notice.labels)?, ..notice })
         });
         kept.collect()
     }
 
     /// Puts alerts into the queues. `url` gives the link back to an expression.
-    pub fn send(&self, notices: &[Notice], url: impl Fn(&Notice) -> String) {
+    pub fn send(&self, notices: &[OutgoingAlert], url: impl Fn(&OutgoingAlert) -> String) {
         let current = Arc::clone(&self.current.lock());
         if current.sets.is_empty() {
             return;
@@ -438,7 +438,7 @@ async fn post(set: &Set, url: &str, alerts: &[Alert], now: i64) -> Result<u16, S
             headers.push((HeaderName::from_static(name), value));
         }
     }
-    let call = Call {
+    let call = OutboundRequest {
         method: Method::POST,
         url: &Secret::new(url),
         headers,

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::group::Running;
-use crate::step::{AlertState, Notice, VALID_PERIODS};
+use crate::group::RunningGroup;
+use crate::step::{AlertState, OutgoingAlert, VALID_PERIODS};
 use crate::store::with_external;
 
 /// A process that wakes up later than this was frozen, and does not know yet whether the group is still its own.
 const FROZEN: Duration = Duration::from_secs(2);
 
-impl Running {
+impl RunningGroup {
     /// Resends the firing alerts that evaluations have failed to resend, before they expire.
     pub(crate) async fn renew_alerts(&self) -> Infallible {
         let clock = &self.shared.clock;
@@ -37,7 +37,7 @@ impl Running {
     }
 
     /// The firing alerts that are overdue, marked as sent. `started` is when this node took the group over.
-    fn overdue(&self, period: i64, started: i64) -> Vec<Notice> {
+    fn overdue(&self, period: i64, started: i64) -> Vec<OutgoingAlert> {
         let (now, around) = (self.shared.clock.now_ms(), Arc::clone(&self.shared.around.read()));
         let mut notices = Vec::new();
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
@@ -49,7 +49,7 @@ impl Running {
                     continue;
                 }
                 alert.last_sent_at = Some(now);
-                let notice = Notice {
+                let notice = OutgoingAlert {
                     labels: labels.clone(),
                     annotations: alert.annotations.clone(),
                     starts_at: alert.fired_at.unwrap_or(alert.active_at),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, TimeRange, is_stale};
 
-use crate::group::{Due, Report, Running};
+use crate::group::{DueEvaluation, EvaluationReport, RunningGroup};
 use crate::restore::{GroupState, LastSample};
 use crate::rule::{Group, Rule};
 use crate::sample::{Sample, SampleValue};
@@ -22,7 +22,7 @@ use crate::view::Health;
 /// How long a node that goes on with a group tries to read its alerts at least, ms: the shards may have lost their leader with it.
 const RESUME_TIMEOUT: i64 = 30_000;
 
-impl Running {
+impl RunningGroup {
     /// Finds out what the rules remembered after the slot `last`, which another node evaluated, or an earlier run of this one.
     pub(crate) async fn resume(&self, last: i64) {
         let (group, shared) = (&self.group, &self.shared);
@@ -42,7 +42,7 @@ impl Running {
                 (Vec::new(), Some(last))
             }
         };
-        let due = Due { slot: last, until, is_begun: true, claimed: shared.clock.monotonic() };
+        let due = DueEvaluation { slot: last, until, is_begun: true, claimed: shared.clock.monotonic() };
         let rules = group.rules.iter().zip(self.kept_alerts(last));
         let rules = rules.map(|(rule, kept)| self.resume_rule(rule, kept, &found, due));
         let (rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
@@ -61,8 +61,8 @@ impl Running {
         rule: &Rule,
         kept: BTreeMap<Labels, Alert>,
         found: &[LastSample],
-        due: Due,
-    ) -> (RuleState, Report) {
+        due: DueEvaluation,
+    ) -> (RuleState, EvaluationReport) {
         let (group, last) = (&self.group, due.slot);
         // The semaphore is never closed.
         let _place = self.shared.places.acquire().await;
@@ -89,7 +89,7 @@ impl Running {
             Ok(outcome) => (remembered(&before, outcome), String::new()),
         };
         let health = if error.is_empty() { Health::Ok } else { Health::Err };
-        (state, Report { health, error, at: last, took: Duration::ZERO })
+        (state, EvaluationReport { health, error, at: last, took: Duration::ZERO })
     }
 
     /// After an outage too long to go on from the slot `last`: only alerts whose `keep_firing_for` outlasts it are resumed.
@@ -108,7 +108,7 @@ impl Running {
         self.set_state(state);
     }
 
-    /// Adopts the firing alerts that [`Running::resume`] could not read, once they can be: they must not be pending again.
+    /// Adopts the firing alerts that [`RunningGroup::resume`] could not read, once they can be: they must not be pending again.
     pub(crate) async fn resume_unread(&self) {
         let Some(last) = self.rest.lock().0.unread_slot else { return };
         // The failure was logged when the group was taken over.

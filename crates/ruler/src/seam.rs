@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use crate::assignment::Peer;
 use crate::restore::LastSample;
 use crate::sample::Sample;
-use crate::step::Notice;
+use crate::step::OutgoingAlert;
 
 /// The answer to one of several expressions, and how long it took.
-pub type Answer = (Result<Vec<Sample>, Failure>, Duration);
+pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);
 
 /// Answers queries, from all data or not at all: a part of it would make false series and false alerts.
 pub trait Queries: Send + Sync {
@@ -33,7 +33,7 @@ pub trait Queries: Send + Sync {
         tenant: &'a TenantId,
         exprs: Vec<&'a str>,
         time: i64,
-    ) -> BoxFuture<'a, Vec<Answer>> {
+    ) -> BoxFuture<'a, Vec<TimedQueryResult>> {
         let one = move |expr| async move { (self.instant(tenant, expr, time, "").await, Duration::ZERO) };
         Box::pin(join_all(exprs.into_iter().map(one)))
     }
@@ -52,11 +52,11 @@ pub trait Queries: Send + Sync {
 pub trait AlertSink: Send + Sync {
     /// Takes what fires and what has ended. Returns once that outlives this node, or after a moment at most; must not wait for
     /// receivers.
-    fn send(&self, notices: Vec<Notice>) -> BoxFuture<'_, ()>;
+    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()>;
 }
 
 /// What the nodes of a cluster tell each other about rules: who is there, and a small table that is the same on all of them.
-pub trait Board: Send + Sync {
+pub trait CoordinationStore: Send + Sync {
     /// This node.
     fn me(&self) -> Peer;
 

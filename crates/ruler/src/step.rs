@@ -7,7 +7,7 @@ use model::{Labels, LabelsBuilder, METRIC_NAME};
 
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::{Sample, SampleValue};
-use crate::templates::{Answers, Surroundings, Text, Tools};
+use crate::templates::{TemplateEnvironment, TemplateFunctions, TemplateQueryResults, Text};
 
 /// A resolved alert is kept and sent again for so long, ms: the Alertmanager may have missed it.
 const RESOLVED_RETENTION: i64 = 15 * 60 * 1000;
@@ -71,7 +71,7 @@ pub struct RuleState {
 
 /// An alert to be sent; times in ms.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Notice {
+pub struct OutgoingAlert {
     /// What it is known by.
     pub labels: Labels,
     /// What else there is to say.
@@ -88,7 +88,7 @@ pub struct Notice {
 
 /// When an evaluation takes place.
 #[derive(Clone, Copy, Debug)]
-pub struct Moment {
+pub struct EvaluationTime {
     /// The group's slot, ms.
     pub slot: i64,
     /// An alert is sent again after more than this, ms.
@@ -116,7 +116,7 @@ pub struct Outcome {
     /// The timestamp of both, ms.
     pub timestamp: i64,
     /// Alerts to send.
-    pub notices: Vec<Notice>,
+    pub notices: Vec<OutgoingAlert>,
     /// Why the evaluation failed; nothing is written or sent then.
     pub error: Option<String>,
 }
@@ -126,10 +126,10 @@ pub fn step(
     group: &Group,
     rule: &Rule,
     state: &RuleState,
-    moment: Moment,
+    moment: EvaluationTime,
     result: &[Sample],
-    around: &Surroundings,
-    answers: &Answers,
+    around: &TemplateEnvironment,
+    answers: &TemplateQueryResults,
 ) -> Step {
     let timestamp = moment.slot - group.query_offset;
     let (state, samples, notices) = match &rule.kind {
@@ -138,7 +138,7 @@ pub fn step(
             Err(error) => return failed(state.clone(), timestamp, error),
         },
         RuleKind::Alerting { hold, keep_firing, annotations } => {
-            let tools = Tools::new(moment.slot, around, answers);
+            let tools = TemplateFunctions::new(moment.slot, around, answers);
             let found = active(rule, annotations, result, moment.slot, around, &tools);
             let asks = tools.into_wanted();
             if !asks.is_empty() {
@@ -202,8 +202,8 @@ fn active(
     annotations: &[(String, Text)],
     result: &[Sample],
     slot: i64,
-    around: &Surroundings,
-    tools: &Tools<'_>,
+    around: &TemplateEnvironment,
+    tools: &TemplateFunctions<'_>,
 ) -> Result<BTreeMap<Labels, Alert>, String> {
     let mut found = BTreeMap::new();
     for sample in result {
@@ -314,8 +314,13 @@ fn alert_series(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(Labels, S
 }
 
 /// The alerts to be sent now, marked as sent.
-fn due(rule: &Rule, alerts: &mut BTreeMap<Labels, Alert>, moment: Moment, interval: i64) -> Vec<Notice> {
-    let Moment { slot, resend_delay } = moment;
+fn due(
+    rule: &Rule,
+    alerts: &mut BTreeMap<Labels, Alert>,
+    moment: EvaluationTime,
+    interval: i64,
+) -> Vec<OutgoingAlert> {
+    let EvaluationTime { slot, resend_delay } = moment;
     let mut notices = Vec::new();
     for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.state != AlertState::Pending) {
         let resolved_since =
@@ -324,7 +329,7 @@ fn due(rule: &Rule, alerts: &mut BTreeMap<Labels, Alert>, moment: Moment, interv
             continue;
         }
         alert.last_sent_at = Some(slot);
-        notices.push(Notice {
+        notices.push(OutgoingAlert {
             labels: labels.clone(),
             annotations: alert.annotations.clone(),
             starts_at: alert.fired_at.unwrap_or(alert.active_at),

@@ -12,7 +12,7 @@ use crate::{Defaults, SampleValue};
 struct Bench {
     group: Group,
     state: RuleState,
-    around: Surroundings,
+    around: TemplateEnvironment,
 }
 
 fn group(rule: &str, limit: usize) -> Group {
@@ -29,7 +29,7 @@ fn labels(text: &str) -> Labels {
 impl Bench {
     fn new(rule: &str) -> Self {
         let state = RuleState { restored: true, ..RuleState::default() };
-        Self { group: group(rule, 0), state, around: Surroundings::default() }
+        Self { group: group(rule, 0), state, around: TemplateEnvironment::default() }
     }
 
     fn outcome(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
@@ -37,9 +37,10 @@ impl Bench {
             .iter()
             .map(|(text, value)| Sample { labels: labels(text), value: SampleValue::Float(*value) })
             .collect();
-        let moment = Moment { slot: minute * 60_000, resend_delay: 60_000 };
+        let moment = EvaluationTime { slot: minute * 60_000, resend_delay: 60_000 };
         let rule = &self.group.rules[0];
-        let done = step(&self.group, rule, &self.state, moment, &result, &self.around, &Answers::new());
+        let done =
+            step(&self.group, rule, &self.state, moment, &result, &self.around, &TemplateQueryResults::new());
         let Step::Done(outcome) = done else { panic!("{done:?}") };
         self.state = outcome.state.clone();
         self.state.series = Arc::new(outcome.samples.iter().map(|(labels, _)| labels.clone()).collect());

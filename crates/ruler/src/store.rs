@@ -11,10 +11,10 @@ use std::time::Duration;
 use model::seam::{RejectReason, WriteBatch};
 use model::{Failure, Labels, LabelsBuilder, TenantId, stale_nan};
 
-use crate::group::{Computed, Due, Running};
+use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::sample::SampleValue;
-use crate::step::Notice;
-use crate::templates::Surroundings;
+use crate::step::OutgoingAlert;
+use crate::templates::TemplateEnvironment;
 
 /// The label by which alerts are routed to their tenant.
 const TENANT: &str = "tenant";
@@ -31,13 +31,18 @@ struct Writing {
     error: String,
 }
 
-impl Running {
+impl RunningGroup {
     /// Makes the effects of evaluations take place that do not depend on each other. Gives how many samples they made.
-    pub(crate) async fn store(&self, computed: Vec<Computed>, due: Due, around: &Surroundings) -> usize {
+    pub(crate) async fn store(
+        &self,
+        computed: Vec<RuleResult>,
+        due: DueEvaluation,
+        around: &TemplateEnvironment,
+    ) -> usize {
         let timestamp = due.slot - self.group.query_offset;
         self.evaluated_at.store(due.slot, Ordering::Relaxed);
         let (mut notices, mut writing) = (Vec::new(), Vec::with_capacity(computed.len()));
-        for Computed { index, at, took, outcome } in computed {
+        for RuleResult { index, at, took, outcome } in computed {
             let (samples, ended) = (Vec::new(), Vec::new());
             let mut one = Writing { index, at, took, samples, ended, error: String::new() };
             match outcome {
@@ -164,7 +169,11 @@ impl Running {
 ///
 /// Routes and inhibition separate tenants by the label `tenant`, so neither a series nor a rule decides it. Their value becomes
 /// `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous tenant get the label only in the place of another value.
-pub(crate) fn with_external(mut notice: Notice, around: &Surroundings, tenant: Option<&TenantId>) -> Notice {
+pub(crate) fn with_external(
+    mut notice: OutgoingAlert,
+    around: &TemplateEnvironment,
+    tenant: Option<&TenantId>,
+) -> OutgoingAlert {
     let mut builder = LabelsBuilder::from_labels(&notice.labels);
     for (name, value) in around.external_labels.iter().filter(|(name, _)| notice.labels.get(name).is_none()) {
         builder.set(name, value);

@@ -1,6 +1,6 @@
 //! Templates in labels and annotations: upstream's functions and variables over [`golang::Templates`].
 //!
-//! A template may run queries, but expansion stays pure: a query that is not yet in [`Answers`] is recorded, the caller runs
+//! A template may run queries, but expansion stays pure: a query that is not yet in [`TemplateQueryResults`] is recorded, the caller runs
 //! it, and the template is expanded again.
 
 use std::cell::RefCell;
@@ -30,11 +30,11 @@ static SAMPLE: Kind = Kind::plain("*template.sample", false);
 static RESULT: Kind = Kind::plain("template.queryResult", false);
 
 /// Answers to the queries of templates by their text; an error is worded for people.
-pub type Answers = BTreeMap<String, Result<Vec<Sample>, String>>;
+pub type TemplateQueryResults = BTreeMap<String, Result<Vec<Sample>, String>>;
 
 /// What templates can ask for beside their alert.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings {
+pub struct TemplateEnvironment {
     /// The server's URL as seen from outside.
     pub external_url: String,
     /// The labels that the server adds to what it sends.
@@ -43,7 +43,7 @@ pub struct Surroundings {
     pub show_histogram: Option<fn(&Histogram) -> String>,
 }
 
-impl Surroundings {
+impl TemplateEnvironment {
     fn value(&self, value: &SampleValue) -> Value {
         match (value, self.show_histogram) {
             (SampleValue::Float(value), _) => Value::Float(*value),
@@ -91,7 +91,7 @@ impl Text {
         if text.contains("{{") {
             let name = format!("__alert_{alert}");
             let mut templates = Templates::default();
-            templates.add(&name, &format!("{PRELUDE}{text}"), &Tools::default())?;
+            templates.add(&name, &format!("{PRELUDE}{text}"), &TemplateFunctions::default())?;
             template = Some((name, templates));
         }
         Ok(Self { text: text.to_owned(), template })
@@ -120,7 +120,7 @@ impl Text {
 
     /// The text for one alert. What goes wrong stands in the text itself, as upstream has it: better a broken annotation than
     /// no alert.
-    pub(crate) fn expand(&self, data: &Value, tools: &Tools<'_>) -> String {
+    pub(crate) fn expand(&self, data: &Value, tools: &TemplateFunctions<'_>) -> String {
         let Some((name, templates)) = &self.template else { return self.text.clone() };
         match templates.run(name, data, tools, Mode::Text, &Budget::new(LIMITS)) {
             Ok(text) => text,
@@ -131,17 +131,21 @@ impl Text {
 
 /// The functions for one evaluation.
 #[derive(Default)]
-pub(crate) struct Tools<'a> {
+pub(crate) struct TemplateFunctions<'a> {
     now_ms: i64,
-    around: Option<&'a Surroundings>,
-    answers: Option<&'a Answers>,
+    around: Option<&'a TemplateEnvironment>,
+    answers: Option<&'a TemplateQueryResults>,
     wanted: RefCell<BTreeSet<String>>,
     regexes: RefCell<BTreeMap<String, regex::Regex>>,
 }
 
-impl<'a> Tools<'a> {
+impl<'a> TemplateFunctions<'a> {
     /// Functions whose present is `now_ms`.
-    pub(crate) fn new(now_ms: i64, around: &'a Surroundings, answers: &'a Answers) -> Self {
+    pub(crate) fn new(
+        now_ms: i64,
+        around: &'a TemplateEnvironment,
+        answers: &'a TemplateQueryResults,
+    ) -> Self {
         Self { now_ms, around: Some(around), answers: Some(answers), ..Self::default() }
     }
 
@@ -189,7 +193,7 @@ const ONE: &[Param] = &[Param::Of(&SAMPLE)];
 const NAME_AND_ONE: &[Param] = &[Param::Text, Param::Of(&SAMPLE)];
 const NAME_AND_RESULTS: &[Param] = &[Param::Text, Param::Of(&RESULT)];
 
-impl Functions for Tools<'_> {
+impl Functions for TemplateFunctions<'_> {
     fn signature(&self, name: &str) -> Option<Signature> {
         Some(match name {
             "query" | "safeHtml" | "title" | "toUpper" | "toLower" | "graphLink" | "tableLink"
@@ -259,7 +263,7 @@ impl Functions for Tools<'_> {
             // Out of range saturates.
             "toDuration" => Value::Duration((number()? * 1e9) as i64),
             "now" => Value::Float(self.now_ms as f64 / 1000.0),
-            "pathPrefix" => self.around.map_or("", Surroundings::path).into(),
+            "pathPrefix" => self.around.map_or("", TemplateEnvironment::path).into(),
             "externalURL" => self.around.map_or("", |around| &around.external_url).into(),
             "parseDuration" => {
                 let ms = model::time::parse_signed_duration(text(0)).map_err(|error| error.to_string())?;
@@ -324,17 +328,17 @@ mod tests {
     }
 
     fn expand(text: &str) -> String {
-        let around = Surroundings {
+        let around = TemplateEnvironment {
             external_url: "http://prom.example/sub".into(),
             external_labels: Labels::from_pairs([("region", "eu")]).unwrap(),
             show_histogram: None,
         };
-        let answers = Answers::from([
+        let answers = TemplateQueryResults::from([
             ("up".to_owned(), Ok(vec![sample("b:1", 1.0), sample("a:1", 0.5)])),
             ("none".to_owned(), Ok(vec![])),
             ("bad(".to_owned(), Err("parse error".to_owned())),
         ]);
-        let tools = Tools::new(1_500_000, &around, &answers);
+        let tools = TemplateFunctions::new(1_500_000, &around, &answers);
         Text::new("A", text).unwrap().expand(&around.data(&sample("x.y:9", 1234.5)), &tools)
     }
 
@@ -401,8 +405,8 @@ mod tests {
 
     #[test]
     fn queries_without_an_answer_are_asked_for() {
-        let (around, answers) = (Surroundings::default(), Answers::new());
-        let tools = Tools::new(0, &around, &answers);
+        let (around, answers) = (TemplateEnvironment::default(), TemplateQueryResults::new());
+        let tools = TemplateFunctions::new(0, &around, &answers);
         let data = around.data(&sample("a", 1.0));
         for text in [r#"{{ query "a" }}"#, r#"{{ query "b" }}{{ query "c" }}"#] {
             Text::new("A", text).unwrap().expand(&data, &tools);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::assignment::{Progress, progress_key};
-use crate::group::{Due, Running};
+use crate::group::{DueEvaluation, RunningGroup};
 use crate::rule::Group;
 
 /// The most slots before a group was taken over that are made up for, and the most that come while that is done.
@@ -44,7 +44,7 @@ enum Claim {
     InOutage,
 }
 
-impl Running {
+impl RunningGroup {
     /// Evaluates the group whenever that is this node's part, until it is stopped. Ends between two evaluations.
     pub(crate) async fn run(self: Arc<Self>) {
         let (id, me) = (self.group.hash(), self.shared.board.me());
@@ -189,7 +189,7 @@ impl Running {
                     }
                     tracing::debug!(group = %self.group.name, slot, "evaluation started");
                     self.resume_unread().await;
-                    self.evaluate(Due { slot, until, is_begun, claimed }).await;
+                    self.evaluate(DueEvaluation { slot, until, is_begun, claimed }).await;
                     known = self.end_slot(known).await;
                     count += 1;
                     // Not after the first: the alerts may depend on series that rules only just begin to write.
@@ -275,7 +275,7 @@ impl Running {
 
     /// Whether the slot is this node's still. A process that was frozen does not know that others have gone on, so what took
     /// long is claimed once more before anything comes of it.
-    pub(crate) async fn still_holds(&self, due: &mut Due) -> bool {
+    pub(crate) async fn still_holds(&self, due: &mut DueEvaluation) -> bool {
         let now = self.shared.clock.monotonic();
         if now.saturating_sub(due.claimed) < MISSED {
             return true;

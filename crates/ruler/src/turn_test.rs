@@ -21,7 +21,8 @@ use crate::templates::metric_text;
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;
 use crate::{
-    AlertSink, Board, Defaults, LastSample, Manager, Notice, Queries, Sample, Settings, Surroundings,
+    AlertSink, CoordinationStore, Defaults, LastSample, Manager, OutgoingAlert, Queries, Sample, Settings,
+    TemplateEnvironment,
 };
 
 #[path = "outage_test.rs"]
@@ -48,7 +49,7 @@ struct World {
     data: Mutex<MemorySource>,
     /// How often each sample was written.
     written: Mutex<BTreeMap<(String, i64), usize>>,
-    told: Mutex<Vec<(i64, Notice)>>,
+    told: Mutex<Vec<(i64, OutgoingAlert)>>,
     /// How long the next query takes.
     stuck: Mutex<Option<Duration>>,
     /// Until when series cannot be read, ms.
@@ -134,7 +135,7 @@ impl SampleSink for World {
 }
 
 impl AlertSink for World {
-    fn send(&self, notices: Vec<Notice>) -> BoxFuture<'_, ()> {
+    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
         let now = self.clock.now_ms();
         self.told.lock().extend(notices.into_iter().map(|notice| (now, notice)));
         Box::pin(async {})
@@ -144,7 +145,7 @@ impl AlertSink for World {
 /// The table as one node sees it.
 struct Seat(Arc<World>, Peer);
 
-impl Board for Seat {
+impl CoordinationStore for Seat {
     fn me(&self) -> Peer {
         self.1
     }
@@ -256,7 +257,7 @@ impl World {
         let file = crate::parse(rules, false, &ParseOptions::default()).unwrap();
         let defaults = Defaults { interval: 5_000, query_offset: 0 };
         let groups = Group::all_of("f", &file, defaults, &ParseOptions::default()).unwrap();
-        manager.apply(groups, Surroundings::default()).await;
+        manager.apply(groups, TemplateEnvironment::default()).await;
     }
 
     /// The others notice that a node is gone.

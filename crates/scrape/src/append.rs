@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use formats::buckets::{MAX_SCHEMA, limit_buckets, reduce_resolution, schema_for_factor};
 use formats::negotiate::ExpositionFormat;
-use formats::protobuf::{self, FoundExemplar, Histograms, Item, Value};
-use formats::text::custom::{Converted, CustomBuckets};
+use formats::protobuf::{self, Histograms, Item, ParsedExemplar, Value};
+use formats::text::custom::{ConvertedEntry, CustomBuckets};
 use formats::text::{Entry, ExemplarEntry, Parser, SeriesEntry, TextFormat, series_labels};
 use model::relabel::{NameScheme, relabel};
 use model::seam::{BatchSeries, Shared};
@@ -16,9 +16,9 @@ use model::{
     UNIT_LABEL,
 };
 
-use crate::cache::{MAX_LABEL_BYTES, Meaning, SeriesCache};
+use crate::cache::{MAX_LABEL_BYTES, SeriesCache, SeriesResolution};
 use crate::config::JobConfig;
-use crate::steady::{Known, Lines};
+use crate::steady::{CachedBody, Lines};
 
 /// Samples further ahead than this are refused, ms.
 pub(crate) const MAX_AHEAD_MS: i64 = 10 * 60 * 1000;
@@ -59,13 +59,13 @@ pub(crate) enum AppendError {
 
 /// What a body held.
 #[derive(Debug, Default)]
-pub(crate) struct Appended {
+pub(crate) struct AppendStats {
     /// Series with ranges into the cache's label bytes.
     pub(crate) series: Shared<BatchSeries>,
     /// The scrape was recognised: `series` are those of the whole batch, the report's too.
     pub(crate) is_steady: bool,
     /// By what the next scrape can be recognised.
-    pub(crate) known: Option<Known>,
+    pub(crate) known: Option<CachedBody>,
     /// Samples of all series.
     pub(crate) samples: Vec<Sample>,
     /// Start timestamps of `samples`, one each; 0 = not stated.
@@ -89,7 +89,7 @@ pub(crate) struct Appended {
 }
 
 /// What is read, and for whom.
-pub(crate) struct Scraped<'a> {
+pub(crate) struct ScrapeInput<'a> {
     /// The body.
     pub(crate) body: &'a [u8],
     /// What it is.
@@ -107,16 +107,16 @@ pub(crate) struct Scraped<'a> {
 /// Begins a scrape of `cache`, unless it is recognised, and reads what was scraped. On an error, the counts say how far it came and
 /// nothing of it may be stored.
 pub(crate) fn append(
-    scraped: &Scraped<'_>,
+    scraped: &ScrapeInput<'_>,
     job: &JobConfig,
     cache: &mut SeriesCache,
-) -> (Appended, Result<(), AppendError>) {
+) -> (AppendStats, Result<(), AppendError>) {
     if let Some(steady) = cache.steady().and_then(|steady| steady.read(scraped)) {
         return (steady, Ok(()));
     }
     cache.begin();
     let hint = cache.len_hint() + 16;
-    let out = Appended { samples: Vec::with_capacity(hint), ..Appended::default() };
+    let out = AppendStats { samples: Vec::with_capacity(hint), ..AppendStats::default() };
     let mut reader = Reader {
         job,
         scraped,
@@ -144,17 +144,17 @@ pub(crate) fn append(
         out.histogram_starts = Vec::new();
     }
     if let Some(lines) = reader.lines.filter(|_| result.is_ok()) {
-        out.known = Known::new(scraped, lines, &out);
+        out.known = CachedBody::new(scraped, lines, &out);
     }
     (out, result)
 }
 
 struct Reader<'a> {
     job: &'a JobConfig,
-    scraped: &'a Scraped<'a>,
+    scraped: &'a ScrapeInput<'a>,
     max_schema: i8,
     cache: &'a mut SeriesCache,
-    out: Appended,
+    out: AppendStats,
     series: Vec<BatchSeries>,
     /// As long as all of them have nothing but a value.
     lines: Option<Lines>,
@@ -198,7 +198,7 @@ impl Family {
 }
 
 /// A sample of either kind of format.
-struct Found<'a> {
+struct ScrapedSample<'a> {
     series: &'a str,
     /// Decides how `le` and `quantile` of the series are normalised.
     kind: MetricKind,
@@ -213,7 +213,7 @@ enum Exemplars<'a> {
     Text(Option<ExemplarEntry<'a>>),
     /// Of a histogram: those without a timestamp do not count.
     Texts(Vec<ExemplarEntry<'a>>),
-    Decoded(Vec<FoundExemplar>),
+    Decoded(Vec<ParsedExemplar>),
 }
 
 impl Reader<'_> {
@@ -242,15 +242,17 @@ impl Reader<'_> {
     fn converted(&mut self, mut parser: CustomBuckets<'_>) -> Result<(), AppendError> {
         while let Some(converted) = parser.next()? {
             match converted {
-                Converted::Entry(entry) => self.entry(&entry)?,
-                Converted::Histogram { series, histogram, timestamp, exemplars } => self.series(Found {
-                    series: &series,
-                    kind: MetricKind::Unknown,
-                    value: Value::Histogram(Arc::new(histogram)),
-                    timestamp,
-                    start: 0,
-                    exemplars: Exemplars::Texts(exemplars),
-                })?,
+                ConvertedEntry::Entry(entry) => self.entry(&entry)?,
+                ConvertedEntry::Histogram { series, histogram, timestamp, exemplars } => {
+                    self.series(ScrapedSample {
+                        series: &series,
+                        kind: MetricKind::Unknown,
+                        value: Value::Histogram(Arc::new(histogram)),
+                        timestamp,
+                        start: 0,
+                        exemplars: Exemplars::Texts(exemplars),
+                    })?
+                }
             }
         }
         Ok(())
@@ -259,7 +261,7 @@ impl Reader<'_> {
     fn entry(&mut self, entry: &Entry<'_>) -> Result<(), AppendError> {
         match entry {
             Entry::Series(SeriesEntry { series, kind, value, timestamp, exemplar }) => {
-                return self.series(Found {
+                return self.series(ScrapedSample {
                     series,
                     kind: *kind,
                     value: Value::Float(*value),
@@ -307,14 +309,21 @@ impl Reader<'_> {
                 });
                 Ok(())
             }
-            Item::Found(protobuf::Found { series, value, timestamp, start, exemplars }) => {
+            Item::Found(protobuf::ParsedSample { series, value, timestamp, start, exemplars }) => {
                 let exemplars = Exemplars::Decoded(exemplars);
-                self.series(Found { series, kind: MetricKind::Unknown, value, timestamp, start, exemplars })
+                self.series(ScrapedSample {
+                    series,
+                    kind: MetricKind::Unknown,
+                    value,
+                    timestamp,
+                    start,
+                    exemplars,
+                })
             }
         })
     }
 
-    fn series(&mut self, found: Found<'_>) -> Result<(), AppendError> {
+    fn series(&mut self, found: ScrapedSample<'_>) -> Result<(), AppendError> {
         let Some(family) = &mut self.family else { return self.keyed(found.series, found) };
         // The same text with another type or unit is another series.
         let mut key = std::mem::take(&mut family.key);
@@ -330,18 +339,18 @@ impl Reader<'_> {
     }
 
     /// Takes a sample whose series the cache knows as `key`.
-    fn keyed(&mut self, key: &str, found: Found<'_>) -> Result<(), AppendError> {
+    fn keyed(&mut self, key: &str, found: ScrapedSample<'_>) -> Result<(), AppendError> {
         self.out.scraped += 1;
         let own = if self.job.honor_timestamps { found.timestamp } else { None };
         let known = self.cache.get(key, found.kind);
         let labels = match known {
-            Some(Meaning::Dropped) => return Ok(()),
-            Some(Meaning::Kept { repeated: true, .. }) if own.is_none() => {
+            Some(SeriesResolution::Dropped) => return Ok(()),
+            Some(SeriesResolution::Kept { repeated: true, .. }) if own.is_none() => {
                 self.out.after_relabelling += 1;
                 self.out.duplicates += 1;
                 return Ok(());
             }
-            Some(Meaning::Kept { start, end, .. }) => Some(start..end),
+            Some(SeriesResolution::Kept { start, end, .. }) => Some(start..end),
             None => None,
         };
         // A series that is new and is then refused is not remembered: it owes no staleness marker.
@@ -427,7 +436,7 @@ impl Reader<'_> {
                 out.extend(timed.filter_map(|entry| entry.decode(now).ok()));
             }
             Exemplars::Decoded(found) => {
-                out.extend(found.into_iter().map(|FoundExemplar { labels, value, timestamp }| Exemplar {
+                out.extend(found.into_iter().map(|ParsedExemplar { labels, value, timestamp }| Exemplar {
                     labels,
                     value,
                     timestamp: timestamp.unwrap_or(now),

@@ -13,7 +13,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use model::seam::{BatchSeries, Shared};
 use model::{Labels, MetricKind, MetricMetadata};
 
-use crate::steady::{Known, Steady};
+use crate::steady::{CachedBody, SteadyScrape};
 
 /// The most bytes of labels that one target's series may have together: a hostile target with a body within its
 /// limit must not take the node's memory by the labels that are added to each series.
@@ -24,7 +24,7 @@ const METADATA_SCRAPES: u64 = 10;
 
 /// What a series text means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Meaning {
+pub(crate) enum SeriesResolution {
     /// Metric relabelling drops it.
     Dropped,
     /// A series: where its labels lie.
@@ -68,7 +68,7 @@ pub(crate) struct SeriesCache {
     metadata: HashMap<String, Metadata, DefaultHashBuilder>,
     unsent: bool,
     /// What the last scrape was, if the next can be recognised by it.
-    steady: Option<Steady>,
+    steady: Option<SteadyScrape>,
 }
 
 struct Metadata {
@@ -93,7 +93,7 @@ impl SeriesCache {
     }
 
     /// The last scrape, if it says what one that differs in the values alone is.
-    pub(crate) fn steady(&self) -> Option<&Steady> {
+    pub(crate) fn steady(&self) -> Option<&SteadyScrape> {
         self.steady.as_ref()
     }
 
@@ -104,7 +104,7 @@ impl SeriesCache {
 
     /// Before the end of a good scrape whose batch has `series`: the next one may be recognised by what is `known` of this. Not
     /// where something vanished: labels are about to move then, and metadata to go.
-    pub(crate) fn keep_steady(&mut self, known: Known, series: &Shared<BatchSeries>) {
+    pub(crate) fn keep_steady(&mut self, known: CachedBody, series: &Shared<BatchSeries>) {
         let is_all = self.seen == self.entries.len();
         if is_all && self.metadata.values().all(|metadata| metadata.last_scrape == self.scrape) {
             self.steady = Some(known.with(series.clone()));
@@ -126,13 +126,13 @@ impl SeriesCache {
         self.order.len()
     }
 
-    /// Bytes that the ranges of [`Meaning::Kept`] point into.
+    /// Bytes that the ranges of [`SeriesResolution::Kept`] point into.
     pub(crate) fn label_bytes(&self) -> &Shared<u8> {
         &self.label_bytes
     }
 
     /// What `text` means, if an earlier scrape or an earlier line had it.
-    pub(crate) fn get(&mut self, text: &str, kind: MetricKind) -> Option<Meaning> {
+    pub(crate) fn get(&mut self, text: &str, kind: MetricKind) -> Option<SeriesResolution> {
         let class = kind_class(kind);
         let is = |entry: &Entry| entry.kind == class && *entry.text == *text;
         let predicted = self.order.get(self.at).copied();
@@ -161,7 +161,11 @@ impl SeriesCache {
             self.new_order.push(slot);
         }
         let Range { start, end } = entry.labels;
-        Some(if entry.dropped { Meaning::Dropped } else { Meaning::Kept { start, end, repeated } })
+        Some(if entry.dropped {
+            SeriesResolution::Dropped
+        } else {
+            SeriesResolution::Kept { start, end, repeated }
+        })
     }
 
     /// Remembers that `text` means `labels`, or (with `None`) that it is dropped. `None` when there is no room for
@@ -316,8 +320,8 @@ mod tests {
         let mut out = Vec::new();
         for text in texts {
             match cache.get(text, KIND) {
-                Some(Meaning::Dropped) => out.push("-".to_owned()),
-                Some(Meaning::Kept { start, end, repeated }) => {
+                Some(SeriesResolution::Dropped) => out.push("-".to_owned()),
+                Some(SeriesResolution::Kept { start, end, repeated }) => {
                     let labels =
                         Labels::from_canonical(&cache.label_bytes()[start as usize..end as usize]).unwrap();
                     assert_eq!(labels.metric_name(), *text);

@@ -11,9 +11,9 @@ use model::{Failure, Labels, MetricKind, MetricMetadata, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Manager;
-use crate::peer_request::{Question, VERSION};
-use crate::pool::target_updates::{Reply as Findings, Wanted};
-use crate::share::Board;
+use crate::peer_request::{PeerRequest, VERSION};
+use crate::pool::target_updates::{TargetsRequest, TargetsResponse as Findings};
+use crate::share::CoordinationStore;
 use crate::wire::{Wire, decode, encode};
 
 /// How long another node may take to tell its targets.
@@ -109,28 +109,28 @@ fn key(target: &TargetStatus) -> u64 {
 }
 
 impl Manager {
-    /// The answer to what another node asks by [`Board::ask`].
+    /// The answer to what another node asks by [`CoordinationStore::ask`].
     pub async fn answer(&self, question: &[u8]) -> Result<Vec<u8>, Failure> {
-        let is = |known: Question| question == known.encode();
-        if is(Question::Loads) {
+        let is = |known: PeerRequest| question == known.encode();
+        if is(PeerRequest::Loads) {
             Ok(encode(VERSION, &self.loads()))
-        } else if is(Question::Targets) {
+        } else if is(PeerRequest::Targets) {
             Ok(encode(VERSION, &self.own_targets()))
-        } else if is(Question::Metadata) {
+        } else if is(PeerRequest::Metadata) {
             let all = self.metadata().into_iter();
             let all =
                 all.map(|(labels, of)| (labels, of.iter().map(|item| (**item).clone()).collect::<Vec<_>>()));
             Ok(encode(VERSION, &all.collect::<Vec<_>>()))
-        } else if let Some(wanted) = Question::Found.of::<Wanted>(question) {
+        } else if let Some(wanted) = PeerRequest::Found.of::<TargetsRequest>(question) {
             let pool = self.all_pools().into_values().find(|pool| pool.id() == wanted.job);
             let told = match pool {
                 Some(pool) => pool.answer(&wanted).await,
                 None => Findings::Cannot,
             };
             Ok(encode(VERSION, &told))
-        } else if let Some(shown) = Question::Unshown.of::<Vec<u64>>(question) {
+        } else if let Some(shown) = PeerRequest::Unshown.of::<Vec<u64>>(question) {
             Ok(encode(VERSION, &self.unshown(&shown.into_iter().collect())))
-        } else if is(Question::Dropped) {
+        } else if is(PeerRequest::Dropped) {
             let all = self.all_pools().into_iter().map(|(name, pool)| {
                 let (dropped, count) = pool.dropped();
                 (name, count as u64, dropped)
@@ -172,7 +172,7 @@ impl Manager {
     pub(crate) async fn all_dropped(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
         let (mut targets, mut counts) = self.dropped();
         let pools = self.all_pools();
-        for (node, told) in self.ask_finders::<Vec<Dropped>>(&Question::Dropped.encode()).await {
+        for (node, told) in self.ask_finders::<Vec<Dropped>>(&PeerRequest::Dropped.encode()).await {
             for (name, count, dropped) in told {
                 if pools.get(&name).is_some_and(|pool| pool.found_by() == Some(node)) {
                     counts.insert(name, count as usize);
@@ -185,7 +185,11 @@ impl Manager {
     }
 
     /// Asks all other nodes. Gives answers by node, and a sentence on each node that gives none.
-    async fn ask<T: Wire>(&self, board: &dyn Board, question: Question) -> (Vec<(NodeId, T)>, Vec<String>) {
+    async fn ask<T: Wire>(
+        &self,
+        board: &dyn CoordinationStore,
+        question: PeerRequest,
+    ) -> (Vec<(NodeId, T)>, Vec<String>) {
         let (me, peers) = (board.me(), board.peers());
         let others = board.members().into_iter().filter(|(node, _)| *node != me);
         let asked = others.map(|(node, name)| {
@@ -232,7 +236,7 @@ impl Manager {
         };
         let names: BTreeMap<NodeId, String> = names.into_iter().collect();
         let name = |node: NodeId| names.get(&node).cloned().unwrap_or_else(|| node.to_string());
-        let (mut all, mut notes) = self.ask::<NodeTargets>(&**board, Question::Targets).await;
+        let (mut all, mut notes) = self.ask::<NodeTargets>(&**board, PeerRequest::Targets).await;
         for (node, told) in &all {
             let differs = |(job, hash): &(&String, &u64)| own.pools.get(*job).is_some_and(|own| own != *hash);
             let jobs: Vec<&str> = told.pools.iter().filter(differs).map(|(job, _)| job.as_str()).collect();
@@ -251,7 +255,7 @@ impl Manager {
         }
         // What is found and shown by nobody.
         let mut shown: HashSet<u64> = active.iter().map(key).collect();
-        let question = Question::Unshown.with(&shown.iter().copied().collect::<Vec<_>>());
+        let question = PeerRequest::Unshown.with(&shown.iter().copied().collect::<Vec<_>>());
         let told = self
             .ask_finders::<Vec<(Option<NodeId>, TargetStatus)>>(&question)
             .await
@@ -289,7 +293,7 @@ impl Manager {
         let mut all = self.metadata();
         let Some(board) = self.board() else { return (all, Vec::new()) };
         type NodeTargets = Vec<(Labels, Vec<MetricMetadata>)>;
-        let (told, notes) = self.ask::<NodeTargets>(&**board, Question::Metadata).await;
+        let (told, notes) = self.ask::<NodeTargets>(&**board, PeerRequest::Metadata).await;
         let others = told.into_iter().flat_map(|(_, told)| told);
         all.extend(others.map(|(labels, of)| (labels, of.into_iter().map(std::sync::Arc::new).collect())));
         all.sort_by(|a, b| a.0.cmp(&b.0));

@@ -35,6 +35,6 @@ pub use error::ScrapeError;
 pub use formats::negotiate::ScrapeProtocol;
 pub use manager::Manager;
 pub use options::{ExternalUrl, Options};
-pub use self_scrape::{OwnAnswer, OwnMetrics};
-pub use share::Board;
+pub use self_scrape::{OwnMetrics, SelfScrapeResponse};
+pub use share::CoordinationStore;
 pub use target::populate_labels;

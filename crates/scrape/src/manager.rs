@@ -13,8 +13,8 @@ use crate::buffer;
 use crate::config::Config;
 use crate::error::ScrapeError;
 use crate::options::Options;
-use crate::pool::{Pool, Prepared};
-use crate::share::{self, Board, Loads, job_id};
+use crate::pool::{Pool, PreparedJob};
+use crate::share::{self, CoordinationStore, Loads, job_id};
 use crate::shared::Shared;
 
 /// How long a stop waits for scrapes that are being stored.
@@ -42,7 +42,7 @@ impl Manager {
 
     /// Shares the targets with the other nodes of `board`, if there are any: from now on this one scrapes those that it is
     /// given, and its own. To be called once, before there is a configuration.
-    pub fn share(&self, board: Arc<dyn Board>) {
+    pub fn share(&self, board: Arc<dyn CoordinationStore>) {
         if self.shared.board.set(Arc::clone(&board)).is_ok() {
             self.shared.share.begin(board.me(), board.seed());
             self.shared.spawn(share::follow(Arc::clone(&self.shared), Arc::clone(&board)));
@@ -55,7 +55,7 @@ impl Manager {
         &self.shared.discovery
     }
 
-    pub(crate) fn board(&self) -> Option<&Arc<dyn Board>> {
+    pub(crate) fn board(&self) -> Option<&Arc<dyn CoordinationStore>> {
         self.shared.board.get()
     }
 
@@ -85,7 +85,10 @@ impl Manager {
         let runtime = tokio::runtime::Handle::current();
         let prepare = move || {
             let _entered = runtime.enter();
-            changed.iter().map(|job| (job.job_name.clone(), Prepared::new(job, &shared))).collect::<Vec<_>>()
+            changed
+                .iter()
+                .map(|job| (job.job_name.clone(), PreparedJob::new(job, &shared)))
+                .collect::<Vec<_>>()
         };
         let prepared = tokio::task::spawn_blocking(prepare).await.map_err(|_| ScrapeError::ShutDown)?;
 

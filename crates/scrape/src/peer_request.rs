@@ -8,14 +8,14 @@ pub(crate) const VERSION: u8 = 1;
 /// What nodes ask each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Question {
+pub(crate) enum PeerRequest {
     /// What its targets cost: `crate::share::Loads`.
     Loads = 1,
     /// Its targets: `NodeTargets`.
     Targets = 2,
     /// What they expose: metadata by labels.
     Metadata = 3,
-    /// What it finds for others, see `Wanted`.
+    /// What it finds for others, see `TargetsRequest`.
     Found = 4,
     /// What it finds for others and none of them shows: with what is shown (`key`).
     Unshown = 5,
@@ -23,7 +23,7 @@ pub(crate) enum Question {
     Dropped = 6,
 }
 
-impl Question {
+impl PeerRequest {
     pub(crate) fn encode(self) -> Vec<u8> {
         vec![VERSION, self as u8]
     }

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use discovery::{Condition, Source, TargetGroup, Update};
+use discovery::{Source, SourceHealth, TargetGroup, Update};
 use model::{Labels, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -20,19 +20,19 @@ use topology::placement_key;
 use crate::config::JobConfig;
 use crate::job::{PoolShared, Runtime};
 use crate::metrics::JobLabel;
-use crate::share::{Whose, job_id};
+use crate::share::{Ownership, job_id};
 use crate::shared::Shared;
 use crate::target::{Outcome, Target, targets_of};
-use crate::target_loop::{Health, TargetLoop, Tenure, end};
-use target_updates::Ended;
+use crate::target_loop::{Health, OwnershipPeriod, TargetLoop, end};
+use target_updates::RemovedTarget;
 
 /// A job's new configuration, with its clients made.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedJob {
     runtime: Runtime,
     sources: Vec<Source>,
 }
 
-impl Prepared {
+impl PreparedJob {
     /// Builds the clients of `job`, which reads the files that they need. What cannot be used is told and fails the scrapes
     /// later, so that one job's mistake stops no other.
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
@@ -64,7 +64,7 @@ pub(crate) struct Pool {
 #[derive(Default)]
 struct State {
     /// What discovery finds, here or on the node that finds the targets for this one, by [`Target::key`].
-    known: HashMap<u64, Known>,
+    known: HashMap<u64, DiscoveredTarget>,
     /// What of it this node scrapes.
     active: HashMap<u64, Active>,
     dropped: Vec<Labels>,
@@ -74,7 +74,7 @@ struct State {
     /// The last groups of each source; `None` before it gave any.
     groups: Vec<Option<Vec<TargetGroup>>>,
     /// How each source does.
-    conditions: Vec<Condition>,
+    conditions: Vec<SourceHealth>,
     /// Ends the discovery tasks of the present configuration.
     discovery: CancellationToken,
     /// All targets are known, those of other nodes too.
@@ -84,11 +84,11 @@ struct State {
     /// What it told of them, by hash: the key of a known target, or `None` where there is none.
     told: HashMap<u64, Option<u64>>,
     /// Targets that have vanished lately.
-    vanished: Vec<Ended>,
+    vanished: Vec<RemovedTarget>,
 }
 
 /// A target that discovery finds.
-struct Known {
+struct DiscoveredTarget {
     target: Arc<Target>,
     /// The bucket that says which node scrapes it; `None` when each node does.
     bucket: Option<u16>,
@@ -101,15 +101,15 @@ struct Known {
 struct Active {
     target: Arc<Target>,
     /// Since when, and until when, it is this node's.
-    tenure: Arc<Tenure>,
+    tenure: Arc<OwnershipPeriod>,
     health: Arc<Mutex<Health>>,
     stop: CancellationToken,
 }
 
 impl Pool {
     /// Starts a job.
-    pub(crate) fn start(prepared: Prepared, shared: &Arc<Shared>) -> Arc<Self> {
-        let Prepared { runtime, sources } = prepared;
+    pub(crate) fn start(prepared: PreparedJob, shared: &Arc<Shared>) -> Arc<Self> {
+        let PreparedJob { runtime, sources } = prepared;
         let common = Arc::new(PoolShared {
             name: runtime.job.job_name.clone(),
             runtime: ArcSwap::from_pointee(runtime),
@@ -164,8 +164,8 @@ impl Pool {
     }
 
     /// Goes on with a new configuration. Targets that stay the same keep their schedule.
-    pub(crate) fn reload(self: &Arc<Self>, prepared: Prepared) {
-        let Prepared { runtime, sources } = prepared;
+    pub(crate) fn reload(self: &Arc<Self>, prepared: PreparedJob) {
+        let PreparedJob { runtime, sources } = prepared;
         let old = self.job();
         let new = Arc::clone(&runtime.job);
         self.common.runtime.store(Arc::new(runtime));
@@ -304,7 +304,7 @@ impl Pool {
             }
             None => {
                 let bucket = self.bucket_of(&target);
-                state.known.insert(target.key, Known { target, bucket, hash, is_told });
+                state.known.insert(target.key, DiscoveredTarget { target, bucket, hash, is_told });
             }
         }
     }
@@ -318,25 +318,26 @@ impl Pool {
     fn settle(&self, state: &mut State) {
         let holds = self.shared.share.holds();
         let State { known, active, .. } = state;
-        for (key, Known { target, bucket, .. }) in &*known {
+        for (key, DiscoveredTarget { target, bucket, .. }) in &*known {
             let whose = bucket.map(|bucket| holds.whose(self.id, bucket));
             match (active.get(key), whose) {
-                (Some(active), Some(Whose::Own(since))) => active.tenure.renew(since),
-                (None, Some(Whose::Own(since))) => {
+                (Some(active), Some(Ownership::Own(since))) => active.tenure.renew(since),
+                (None, Some(Ownership::Own(since))) => {
                     let token = bucket.filter(|_| holds.is_shared());
-                    active.insert(*key, self.activate(Arc::clone(target), Tenure::new(token, since)));
+                    active
+                        .insert(*key, self.activate(Arc::clone(target), OwnershipPeriod::new(token, since)));
                 }
                 (None, None) => {
-                    active.insert(*key, self.activate(Arc::clone(target), Tenure::own()));
+                    active.insert(*key, self.activate(Arc::clone(target), OwnershipPeriod::own()));
                 }
-                (Some(_), Some(Whose::Other(from))) => {
+                (Some(_), Some(Ownership::Other(from))) => {
                     if let Some(active) = active.remove(key) {
                         active.tenure.end(from, self.shared.clock.now_ms());
                         self.shared.deactivate(active.target.id);
                     }
                 }
-                (Some(_), None | Some(Whose::Unsettled))
-                | (None, Some(Whose::Unsettled | Whose::Other(_))) => {}
+                (Some(_), None | Some(Ownership::Unsettled))
+                | (None, Some(Ownership::Unsettled | Ownership::Other(_))) => {}
             }
         }
     }
@@ -348,7 +349,7 @@ impl Pool {
 
     /// Ends all known targets that do not stay. Those of other nodes too, where this one has found them: who has one by the
     /// time that it counts as ended says so.
-    fn vanish(&self, state: &mut State, stays: impl Fn(&u64, &Known) -> bool) {
+    fn vanish(&self, state: &mut State, stays: impl Fn(&u64, &DiscoveredTarget) -> bool) {
         let (holds, now) = (self.shared.share.holds(), self.shared.clock.monotonic());
         let tells = state.finds.is_some() && self.is_found_once();
         let State { known, active, finds, vanished, .. } = state;
@@ -357,9 +358,9 @@ impl Pool {
             if stays(key, one) {
                 return true;
             }
-            let Known { target, bucket, .. } = one;
+            let DiscoveredTarget { target, bucket, .. } = one;
             let is_others =
-                || bucket.is_some_and(|bucket| matches!(holds.whose(self.id, bucket), Whose::Other(_)));
+                || bucket.is_some_and(|bucket| matches!(holds.whose(self.id, bucket), Ownership::Other(_)));
             if let Some(active) = active.remove(key) {
                 self.shared.deactivate(active.target.id);
                 active.stop.cancel();
@@ -367,7 +368,7 @@ impl Pool {
                 self.mark_ended(target, *bucket);
             }
             if let Some(bucket) = bucket.filter(|_| tells) {
-                vanished.push(Ended::new(target, bucket, now));
+                vanished.push(RemovedTarget::new(target, bucket, now));
             }
             false
         });
@@ -382,7 +383,7 @@ impl Pool {
         }
     }
 
-    fn activate(&self, target: Arc<Target>, tenure: Tenure) -> Active {
+    fn activate(&self, target: Arc<Target>, tenure: OwnershipPeriod) -> Active {
         self.shared.activate(target.id);
         let tenure = Arc::new(tenure);
         let active = Active { target, tenure, health: Arc::default(), stop: CancellationToken::new() };

@@ -8,7 +8,7 @@ use std::ops::Range;
 use model::seam::{BatchSeries, FencingToken, ScrapeMark, Shared, WriteBatch};
 use model::{LabelError, Labels, LabelsBuilder, METRIC_NAME, Sample, TenantId};
 
-use crate::append::Appended;
+use crate::append::AppendStats;
 use crate::cache::SeriesCache;
 
 /// In this order; the last three only with `extra_scrape_metrics`.
@@ -30,19 +30,19 @@ pub(crate) struct Report {
     pub(crate) up: bool,
     /// Time it took, seconds.
     pub(crate) duration: f64,
-    /// See [`Appended`].
+    /// See [`AppendStats`].
     pub(crate) scraped: u64,
-    /// See [`Appended`].
+    /// See [`AppendStats`].
     pub(crate) after_relabelling: u64,
-    /// See [`Appended`].
+    /// See [`AppendStats`].
     pub(crate) series_added: u64,
     /// Set with `extra_scrape_metrics`.
-    pub(crate) extra: Option<Extra>,
+    pub(crate) extra: Option<ExtraReport>,
 }
 
 /// What `extra_scrape_metrics` adds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Extra {
+pub(crate) struct ExtraReport {
     /// Timeout, seconds.
     pub(crate) timeout: f64,
     /// `sample_limit`.
@@ -83,11 +83,11 @@ pub(crate) fn batch(
     tenant: &TenantId,
     (mark, token): (ScrapeMark, Option<FencingToken>),
     label_bytes: &Shared<u8>,
-    appended: Appended,
+    appended: AppendStats,
     labels: &ReportLabels,
     report: &Report,
 ) -> WriteBatch {
-    let Appended {
+    let AppendStats {
         mut series,
         is_steady,
         mut samples,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 /// What a scrape of this node would answer.
 #[derive(Clone, Debug)]
-pub struct OwnAnswer {
+pub struct SelfScrapeResponse {
     /// Value of `Content-Type`.
     pub content_type: String,
     /// The exposition.
@@ -13,7 +13,7 @@ pub struct OwnAnswer {
 }
 
 /// How the answer is made, of the value of `Accept`; an error is shown as that of the scrape.
-type Ask = dyn Fn(&str) -> Result<OwnAnswer, String> + Send + Sync;
+type Ask = dyn Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync;
 
 /// Gives what this node's `/metrics` shows; see [`crate::JobConfig::own`].
 #[derive(Clone)]
@@ -21,11 +21,11 @@ pub struct OwnMetrics(Arc<Ask>);
 
 impl OwnMetrics {
     /// Own metrics as `ask` gives them.
-    pub fn new(ask: impl Fn(&str) -> Result<OwnAnswer, String> + Send + Sync + 'static) -> Self {
+    pub fn new(ask: impl Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync + 'static) -> Self {
         Self(Arc::new(ask))
     }
 
-    pub(crate) fn ask(&self, accept: &str) -> Result<OwnAnswer, String> {
+    pub(crate) fn ask(&self, accept: &str) -> Result<SelfScrapeResponse, String> {
         (self.0)(accept)
     }
 }

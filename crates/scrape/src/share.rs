@@ -22,9 +22,9 @@ use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use assigner::{Loads, divide};
-pub use coordination::Board;
-use table::Table;
-pub(crate) use table::{LEAD_MS, Since};
+pub use coordination::CoordinationStore;
+use table::AssignmentTable;
+pub(crate) use table::{LEAD_MS, OwnedSince};
 
 use crate::shared::Shared;
 
@@ -50,9 +50,9 @@ pub(crate) fn job_id(name: &str) -> u64 {
 
 /// Whose a target is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Whose {
+pub(crate) enum Ownership {
     /// This node's, from that moment on and under that epoch.
-    Own(Since),
+    Own(OwnedSince),
     /// This node's as soon as storage knows, or not known yet.
     Unsettled,
     /// Another one's, from that moment on (ms).
@@ -61,26 +61,26 @@ pub(crate) enum Whose {
 
 /// What this node has.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Holds {
+pub(crate) struct OwnedBuckets {
     /// This node, with the common seed; `None` when it shares with nobody.
     me: Option<(NodeId, u64)>,
-    table: Arc<Table>,
+    table: Arc<AssignmentTable>,
     /// The buckets in which storage lets this node write, and since when.
-    terms: BTreeMap<u16, Since>,
+    terms: BTreeMap<u16, OwnedSince>,
 }
 
-impl Holds {
+impl OwnedBuckets {
     /// Whose the targets of `job` in `bucket` are.
-    pub(crate) fn whose(&self, job: u64, bucket: u16) -> Whose {
-        let Some((me, _)) = self.me else { return Whose::Own(Since { epoch: 0, from: i64::MIN }) };
+    pub(crate) fn whose(&self, job: u64, bucket: u16) -> Ownership {
+        let Some((me, _)) = self.me else { return Ownership::Own(OwnedSince { epoch: 0, from: i64::MIN }) };
         let (Some(since), Some(owner)) = (self.table.since(bucket), self.table.owner(job, bucket)) else {
-            return Whose::Unsettled;
+            return Ownership::Unsettled;
         };
         if owner != me {
-            return Whose::Other(since.from);
+            return Ownership::Other(since.from);
         }
         let term = self.terms.get(&bucket).filter(|term| term.epoch == since.epoch);
-        term.map_or(Whose::Unsettled, |term| Whose::Own(*term))
+        term.map_or(Ownership::Unsettled, |term| Ownership::Own(*term))
     }
 
     /// Whether there are others to share with.
@@ -106,24 +106,24 @@ impl Holds {
 
 /// The share of a node, which others follow.
 #[derive(Debug)]
-pub(crate) struct Share {
-    holds: watch::Sender<Arc<Holds>>,
+pub(crate) struct TargetShare {
+    holds: watch::Sender<Arc<OwnedBuckets>>,
     /// Names of this node's jobs, by [`job_id`]; `None` before there was a configuration.
     jobs: watch::Sender<Option<BTreeSet<u64>>>,
 }
 
-impl Default for Share {
+impl Default for TargetShare {
     fn default() -> Self {
         Self { holds: watch::channel(Arc::default()).0, jobs: watch::channel(None).0 }
     }
 }
 
-impl Share {
-    pub(crate) fn holds(&self) -> Arc<Holds> {
+impl TargetShare {
+    pub(crate) fn holds(&self) -> Arc<OwnedBuckets> {
         Arc::clone(&self.holds.borrow())
     }
 
-    pub(crate) fn follow(&self) -> watch::Receiver<Arc<Holds>> {
+    pub(crate) fn follow(&self) -> watch::Receiver<Arc<OwnedBuckets>> {
         self.holds.subscribe()
     }
 
@@ -134,16 +134,16 @@ impl Share {
 
     /// From now on this node has only what the table gives it.
     pub(crate) fn begin(&self, me: NodeId, seed: u64) {
-        self.holds.send_replace(Arc::new(Holds { me: Some((me, seed)), ..Holds::default() }));
+        self.holds.send_replace(Arc::new(OwnedBuckets { me: Some((me, seed)), ..OwnedBuckets::default() }));
     }
 
-    fn change(&self, change: impl FnOnce(&mut Holds)) {
+    fn change(&self, change: impl FnOnce(&mut OwnedBuckets)) {
         self.holds.send_modify(|holds| change(Arc::make_mut(holds)));
     }
 }
 
 /// Follows the table, until the scraper is shut down.
-pub(crate) async fn follow(shared: Arc<Shared>, board: Arc<dyn Board>) {
+pub(crate) async fn follow(shared: Arc<Shared>, board: Arc<dyn CoordinationStore>) {
     let mut changes = board.changes();
     let mut jobs = shared.share.jobs.subscribe();
     let mut known = Vec::new();
@@ -170,7 +170,7 @@ pub(crate) async fn follow(shared: Arc<Shared>, board: Arc<dyn Board>) {
 /// Tells which jobs are here, and takes over what the table says; `known` are the bytes of the one before.
 async fn look(
     shared: &Arc<Shared>,
-    board: &Arc<dyn Board>,
+    board: &Arc<dyn CoordinationStore>,
     jobs: Option<BTreeSet<u64>>,
     known: &mut Vec<u8>,
 ) -> Result<(), Failure> {
@@ -186,10 +186,10 @@ async fn look(
         return Ok(());
     }
     let other = || Failure::internal("the target assignment table is corrupt or from a newer version");
-    let table = Arc::new(Table::decode(&bytes).ok_or_else(other)?);
+    let table = Arc::new(AssignmentTable::decode(&bytes).ok_or_else(other)?);
     let mine = table.buckets_of(board.me());
     // First of all it stops what is another one's.
-    let mut gained: BTreeMap<Since, Vec<u16>> = BTreeMap::new();
+    let mut gained: BTreeMap<OwnedSince, Vec<u16>> = BTreeMap::new();
     shared.share.change(|holds| {
         holds.me = Some((board.me(), board.seed()));
         holds.terms.retain(|bucket, _| mine.binary_search(bucket).is_ok());
@@ -213,7 +213,7 @@ async fn look(
     shared.share.change(|holds| {
         for Fence { buckets, epoch, from } in &fences {
             // What the former owner wrote before the fence was there stands: this one goes on after it.
-            let since = Since { epoch: *epoch, from: now.max(*from) };
+            let since = OwnedSince { epoch: *epoch, from: now.max(*from) };
             holds.terms.extend(buckets.iter().map(|bucket| (*bucket, since)));
         }
     });
@@ -223,7 +223,7 @@ async fn look(
 }
 
 /// Puts up a fence. Where a shard does not answer it is tried again in the background.
-async fn put_up(shared: &Arc<Shared>, board: &Arc<dyn Board>, fence: &Fence) {
+async fn put_up(shared: &Arc<Shared>, board: &Arc<dyn CoordinationStore>, fence: &Fence) {
     let late = || Failure::unavailable(format!("not all shards responded within {PATIENCE:?}"), AGAIN);
     let done = tokio::time::timeout(PATIENCE, board.fence(fence)).await.unwrap_or_else(|_| Err(late()));
     let Err(error) = done else { return };
@@ -240,7 +240,7 @@ async fn put_up(shared: &Arc<Shared>, board: &Arc<dyn Board>, fence: &Fence) {
 }
 
 /// Hands everything over, as far as others are there to take it.
-pub(crate) async fn leave(shared: &Shared, board: &dyn Board) {
+pub(crate) async fn leave(shared: &Shared, board: &dyn CoordinationStore) {
     let me = board.me();
     let others = board.peers().into_iter().any(|node| node != me);
     let deadline = tokio::time::Instant::now() + FAREWELL;
@@ -249,7 +249,7 @@ pub(crate) async fn leave(shared: &Shared, board: &dyn Board) {
         return;
     }
     let mut holds = shared.share.follow();
-    let is_free = |holds: &Arc<Holds>| holds.table.buckets_of(me).is_empty();
+    let is_free = |holds: &Arc<OwnedBuckets>| holds.table.buckets_of(me).is_empty();
     let gone = async {
         if let Ok(holds) = holds.wait_for(is_free).await.map(|holds| Arc::clone(&holds)) {
             // Until the others begin.

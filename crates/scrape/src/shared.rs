@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use crate::buffer::Buffer;
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::share::{Board, Share};
+use crate::share::{CoordinationStore, TargetShare};
 
 /// Memory for bodies larger than 1 MiB that are being read or parsed, all together.
 const BODY_BUDGET: usize = 512 << 20;
@@ -25,7 +25,7 @@ pub(crate) struct Shared {
     pub(crate) sink: Arc<dyn SampleSink>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
-    pub(crate) client: http_client::Shared,
+    pub(crate) client: http_client::ClientContext,
     pub(crate) discovery: discovery::Context,
     /// Large bodies parsed at a time, and huge ones.
     pub(crate) parse_slots: Semaphore,
@@ -39,11 +39,11 @@ pub(crate) struct Shared {
     /// Cancelled before a stop: nothing waits any more.
     pub(crate) hurry: CancellationToken,
     /// Which targets are this node's.
-    pub(crate) share: Share,
+    pub(crate) share: TargetShare,
     /// How often each target is active, by `Target::id`.
     active: Mutex<HashMap<u64, usize>>,
     /// The other nodes, if there may be some.
-    pub(crate) board: OnceLock<Arc<dyn Board>>,
+    pub(crate) board: OnceLock<Arc<dyn CoordinationStore>>,
 }
 
 impl Shared {
@@ -55,8 +55,8 @@ impl Shared {
     ) -> Self {
         let metrics = Metrics::new(registry);
         let user_agent = http_client::user_agent(&options.user_agent);
-        let client = http_client::Shared {
-            common: http_client::Common { user_agent, clock: Arc::clone(&clock) },
+        let client = http_client::ClientContext {
+            common: http_client::ConnectionContext { user_agent, clock: Arc::clone(&clock) },
             budget: Arc::new(BodyBudget::new(BODY_BUDGET)),
         };
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -74,7 +74,7 @@ impl Shared {
             storing: TaskTracker::new(),
             buffer: Buffer::default(),
             hurry: CancellationToken::new(),
-            share: Share::default(),
+            share: TargetShare::default(),
             active: Mutex::default(),
             board: OnceLock::new(),
         }

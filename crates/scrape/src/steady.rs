@@ -6,7 +6,7 @@ use formats::text::Template;
 use model::Sample;
 use model::seam::{BatchSeries, Shared};
 
-use crate::append::{Appended, Scraped};
+use crate::append::{AppendStats, ScrapeInput};
 
 /// The lines of samples in a body, where none has a timestamp or an exemplar.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(crate) struct Lines {
 
 /// A body without its values, and what was made of it.
 #[derive(Clone, Debug)]
-pub(crate) struct Known {
+pub(crate) struct CachedBody {
     template: Template,
     format: ExpositionFormat,
     taken: Vec<bool>,
@@ -30,29 +30,29 @@ pub(crate) struct Known {
 
 /// The same with the series of its batch.
 #[derive(Debug)]
-pub(crate) struct Steady {
-    known: Known,
+pub(crate) struct SteadyScrape {
+    known: CachedBody,
     series: Shared<BatchSeries>,
 }
 
-impl Known {
+impl CachedBody {
     /// What is known from a body with these `lines`, of which all was `appended`.
-    pub(crate) fn new(scraped: &Scraped<'_>, lines: Lines, appended: &Appended) -> Option<Self> {
-        let Appended { scraped: count, after_relabelling, duplicates, .. } = *appended;
+    pub(crate) fn new(scraped: &ScrapeInput<'_>, lines: Lines, appended: &AppendStats) -> Option<Self> {
+        let AppendStats { scraped: count, after_relabelling, duplicates, .. } = *appended;
         let template = Template::new(scraped.body, &lines.ends)?;
         let (format, taken) = (scraped.format, lines.taken);
         Some(Self { template, format, taken, scraped: count, after_relabelling, duplicates })
     }
 
     /// `series` are those of the whole batch, the report's too.
-    pub(crate) fn with(self, series: Shared<BatchSeries>) -> Steady {
-        Steady { known: self, series }
+    pub(crate) fn with(self, series: Shared<BatchSeries>) -> SteadyScrape {
+        SteadyScrape { known: self, series }
     }
 }
 
-impl Steady {
+impl SteadyScrape {
     /// What was `scraped`, if it differs in the values alone.
-    pub(crate) fn read(&self, scraped: &Scraped<'_>) -> Option<Appended> {
+    pub(crate) fn read(&self, scraped: &ScrapeInput<'_>) -> Option<AppendStats> {
         let known = &self.known;
         if scraped.format != known.format {
             return None;
@@ -64,14 +64,14 @@ impl Steady {
                 samples.push(Sample { timestamp: scraped.timestamp, value });
             }
         });
-        is_same.then(|| Appended {
+        is_same.then(|| AppendStats {
             series: self.series.clone(),
             samples,
             scraped: known.scraped,
             after_relabelling: known.after_relabelling,
             duplicates: known.duplicates,
             is_steady: true,
-            ..Appended::default()
+            ..AppendStats::default()
         })
     }
 }
@@ -114,7 +114,7 @@ mod tests {
 
         /// What a scrape's batch has, with what is known of metadata then; and the batch.
         fn scrape(&mut self, body: &str, timestamp: i64) -> (String, WriteBatch) {
-            let scraped = Scraped {
+            let scraped = ScrapeInput {
                 body: body.as_bytes(),
                 format: ExpositionFormat::Prometheus,
                 timestamp,
@@ -125,7 +125,7 @@ mod tests {
             let (mut appended, result) = append(&scraped, &self.job, &mut self.cache);
             self.steady += usize::from(appended.is_steady);
             if result.is_err() {
-                appended = Appended::default();
+                appended = AppendStats::default();
             }
             let known = appended.known.take();
             let report = Report {

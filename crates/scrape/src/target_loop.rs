@@ -12,21 +12,21 @@ use formats::negotiate::{accept_header, scrape_format};
 use futures::FutureExt as _;
 use http::header::{ACCEPT, ACCEPT_ENCODING};
 use http::{HeaderName, HeaderValue};
-use http_client::{Answer, Fetch, FetchError, Url};
+use http_client::{FetchError, FetchRequest, FetchResponse, Url};
 use model::MetricMetadata;
 use model::seam::{FencingToken, RejectReason, ScrapeMark, WriteReport};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::append::{AppendError, Appended, Scraped, append};
+use crate::append::{AppendError, AppendStats, ScrapeInput, append};
 use crate::buffer::{Delivery, deliver};
 use crate::cache::SeriesCache;
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
 use crate::job::{PoolShared, Runtime};
-use crate::report::{Extra, Report, ReportLabels, batch, ended_batch};
+use crate::report::{ExtraReport, Report, ReportLabels, batch, ended_batch};
 use crate::schedule::Schedule;
-use crate::self_scrape::{OwnAnswer, OwnMetrics};
-use crate::share::{LEAD_MS, Since, Whose, job_id};
+use crate::self_scrape::{OwnMetrics, SelfScrapeResponse};
+use crate::share::{LEAD_MS, OwnedSince, Ownership, job_id};
 use crate::shared::Shared;
 use crate::target::Target;
 
@@ -120,14 +120,14 @@ pub(crate) struct TargetLoop {
     pub(crate) target: Arc<Target>,
     pub(crate) health: Arc<Mutex<Health>>,
     /// When it is this node's.
-    pub(crate) tenure: Arc<Tenure>,
+    pub(crate) tenure: Arc<OwnershipPeriod>,
     /// The target has been removed.
     pub(crate) stop: CancellationToken,
 }
 
 /// Since when and until when a target is this node's, and under which right it writes what it finds.
 #[derive(Debug)]
-pub(crate) struct Tenure {
+pub(crate) struct OwnershipPeriod {
     /// The bucket of the target; `None` where no other node could have it.
     bucket: Option<u16>,
     from: i64,
@@ -135,20 +135,20 @@ pub(crate) struct Tenure {
     until: AtomicI64,
 }
 
-impl Tenure {
+impl OwnershipPeriod {
     /// That of a target which is this node's alone.
     pub(crate) fn own() -> Self {
-        Self::new(None, Since { epoch: 0, from: i64::MIN })
+        Self::new(None, OwnedSince { epoch: 0, from: i64::MIN })
     }
 
     /// One that begins as `since` says.
-    pub(crate) fn new(bucket: Option<u16>, since: Since) -> Self {
+    pub(crate) fn new(bucket: Option<u16>, since: OwnedSince) -> Self {
         let (epoch, until) = (AtomicU64::new(since.epoch), AtomicI64::new(i64::MAX));
         Self { bucket, from: since.from, epoch, until }
     }
 
     /// The bucket was divided anew, and the target stayed.
-    pub(crate) fn renew(&self, since: Since) {
+    pub(crate) fn renew(&self, since: OwnedSince) {
         self.epoch.store(since.epoch, Ordering::Relaxed);
     }
 
@@ -230,10 +230,10 @@ pub(crate) async fn end(shared: &Arc<Shared>, job: &str, target: &Target, bucket
     }
     let token = match bucket.map(|bucket| (bucket, shared.share.holds().whose(job_id(job), bucket))) {
         None => None,
-        Some((bucket, Whose::Own(since))) => {
+        Some((bucket, Ownership::Own(since))) => {
             Some(FencingToken { bucket, epoch: since.epoch, due: timestamp })
         }
-        Some((_, Whose::Unsettled | Whose::Other(_))) => return,
+        Some((_, Ownership::Unsettled | Ownership::Other(_))) => return,
     };
     let mark = ScrapeMark { target: target.id, timestamp };
     deliver(shared, target.id, ended_batch(&shared.options.tenant, mark, token), interval).await;
@@ -258,7 +258,7 @@ pub(crate) struct Scraper {
 
 /// A body as read, or why there is none, and how large it was.
 struct Outcome {
-    appended: Appended,
+    appended: AppendStats,
     error: Option<String>,
     body_bytes: f64,
 }
@@ -307,7 +307,7 @@ impl Scraper {
             scraped: outcome.appended.scraped,
             after_relabelling: outcome.appended.after_relabelling,
             series_added: outcome.appended.series_added,
-            extra: job.extra_scrape_metrics.then(|| Extra {
+            extra: job.extra_scrape_metrics.then(|| ExtraReport {
                 timeout: self.target.timeout.as_secs_f64(),
                 sample_limit: job.sample_limit,
                 body_bytes: outcome.body_bytes,
@@ -317,7 +317,7 @@ impl Scraper {
             *error = self.target.redact(error, job);
             shared.metrics.failures.inc();
             tracing::debug!(job = %self.pool.name, url = %self.target.shown_url(), %error, "scrape failed");
-            outcome.appended = Appended::default();
+            outcome.appended = AppendStats::default();
         }
         let known = outcome.appended.known.take();
         {
@@ -401,7 +401,7 @@ impl Scraper {
 
     async fn fetch_and_append(&mut self, timestamp: i64) -> Outcome {
         let failed = |error: String, body_bytes: f64| Outcome {
-            appended: Appended::default(),
+            appended: AppendStats::default(),
             error: Some(error),
             body_bytes,
         };
@@ -414,7 +414,7 @@ impl Scraper {
         };
         let job = Arc::clone(&self.runtime.job);
         let body_limit = if job.body_size_limit == 0 { DEFAULT_BODY_LIMIT } else { job.body_size_limit };
-        let fetch = Fetch {
+        let fetch = FetchRequest {
             url,
             headers: &self.headers,
             body_limit: self.oversize.limit(body_limit),
@@ -451,24 +451,24 @@ impl Scraper {
     }
 
     /// What the node's own `/metrics` shows.
-    fn ask(&self, own: &OwnMetrics) -> Result<Answer, FetchError> {
+    fn ask(&self, own: &OwnMetrics) -> Result<FetchResponse, FetchError> {
         let accept = self.headers.iter().find(|(name, _)| name == ACCEPT);
         let accept = accept.and_then(|(_, value)| value.to_str().ok()).unwrap_or("");
-        let OwnAnswer { content_type, body } = own.ask(accept).map_err(FetchError::Own)?;
-        Ok(Answer::own(content_type, body))
+        let SelfScrapeResponse { content_type, body } = own.ask(accept).map_err(FetchError::Own)?;
+        Ok(FetchResponse::own(content_type, body))
     }
 
     /// Reads a body: at once when it is small, else on a blocking thread, so that it delays no other target.
     async fn append(
         &mut self,
-        answer: Answer,
+        answer: FetchResponse,
         timestamp: i64,
         job: Arc<JobConfig>,
-    ) -> Result<(Appended, Option<String>), String> {
+    ) -> Result<(AppendStats, Option<String>), String> {
         if answer.body.is_empty() {
             // A whole scrape without series.
             self.cache.begin();
-            return Ok((Appended::default(), None));
+            return Ok((AppendStats::default(), None));
         }
         let (format, warning) =
             scrape_format(&answer.content_type, job.fallback_protocol).map_err(|e| e.to_string())?;
@@ -477,8 +477,8 @@ impl Scraper {
         }
         let metrics = self.shared.metrics.clone();
         let typed = self.shared.options.type_and_unit_labels;
-        let read = move |cache: &mut SeriesCache, target: &Target, answer: &Answer| {
-            let scraped = Scraped {
+        let read = move |cache: &mut SeriesCache, target: &Target, answer: &FetchResponse| {
+            let scraped = ScrapeInput {
                 body: &answer.body,
                 format,
                 timestamp,

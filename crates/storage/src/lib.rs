@@ -27,8 +27,10 @@ pub mod transfer;
 
 pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
-pub use pieces::Pieces;
-pub use shard::{CheckedUpTo, Cleaned, Digest, Digesting, FlushFigures, MergeProgress, Plan, Planned, Shard};
+pub use pieces::BatchPieces;
+pub use shard::{
+    CheckedUpTo, CleanupStats, Digest, DigestBuilder, FlushStats, MergeProgress, Plan, PlannedBatch, Shard,
+};
 pub use status::StatusSum;
 pub use store::{Store, StoreConfig};
-pub use transfer::{Incoming, Subject};
+pub use transfer::{IncomingState, Subject};

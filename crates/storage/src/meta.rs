@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::StorageError;
 use crate::codec::{Reader, open_record, put_bytes, put_varint, seal_record};
 use crate::kv::{Batch, Family, Kv, scan_prefix};
-use crate::transfer::{Give, Incoming, Packer, Subject};
+use crate::transfer::{IncomingState, Packer, PieceSink, Subject};
 
 /// Key of the mark; table keys follow a 1.
 const MARK: [u8; 1] = [0];
@@ -156,7 +156,7 @@ impl MetaTable {
     }
 
     /// Gives the table in pieces, as it is now.
-    pub fn export(&self, known: &HashSet<u128>, give: &mut Give<'_>) -> Result<(), StorageError> {
+    pub fn export(&self, known: &HashSet<u128>, give: &mut PieceSink<'_>) -> Result<(), StorageError> {
         // Nothing is applied while it is read; it is small.
         let marks = self.marks.lock();
         let mark = (LogIndex(marks.applied.0), marks.applied.1.clone());
@@ -171,7 +171,7 @@ impl MetaTable {
     }
 
     /// Replaces the table by what `incoming` holds, at once; durable when it returns.
-    pub(crate) fn install(&self, incoming: &Incoming) -> Result<(), StorageError> {
+    pub(crate) fn install(&self, incoming: &IncomingState) -> Result<(), StorageError> {
         let mut marks = self.marks.lock();
         let mut batch = Batch::default();
         batch.delete_range(Family::Meta, Vec::new(), vec![0xff; 16]);

@@ -32,13 +32,13 @@ const NUMBER: usize = 11;
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Positions in a batch's lists of samples and histograms.
-type Place = (usize, usize);
+type BatchOffsets = (usize, usize);
 
 /// What a piece holds.
 #[derive(Clone, Debug)]
 enum Step {
     /// Samples and histograms from the first place to the second.
-    Samples(Place, Place),
+    Samples(BatchOffsets, BatchOffsets),
     Exemplars(Range<usize>),
     Metadata(Range<usize>),
     Mark,
@@ -46,7 +46,7 @@ enum Step {
 
 /// The pieces of a batch. Each is planned only when the one before is applied.
 #[derive(Debug)]
-pub struct Pieces {
+pub struct BatchPieces {
     batch: Arc<ShardBatch>,
     steps: VecDeque<Step>,
     /// Of the piece that was given last: which series of the batch its series are.
@@ -54,7 +54,7 @@ pub struct Pieces {
     report: ShardReport,
 }
 
-impl Pieces {
+impl BatchPieces {
     /// Cuts `batch` into pieces whose entries have about `max_bytes` at most; `None` when it fits as it is. Known series
     /// are taken to share rows; where each of them has a source of its own, an entry may have three times as much.
     ///
@@ -180,7 +180,7 @@ impl Pieces {
     }
 
     /// The samples and histograms between two places.
-    fn samples(&mut self, batch: &ShardBatch, from: Place, until: Place) -> ShardBatch {
+    fn samples(&mut self, batch: &ShardBatch, from: BatchOffsets, until: BatchOffsets) -> ShardBatch {
         let part = |at: usize| {
             let (first, end) =
                 (at.checked_sub(1).map_or((0, 0), |before| end(batch, before)), end(batch, at));
@@ -285,7 +285,7 @@ impl Cutter {
 fn cut_samples(batch: &ShardBatch, cutter: &mut Cutter, report: &mut ShardReport) {
     let start = if batch.starts.is_empty() { 0 } else { START };
     let mut last_timestamp = None;
-    let mut at: Place = (0, 0);
+    let mut at: BatchOffsets = (0, 0);
     for (number, series) in batch.series.iter().enumerate() {
         let until = end(batch, number);
         let too_large = definition(series) > cutter.max;
@@ -325,7 +325,7 @@ fn definition(series: &ShardSeries) -> usize {
 }
 
 /// Where the samples and histograms of a series end.
-fn end(batch: &ShardBatch, series: usize) -> Place {
+fn end(batch: &ShardBatch, series: usize) -> BatchOffsets {
     let end = batch.ends.get(series).or(batch.ends.last());
     end.map_or((0, 0), |end| (end.0 as usize, end.1 as usize))
 }

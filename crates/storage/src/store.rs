@@ -14,11 +14,11 @@ use prometheus_client::registry::Registry;
 
 use crate::head::exemplars::Budget;
 use crate::kv::{Kv, RocksConfig, RocksKv};
-use crate::log::NodeLog;
+use crate::log::Wal;
 use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrder;
 use crate::shard::{PageCache, Shard};
-use crate::transfer::{Incoming, Subject};
+use crate::transfer::{IncomingState, Subject};
 use crate::{MetaTable, StatusSum, StorageError};
 
 /// Settings of [`Store::open`].
@@ -41,7 +41,7 @@ pub struct StoreConfig {
     pub max_exemplars: usize,
     /// The log that holds the entries: what they made of a shard is stored only once they are on the disk there, since a
     /// state ahead of its log looks as if part of the log had been lost. Default none.
-    pub log: Option<Arc<NodeLog>>,
+    pub log: Option<Arc<Wal>>,
 }
 
 impl Default for StoreConfig {
@@ -202,7 +202,7 @@ impl Store {
         &self,
         subject: Subject,
         replica: ReplicaId,
-        incoming: &Incoming,
+        incoming: &IncomingState,
     ) -> Result<(), StorageError> {
         match subject {
             Subject::Meta => self.meta.install(incoming),

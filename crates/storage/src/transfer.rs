@@ -33,7 +33,7 @@ const SAME: u8 = 2;
 const END: u8 = 3;
 
 /// Takes pieces; false = no more are wanted.
-pub type Give<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
+pub type PieceSink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
 
 /// What state is of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Subject {
 
 /// Makes pieces of records.
 pub(crate) struct Packer<'a> {
-    give: &'a mut Give<'a>,
+    give: &'a mut PieceSink<'a>,
     known: &'a HashSet<u128>,
     family: Family,
     body: Vec<u8>,
@@ -69,7 +69,7 @@ impl<'a> Packer<'a> {
         subject: Subject,
         mark: &(LogIndex, Vec<u8>),
         known: &'a HashSet<u128>,
-        give: &'a mut Give<'a>,
+        give: &'a mut PieceSink<'a>,
     ) -> Self {
         let mut body = vec![BEGIN];
         put_varint(&mut body, subject.number());
@@ -144,7 +144,7 @@ fn family_number(family: Family) -> u8 {
 
 /// State that arrives, in a folder of its own.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingState {
     dir: PathBuf,
     subject: Subject,
     staged: HashSet<u128>,
@@ -153,7 +153,7 @@ pub struct Incoming {
     complete: bool,
 }
 
-impl Incoming {
+impl IncomingState {
     /// Opens `dir`, making it when it is missing; pieces of an earlier attempt are kept. Complete when all had arrived.
     pub fn open(dir: &Path, subject: Subject) -> Result<Self, StorageError> {
         let mut incoming = Self {
@@ -352,7 +352,7 @@ impl Incoming {
 /// Writes what `incoming` holds into `kv`, in writes of a few MiB. `change` may rewrite a value.
 pub(crate) fn write_all(
     kv: &dyn Kv,
-    incoming: &Incoming,
+    incoming: &IncomingState,
     allowed: &[Family],
     change: impl Fn(Family, &[u8], &[u8]) -> Result<Vec<u8>, StorageError>,
 ) -> Result<(), StorageError> {
@@ -393,7 +393,7 @@ mod tests {
         packer.end();
         assert_eq!(pieces[1], example::example("state piece"));
         let dir = tempfile::tempdir().unwrap();
-        let mut incoming = Incoming::open(dir.path(), Subject::Meta).unwrap();
+        let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         let done: Vec<bool> = pieces.iter().map(|piece| incoming.take(piece).unwrap()).collect();
         assert_eq!(done, [false, false, true]);
         assert_eq!(incoming.mark(), Some(&mark));
@@ -424,7 +424,7 @@ mod tests {
         packer.end();
         assert!(pieces.len() > 4);
         let dir = tempfile::tempdir().unwrap();
-        let mut incoming = Incoming::open(dir.path(), Subject::Meta).unwrap();
+        let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         for piece in &pieces {
             incoming.take(piece).unwrap();
         }

@@ -15,7 +15,7 @@ const SLACK: f64 = 0.1;
 
 /// What a node may have of copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Room {
+pub enum NodeCapacity {
     /// It gets copies.
     Open,
     /// It keeps what it has and gets nothing more just now.
@@ -28,7 +28,7 @@ pub enum Room {
 
 /// The copies of a shard.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Copies {
+pub struct ShardReplicas {
     /// Nodes with a copy that stays.
     pub on: BTreeSet<NodeId>,
     /// Nodes whose copy goes once others have arrived: until then only what is lost changes. They can keep it.
@@ -39,7 +39,7 @@ pub struct Copies {
     pub weight: f64,
 }
 
-impl Copies {
+impl ShardReplicas {
     /// Whether copies are on their way.
     pub fn moves(&self) -> bool {
         !self.leaving.is_empty()
@@ -48,7 +48,7 @@ impl Copies {
 
 /// A copy that comes, goes, or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct ReplicaChange {
     /// The shard.
     pub shard: ShardId,
     /// Who has a copy no more.
@@ -64,9 +64,9 @@ pub type Loads = BTreeMap<NodeId, f64>;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Layout {
     /// The nodes that store.
-    pub nodes: BTreeMap<NodeId, (Site, Room)>,
+    pub nodes: BTreeMap<NodeId, (Site, NodeCapacity)>,
     /// All shards.
-    pub shards: BTreeMap<ShardId, Copies>,
+    pub shards: BTreeMap<ShardId, ShardReplicas>,
     /// How many copies a shard should have.
     pub factor: usize,
     /// Copies on their way to nodes.
@@ -90,9 +90,9 @@ impl Layout {
         }
     }
 
-    fn room(&self, node: NodeId) -> Room {
+    fn room(&self, node: NodeId) -> NodeCapacity {
         // Who is no member any more has nothing.
-        self.nodes.get(&node).map_or(Room::Lost, |(_, room)| *room)
+        self.nodes.get(&node).map_or(NodeCapacity::Lost, |(_, room)| *room)
     }
 
     /// How many of `nodes` are in the zone of `node`.
@@ -119,11 +119,11 @@ impl Layout {
     }
 
     /// The best node for a copy of a shard in the place of that on node `from`, where nodes have these `loads`.
-    fn target(&self, copies: &Copies, from: NodeId, loads: &Loads) -> Option<NodeId> {
+    fn target(&self, copies: &ShardReplicas, from: NodeId, loads: &Loads) -> Option<NodeId> {
         let others = without(&copies.on, from);
         let free = self.nodes.iter().filter(|(node, (_, room))| {
             let arriving = self.arriving.get(node).copied().unwrap_or(0);
-            *room == Room::Open && !copies.on.contains(node) && arriving < self.at_once
+            *room == NodeCapacity::Open && !copies.on.contains(node) && arriving < self.at_once
         });
         let (node, _) = free.min_by(|(a, _), (b, _)| {
             // Who still has it need not get it.
@@ -135,11 +135,13 @@ impl Layout {
     }
 
     /// The next changes that do not wait for quiet times, all of one shard: shards with the fewest copies left first.
-    pub fn due(&self) -> Vec<Change> {
-        let alive = |copies: &Copies| copies.on.iter().filter(|node| self.room(**node) != Room::Lost).count();
+    pub fn due(&self) -> Vec<ReplicaChange> {
+        let alive = |copies: &ShardReplicas| {
+            copies.on.iter().filter(|node| self.room(**node) != NodeCapacity::Lost).count()
+        };
         // Mostly none: what follows looks at each closely.
-        let may = |copies: &Copies| {
-            let leaves = || copies.on.iter().any(|node| self.room(*node) >= Room::Drained);
+        let may = |copies: &ShardReplicas| {
+            let leaves = || copies.on.iter().any(|node| self.room(*node) >= NodeCapacity::Drained);
             !copies.stuck && (copies.on.len() > self.factor || leaves())
         };
         let mut shards: Vec<_> = self.shards.iter().filter(|(_, copies)| may(copies)).collect();
@@ -152,8 +154,8 @@ impl Layout {
         due.into_iter().find(|changes| !changes.is_empty()).unwrap_or_default()
     }
 
-    fn due_of(&self, shard: ShardId, copies: &Copies, loads: &Loads) -> Vec<Change> {
-        let change = |from, to| Change { shard, from: Some(from), to };
+    fn due_of(&self, shard: ShardId, copies: &ShardReplicas, loads: &Loads) -> Vec<ReplicaChange> {
+        let change = |from, to| ReplicaChange { shard, from: Some(from), to };
         if copies.on.len() > self.factor && !copies.moves() {
             let (mut on, mut gone) = (copies.on.clone(), Vec::new());
             while on.len() > self.factor.max(1) {
@@ -168,7 +170,7 @@ impl Layout {
             }
             return gone;
         }
-        let least = if copies.moves() { Room::Lost } else { Room::Drained };
+        let least = if copies.moves() { NodeCapacity::Lost } else { NodeCapacity::Drained };
         let leaves = copies.on.iter().copied().filter(|node| self.room(*node) >= least);
         let Some(from) = leaves.max_by_key(|node| self.room(*node)) else { return Vec::new() };
         self.target(copies, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
@@ -176,13 +178,13 @@ impl Layout {
 
     /// The next copy that moves for the sake of zones or balance; `None` when all is well. While a node is not open for lack of
     /// health nobody should ask.
-    pub fn balancing(&self) -> Option<Change> {
+    pub fn balancing(&self) -> Option<ReplicaChange> {
         self.apart().or_else(|| self.even())
     }
 
     /// A copy that shares a zone with another one and need not.
-    fn apart(&self) -> Option<Change> {
-        let open = self.nodes.values().filter(|(_, room)| *room == Room::Open);
+    fn apart(&self) -> Option<ReplicaChange> {
+        let open = self.nodes.values().filter(|(_, room)| *room == NodeCapacity::Open);
         let zones = open.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len();
         let loads = self.loads();
         let free = self.shards.iter().filter(|(_, copies)| !copies.moves() && !copies.stuck);
@@ -197,14 +199,14 @@ impl Layout {
             }
             let (to, others) = (self.target(copies, from, &loads)?, without(&copies.on, from));
             let better = self.crowd(to, &others) < self.crowd(from, &others);
-            better.then_some(Change { shard: *shard, from: Some(from), to: Some(to) })
+            better.then_some(ReplicaChange { shard: *shard, from: Some(from), to: Some(to) })
         })
     }
 
     /// A copy that goes from a node with much to one with little.
-    fn even(&self) -> Option<Change> {
+    fn even(&self) -> Option<ReplicaChange> {
         let loads = self.loads();
-        let is_open = |node: &NodeId| self.room(*node) == Room::Open;
+        let is_open = |node: &NodeId| self.room(*node) == NodeCapacity::Open;
         let mut nodes: Vec<(NodeId, f64)> = loads.into_iter().filter(|(node, _)| is_open(node)).collect();
         nodes.sort_by(|a, b| a.1.total_cmp(&b.1).then(a.0.cmp(&b.0)));
         let slack = SLACK * nodes.iter().map(|(_, load)| load).sum::<f64>() / nodes.len().max(1) as f64;
@@ -226,10 +228,10 @@ impl Layout {
                     fits && self.crowd(*to, &others()) <= self.crowd(*from, &others())
                 });
                 // The one that brings the two closest together.
-                let off = |copies: &Copies| (apart / 2.0 - copies.weight).abs();
+                let off = |copies: &ShardReplicas| (apart / 2.0 - copies.weight).abs();
                 let best = may.min_by(|(a, x), (b, y)| off(x).total_cmp(&off(y)).then(a.cmp(b)));
                 if let Some((shard, _)) = best {
-                    return Some(Change { shard: *shard, from: Some(*from), to: Some(*to) });
+                    return Some(ReplicaChange { shard: *shard, from: Some(*from), to: Some(*to) });
                 }
             }
         }
@@ -237,7 +239,7 @@ impl Layout {
     }
 
     /// As it is once `change` is under way; or once it is done, if `done`.
-    pub fn apply(&mut self, change: &Change, done: bool) {
+    pub fn apply(&mut self, change: &ReplicaChange, done: bool) {
         let Some(copies) = self.shards.get_mut(&change.shard) else { return };
         if let Some(from) = change.from {
             copies.on.remove(&from);
@@ -252,8 +254,8 @@ impl Layout {
 
     /// The changes that may begin now, after which the layout is as they leave it: what is due, and, if it `balances` and all nodes
     /// are well, what load asks for.
-    pub fn begin(&mut self, balances: bool) -> Vec<Change> {
-        let is_well = self.nodes.values().all(|(_, room)| *room != Room::Closed);
+    pub fn begin(&mut self, balances: bool) -> Vec<ReplicaChange> {
+        let is_well = self.nodes.values().all(|(_, room)| *room != NodeCapacity::Closed);
         let mut begun = Vec::new();
         // As many as there are shards at most, since what moves is left alone; lost copies go once.
         for _ in 0..self.shards.len() * 2 {
@@ -271,7 +273,7 @@ impl Layout {
     }
 
     /// All changes that are to come, in order, as if each were done before the next one: what is due, then balance.
-    pub fn plan(mut self) -> Vec<Change> {
+    pub fn plan(mut self) -> Vec<ReplicaChange> {
         self.at_once = usize::MAX;
         for copies in self.shards.values_mut() {
             copies.leaving.clear();
@@ -297,8 +299,10 @@ impl Layout {
     /// Why `node` cannot be emptied, if it cannot. `fewer_zones` = copies may be in fewer zones afterwards.
     pub fn cannot_drain(&self, node: NodeId, fewer_zones: bool) -> Option<String> {
         let stay = |not: Option<NodeId>| {
-            let stay =
-                self.nodes.iter().filter(move |(id, (_, room))| Some(**id) != not && *room < Room::Drained);
+            let stay = self
+                .nodes
+                .iter()
+                .filter(move |(id, (_, room))| Some(**id) != not && *room < NodeCapacity::Drained);
             stay.map(|(_, (site, _))| site)
         };
         let (left, factor) = (stay(Some(node)).count(), self.factor);
@@ -334,12 +338,13 @@ mod tests {
             .zip(zones)
             .map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() })
             .collect();
-        let shards = (1..).zip(weights).map(|(shard, _)| (ShardId(shard), Copies::default())).collect();
+        let shards =
+            (1..).zip(weights).map(|(shard, _)| (ShardId(shard), ShardReplicas::default())).collect();
         let empty = (1..).zip(weights).map(|(shard, _)| (ShardId(shard), Vec::new())).collect();
-        let nodes = sites.iter().map(|site| (site.node, (site.clone(), Room::Open))).collect();
+        let nodes = sites.iter().map(|site| (site.node, (site.clone(), NodeCapacity::Open))).collect();
         let mut layout = Layout { nodes, shards, factor, at_once: 2, ..Layout::default() };
         for (shard, node) in crate::replicas::missing_replicas(&sites, &empty, factor) {
-            layout.apply(&Change { shard, from: None, to: Some(node) }, true);
+            layout.apply(&ReplicaChange { shard, from: None, to: Some(node) }, true);
         }
         layout.weigh(&(1..).zip(weights).map(|(shard, bytes)| (ShardId(shard), (*bytes, *bytes))).collect());
         layout
@@ -347,10 +352,10 @@ mod tests {
 
     fn join(layout: &mut Layout, node: u64, zone: &str) {
         let site = Site { node: NodeId(node), zone: zone.to_owned() };
-        layout.nodes.insert(site.node, (site, Room::Open));
+        layout.nodes.insert(site.node, (site, NodeCapacity::Open));
     }
 
-    fn after(layout: &Layout, plan: &[Change]) -> Layout {
+    fn after(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
         let mut after = layout.clone();
         plan.iter().for_each(|change| after.apply(change, true));
         after
@@ -384,8 +389,8 @@ mod tests {
     #[test]
     fn the_shards_with_the_fewest_copies_come_first_and_nothing_moves_in_vain() {
         let mut layout = spread(&[""; 6], &[1; 12], 3);
-        layout.nodes.get_mut(&NodeId(1)).unwrap().1 = Room::Drained;
-        layout.nodes.get_mut(&NodeId(2)).unwrap().1 = Room::Lost;
+        layout.nodes.get_mut(&NodeId(1)).unwrap().1 = NodeCapacity::Drained;
+        layout.nodes.get_mut(&NodeId(2)).unwrap().1 = NodeCapacity::Lost;
         let lost =
             |layout: &Layout| layout.shards.values().filter(|copies| copies.on.contains(&NodeId(2))).count();
         let mut moves = 0;
@@ -402,10 +407,10 @@ mod tests {
             after.shards.values().all(|copies| copies.on.len() == 3 && copies.on.iter().all(|n| n.0 > 2))
         );
         // With four left of which one is lost there is still a place; with three there is none.
-        for (room, places) in [(Room::Open, true), (Room::Lost, false)] {
+        for (room, places) in [(NodeCapacity::Open, true), (NodeCapacity::Lost, false)] {
             let mut few = spread(&[""; 4], &[1], 3);
             let on = few.shards[&ShardId(1)].on.clone();
-            few.nodes.get_mut(on.first().unwrap()).unwrap().1 = Room::Lost;
+            few.nodes.get_mut(on.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
             let spare = few.nodes.keys().copied().find(|node| !on.contains(node)).unwrap();
             few.nodes.get_mut(&spare).unwrap().1 = room;
             assert_eq!(!few.due().is_empty(), places);
@@ -413,7 +418,7 @@ mod tests {
         // The node that was to get a copy is lost: another one gets it. Without a leader nobody does.
         let mut lost = spread(&[""; 5], &[1], 3);
         let on = lost.shards[&ShardId(1)].on.clone();
-        lost.nodes.get_mut(on.first().unwrap()).unwrap().1 = Room::Lost;
+        lost.nodes.get_mut(on.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
         let copies = lost.shards.get_mut(&ShardId(1)).unwrap();
         let back = NodeId(copies.on.last().unwrap().0 % 5 + 1);
         copies.leaving.insert(back);
@@ -440,7 +445,7 @@ mod tests {
             assert!(copies.on.contains(&NodeId(3)) && copies.on.contains(&NodeId(4)), "{copies:?}");
         }
         layout.factor = 1;
-        layout.nodes.get_mut(&NodeId(3)).unwrap().1 = Room::Drained;
+        layout.nodes.get_mut(&NodeId(3)).unwrap().1 = NodeCapacity::Drained;
         let one = after(&layout, &layout.clone().plan());
         assert!(one.shards.values().all(|copies| copies.on.len() == 1 && !copies.on.contains(&NodeId(3))));
         assert!(one.loads().values().all(|load| *load < 0.51), "{one:?}");

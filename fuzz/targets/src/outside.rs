@@ -1,8 +1,8 @@
 //! What comes from outside: expositions, remote write and read, OTLP, compression, headers.
 
-use formats::otlp::{Coding, Context, Settings, Strategy, translate};
+use formats::otlp::{Context, OtlpEncoding, Settings, Strategy, translate};
 use formats::protobuf::{self, Histograms, Item, Value};
-use formats::text::custom::{Converted, CustomBuckets};
+use formats::text::custom::{ConvertedEntry, CustomBuckets};
 use formats::text::{Entry, Parser, TextFormat, series_labels};
 use formats::{DecodeError, RequestLimits, gzip, negotiate, remote_read, remote_write, snappy};
 use model::seam::WriteBatch;
@@ -41,7 +41,7 @@ fn exposition(data: &[u8], format: TextFormat) {
     }
     let mut converted = CustomBuckets::new(Parser::new(data, format), true);
     while let Ok(Some(piece)) = converted.next() {
-        if let Converted::Histogram { series, histogram, .. } = piece {
+        if let ConvertedEntry::Histogram { series, histogram, .. } = piece {
             assert!(series_labels(&series, model::MetricKind::Unknown, &mut builder).is_ok());
             check_histogram(&histogram);
         }
@@ -107,15 +107,15 @@ pub(crate) fn headers(data: &[u8]) {
 
 /// OTLP in protobuf.
 pub(crate) fn otlp_protobuf(data: &[u8]) {
-    otlp(data, Coding::Protobuf);
+    otlp(data, OtlpEncoding::Protobuf);
 }
 
 /// OTLP in JSON.
 pub(crate) fn otlp_json(data: &[u8]) {
-    otlp(data, Coding::Json);
+    otlp(data, OtlpEncoding::Json);
 }
 
-fn otlp(data: &[u8], coding: Coding) {
+fn otlp(data: &[u8], coding: OtlpEncoding) {
     for (strategy, convert_histograms) in
         [(Strategy::UnderscoreEscapingWithSuffixes, false), (Strategy::NoTranslation, true)]
     {

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use engine::EvalContext;
-use engine::distribute::{Fragment, Part, Partial, Push, plan, run};
+use engine::distribute::{Fragment, Part, Partial, Pushdown, plan, run};
 use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
@@ -74,7 +74,7 @@ static PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
 fn parts_of(text: &str) -> Vec<Part> {
     let expr = promql::parse(text, &ParseOptions::ALL).expect("an expression");
     let grid = StepGrid::range(TIMES.1 / 2, TIMES.1, TIMES.1 / 8);
-    let plan = plan(&expr, grid, &context(), Push::Everything).expect("it can be planned");
+    let plan = plan(&expr, grid, &context(), Pushdown::Everything).expect("it can be planned");
     plan.parts().to_vec()
 }
 

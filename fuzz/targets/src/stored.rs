@@ -12,9 +12,9 @@ use model::{Labels, LogIndex, Matcher, ReplicaId, ShardId, TimeRange};
 use prometheus_client::registry::Registry;
 use storage::index::{MemIndex, SealedIndex, SeriesIndex};
 use storage::kv::{Kv, MemoryKv};
-use storage::log::{FaultyFiles, GroupId, LogConfig, LogEntry, LogError, LogFiles, LogId, NodeLog};
+use storage::log::{FaultyFiles, GroupId, LogConfig, LogEntry, LogError, LogFiles, LogId, Wal};
 use storage::page::{PageReader, PageScratch};
-use storage::{Incoming, Shard, Store, StoreConfig, Subject};
+use storage::{IncomingState, Shard, Store, StoreConfig, Subject};
 
 /// A page without its checksum.
 pub(crate) fn page(data: &[u8]) {
@@ -136,7 +136,7 @@ fn log_entry(group: GroupId, index: u64) -> LogEntry {
 pub(crate) fn log(data: &[u8]) {
     let config = LogConfig { segment_bytes: 16 << 10, ..LogConfig::default() };
     let open = |files: &FaultyFiles| {
-        NodeLog::open(
+        Wal::open(
             Arc::new(files.clone()),
             config.clone(),
             Arc::new(ManualClock::new(0)),
@@ -187,7 +187,7 @@ pub(crate) fn log(data: &[u8]) {
 pub(crate) fn state_transfer(data: &[u8]) {
     let Ok(folder) = tempfile::tempdir() else { return };
     let subject = Subject::Shard(ShardId(0));
-    let Ok(mut incoming) = Incoming::open(&folder.path().join("in"), subject) else { return };
+    let Ok(mut incoming) = IncomingState::open(&folder.path().join("in"), subject) else { return };
     let mut rest = data;
     let mut taken = 0;
     while let [low, high, tail @ ..] = rest {
@@ -206,7 +206,7 @@ pub(crate) fn state_transfer(data: &[u8]) {
     }
     assert!(incoming.known().len() <= taken);
     if incoming.is_complete() {
-        let again = Incoming::open(&folder.path().join("in"), subject).expect("what was taken opens");
+        let again = IncomingState::open(&folder.path().join("in"), subject).expect("what was taken opens");
         assert!(again.is_complete());
         let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
         let store = Store::with_kv(kv, StoreConfig::default(), &mut Registry::default());

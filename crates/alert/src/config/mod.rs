@@ -17,15 +17,16 @@ use model::Matcher;
 pub use extras::Extras;
 pub(crate) use extras::STAND_IN;
 pub(crate) use receiver::{
-    Discord, Email, EmailThreading, IncidentIo, Jira, Mattermost, MattermostAttachment, OldTeams, Opsgenie,
-    PagerDuty, Pushover, RocketChat, Slack, Sns, Teams, Telegram, Texts, VictorOps, Webex, Webhook, Wechat,
+    Discord, Email, EmailThreading, IncidentIo, Jira, LegacyTeams, Mattermost, MattermostAttachment,
+    Opsgenie, PagerDuty, Pushover, RocketChat, Slack, Sns, Teams, Telegram, TemplateFields, VictorOps, Webex,
+    Webhook, Wechat,
 };
-pub use receiver::{Http, Integration, Receiver, Service};
+pub use receiver::{HttpConfigYaml, Integration, Receiver, Service};
 
-use crate::fields::{Fields, Reader};
+use crate::fields::{MappingReader, Reader};
 use crate::interval::Interval;
 use crate::matcher::{parse_matchers, sort};
-use crate::route::{Route, Timers};
+use crate::route::{GroupTimers, Route};
 
 /// A configuration.
 #[derive(Clone, Debug)]
@@ -185,7 +186,7 @@ fn read(reader: &Reader, root: &Node) -> Option<Config> {
     // Present also when it is not written, with its defaults.
     let nothing = Node { kind: Kind::Null, line: root.line, column: root.column };
     let global = top.get("global").unwrap_or(&nothing);
-    let global = services::Global::read(reader.fields(global, "config.plain"));
+    let global = services::GlobalDefaults::read(reader.fields(global, "config.plain"));
     let mut receivers = BTreeMap::new();
     for item in top.list("receivers").unwrap_or_default() {
         let receiver = Receiver::read(top.inner(item, "config.plain"), &global);
@@ -229,7 +230,7 @@ fn read(reader: &Reader, root: &Node) -> Option<Config> {
     })
 }
 
-fn intervals(top: &mut Fields<'_>) -> BTreeMap<String, Vec<Interval>> {
+fn intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Interval>> {
     let mut all = BTreeMap::new();
     for (key, what) in [("mute_time_intervals", "mute time interval"), ("time_intervals", "time interval")] {
         for item in top.list(key).unwrap_or_default() {
@@ -253,7 +254,7 @@ fn intervals(top: &mut Fields<'_>) -> BTreeMap<String, Vec<Interval>> {
 }
 
 /// Matchers of the old keys (a mapping each of equal values and of expressions) and of the new one (a list).
-fn matchers(fields: &mut Fields<'_>, equal: &str, regex: &str, list: &str) -> Vec<Matcher> {
+fn matchers(fields: &mut MappingReader<'_>, equal: &str, regex: &str, list: &str) -> Vec<Matcher> {
     let mut all = Vec::new();
     for (key, op) in [(equal, model::MatchOp::Equal), (regex, model::MatchOp::Regex)] {
         if let (model::MatchOp::Regex, Some(Kind::Map(pairs))) = (op, fields.get(key).map(|node| &node.kind))
@@ -284,7 +285,7 @@ fn matchers(fields: &mut Fields<'_>, equal: &str, regex: &str, list: &str) -> Ve
     all
 }
 
-fn inhibit_rule(mut fields: Fields<'_>) -> InhibitRule {
+fn inhibit_rule(mut fields: MappingReader<'_>) -> InhibitRule {
     let rule = InhibitRule {
         name: fields.text("name").unwrap_or_default(),
         source: matchers(&mut fields, "source_match", "source_match_re", "source_matchers"),
@@ -299,7 +300,7 @@ fn inhibit_rule(mut fields: Fields<'_>) -> InhibitRule {
 }
 
 fn read_route(
-    root: &Fields<'_>,
+    root: &MappingReader<'_>,
     node: &Node,
     receivers: &BTreeMap<String, Receiver>,
     intervals: &BTreeMap<String, Vec<Interval>>,
@@ -328,7 +329,7 @@ fn read_route(
 const MAX_DEPTH: usize = 100;
 
 fn route(
-    mut fields: Fields<'_>,
+    mut fields: MappingReader<'_>,
     place: Option<(&Route, usize)>,
     receivers: &BTreeMap<String, Receiver>,
     intervals: &BTreeMap<String, Vec<Interval>>,
@@ -375,7 +376,7 @@ fn route(
     route
 }
 
-fn group_by(fields: &mut Fields<'_>, route: &mut Route) {
+fn group_by(fields: &mut MappingReader<'_>, route: &mut Route) {
     let Some(names) = fields.texts("group_by") else { return };
     let all = names.iter().any(|name| name == "...");
     if all && names.len() > 1 {
@@ -392,7 +393,7 @@ fn group_by(fields: &mut Fields<'_>, route: &mut Route) {
     route.group_by = if all { None } else { Some(names) };
 }
 
-fn timers(fields: &mut Fields<'_>, inherited: Timers) -> Timers {
+fn timers(fields: &mut MappingReader<'_>, inherited: GroupTimers) -> GroupTimers {
     let mut positive = |key: &str| {
         let value = fields.duration(key);
         if value == Some(0) {
@@ -401,7 +402,7 @@ fn timers(fields: &mut Fields<'_>, inherited: Timers) -> Timers {
         value.filter(|ms| *ms > 0)
     };
     let (interval, repeat) = (positive("group_interval"), positive("repeat_interval"));
-    Timers {
+    GroupTimers {
         wait: fields.duration("group_wait").unwrap_or(inherited.wait),
         interval: interval.unwrap_or(inherited.interval),
         repeat: repeat.unwrap_or(inherited.repeat),

@@ -7,14 +7,14 @@ use golang::yaml::Kind;
 use http_client::Source;
 
 use super::receiver::{
-    IncidentIo, Jira, JiraText, Mattermost, MattermostAttachment, OldTeams, Payload, Pushover, RocketAction,
-    RocketChat, Service, SlackField, Sns, Texts, VictorOps, Webex, Wechat,
+    IncidentIo, Jira, JiraText, LegacyTeams, Mattermost, MattermostAttachment, Payload, Pushover,
+    RocketAction, RocketChat, Service, SlackField, Sns, TemplateFields, VictorOps, Webex, Wechat,
 };
-use super::services::{Common, Global, items, webhook_url};
-use crate::fields::Fields;
+use super::services::{GlobalDefaults, IntegrationOptions, items, webhook_url};
+use crate::fields::MappingReader;
 
 /// What these receivers take from `global`.
-pub(super) struct More {
+pub(super) struct ReceiverGlobals {
     victorops_url: String,
     victorops_key: Option<Source>,
     webex_url: String,
@@ -28,8 +28,8 @@ pub(super) struct More {
     jira_url: Option<String>,
 }
 
-impl More {
-    pub(super) fn read(fields: &mut Fields<'_>) -> Self {
+impl ReceiverGlobals {
+    pub(super) fn read(fields: &mut MappingReader<'_>) -> Self {
         let mut url = |key: &str, default: &str| fields.url(key).unwrap_or_else(|| default.to_owned());
         Self {
             victorops_url: url(
@@ -51,7 +51,7 @@ impl More {
 }
 
 /// A value that must be there.
-fn needed<T>(fields: &Fields<'_>, key: &str, value: Option<T>, message: &str) -> Option<T> {
+fn needed<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, message: &str) -> Option<T> {
     if value.is_none() {
         fields.error(key, message);
     }
@@ -62,7 +62,11 @@ fn given(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-pub(super) fn pushover(fields: &mut Fields<'_>, _: &Global, _: &mut Common) -> Option<Service> {
+pub(super) fn pushover(
+    fields: &mut MappingReader<'_>,
+    _: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let user = fields.source("user_key", "user_key_file");
     let user = needed(fields, "user_key", user, "one of user_key or user_key_file must be configured");
     let token = fields.source("token", "token_file");
@@ -71,7 +75,7 @@ pub(super) fn pushover(fields: &mut Fields<'_>, _: &Global, _: &mut Common) -> O
     if html && monospace {
         fields.error("monospace", "at most one of monospace & html must be configured");
     }
-    let texts = Texts::read(
+    let texts = TemplateFields::read(
         fields,
         &[
             ("title", r#"{{ template "pushover.default.title" . }}"#),
@@ -106,10 +110,14 @@ const VICTOROPS_RESERVED: [&str; 7] = [
     "entity_state",
 ];
 
-pub(super) fn victorops(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
+pub(super) fn victorops(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let key = fields.source("api_key", "api_key_file").or(global.more.victorops_key.clone());
     let key = needed(fields, "api_key", key, "no global VictorOps API Key set");
-    let texts = Texts::read(
+    let texts = TemplateFields::read(
         fields,
         &[
             ("routing_key", ""),
@@ -134,7 +142,7 @@ pub(super) fn victorops(fields: &mut Fields<'_>, global: &Global, _: &mut Common
 }
 
 /// A mapping whose values are templates.
-fn templates(fields: &mut Fields<'_>, key: &str) -> BTreeMap<String, String> {
+fn templates(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, String> {
     let texts = fields.text_map(key);
     for (name, text) in &texts {
         if let Err(error) = crate::templates::check(text) {
@@ -144,9 +152,15 @@ fn templates(fields: &mut Fields<'_>, key: &str) -> BTreeMap<String, String> {
     texts
 }
 
-pub(super) fn webex(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
-    let texts =
-        Texts::read(fields, &[("message", r#"{{ template "webex.default.message" . }}"#), ("room_id", "")]);
+pub(super) fn webex(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
+    let texts = TemplateFields::read(
+        fields,
+        &[("message", r#"{{ template "webex.default.message" . }}"#), ("room_id", "")],
+    );
     if texts.get("room_id").is_empty() {
         fields.error("room_id", "missing room_id on webex_config");
     }
@@ -157,13 +171,17 @@ pub(super) fn webex(fields: &mut Fields<'_>, global: &Global, _: &mut Common) ->
     Some(Service::Webex(Webex { url, texts }))
 }
 
-pub(super) fn wechat(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
+pub(super) fn wechat(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let secret = fields.source("api_secret", "api_secret_file").or(global.more.wechat_secret.clone());
     let missing = "no global Wechat Api Secret set either inline or in a file";
     let secret = needed(fields, "api_secret", secret, missing);
     let corp = given(fields.text("corp_id")).or(global.more.wechat_corp.clone());
     let corp = needed(fields, "corp_id", corp, "no global Wechat CorpID set");
-    let texts = Texts::read(
+    let texts = TemplateFields::read(
         fields,
         &[
             ("message", r#"{{ template "wechat.default.message" . }}"#),
@@ -184,17 +202,25 @@ pub(super) fn wechat(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -
     Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp: corp? })))
 }
 
-pub(super) fn old_teams(fields: &mut Fields<'_>, _: &Global, _: &mut Common) -> Option<Service> {
+pub(super) fn old_teams(
+    fields: &mut MappingReader<'_>,
+    _: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let keys = [
         ("title", r#"{{ template "msteams.default.title" . }}"#),
         ("summary", r#"{{ template "msteams.default.summary" . }}"#),
         ("text", r#"{{ template "msteams.default.text" . }}"#),
     ];
-    let texts = Texts::read(fields, &keys);
-    Some(Service::OldTeams(OldTeams { texts, url: webhook_url(fields)? }))
+    let texts = TemplateFields::read(fields, &keys);
+    Some(Service::OldTeams(LegacyTeams { texts, url: webhook_url(fields)? }))
 }
 
-pub(super) fn incidentio(fields: &mut Fields<'_>, _: &Global, common: &mut Common) -> Option<Service> {
+pub(super) fn incidentio(
+    fields: &mut MappingReader<'_>,
+    _: &GlobalDefaults,
+    common: &mut IntegrationOptions,
+) -> Option<Service> {
     common.timeout = fields.timeout("timeout");
     let max_alerts = usize::try_from(fields.int("max_alerts")).unwrap_or(0);
     let url = fields.secret_url("url", "url_file");
@@ -216,9 +242,9 @@ pub(super) fn incidentio(fields: &mut Fields<'_>, _: &Global, common: &mut Commo
 }
 
 /// Fields of an attachment; `short` where a field does not say.
-fn attachment_fields(fields: &mut Fields<'_>, service: &str, short: bool) -> Vec<SlackField> {
+fn attachment_fields(fields: &mut MappingReader<'_>, service: &str, short: bool) -> Vec<SlackField> {
     items(fields, "fields", |inner| {
-        let texts = Texts::read(inner, &[("title", ""), ("value", "")]);
+        let texts = TemplateFields::read(inner, &[("title", ""), ("value", "")]);
         for key in ["title", "value"].iter().filter(|key| texts.get(key).is_empty()) {
             inner.error(key, format!("missing {key} in {service} field configuration"));
         }
@@ -226,14 +252,18 @@ fn attachment_fields(fields: &mut Fields<'_>, service: &str, short: bool) -> Vec
     })
 }
 
-pub(super) fn rocketchat(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
+pub(super) fn rocketchat(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let user = fields.source("token_id", "token_id_file").or(global.more.rocketchat_user.clone());
     let missing = "no global Rocketchat TokenID set either inline or in a file";
     let user = needed(fields, "token_id", user, missing);
     let token = fields.source("token", "token_file").or(global.more.rocketchat_token.clone());
     let missing = "no global Rocketchat Token set either inline or in a file";
     let token = needed(fields, "token", token, missing);
-    let texts = Texts::read(
+    let texts = TemplateFields::read(
         fields,
         &[
             ("channel", ""),
@@ -262,7 +292,7 @@ pub(super) fn rocketchat(fields: &mut Fields<'_>, global: &Global, _: &mut Commo
         ] {
             inner.get(key);
         }
-        RocketAction(Texts::read(inner, &[("text", ""), ("url", ""), ("msg", "")]))
+        RocketAction(TemplateFields::read(inner, &[("text", ""), ("url", ""), ("msg", "")]))
     });
     Some(Service::RocketChat(Box::new(RocketChat {
         url: fields.url("api_url").unwrap_or_else(|| global.more.rocketchat_url.clone()),
@@ -290,11 +320,15 @@ const MATTERMOST_ATTACHMENT: [(&str, &str); 13] = [
     ("image_url", ""),
 ];
 
-pub(super) fn mattermost(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
+pub(super) fn mattermost(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let url = fields.secret_url("webhook_url", "webhook_url_file").or(global.more.mattermost_url.clone());
     let missing = "missing webhook_url or webhook_url_file on mattermost_config";
     let url = needed(fields, "webhook_url", url, missing);
-    let texts = Texts::read(
+    let texts = TemplateFields::read(
         fields,
         &[
             ("channel", ""),
@@ -316,11 +350,11 @@ pub(super) fn mattermost(fields: &mut Fields<'_>, global: &Global, _: &mut Commo
         (key, default)
     });
     let own = MattermostAttachment {
-        texts: Texts::read(fields, &own),
+        texts: TemplateFields::read(fields, &own),
         fields: attachment_fields(fields, "Mattermost", false),
     };
     let attachments = items(fields, "attachments", |inner| MattermostAttachment {
-        texts: Texts::read(inner, &MATTERMOST_ATTACHMENT),
+        texts: TemplateFields::read(inner, &MATTERMOST_ATTACHMENT),
         fields: attachment_fields(inner, "Mattermost", false),
     });
     let card = fields.section("props", "config.plain").map(|mut props| {
@@ -345,7 +379,7 @@ pub(super) fn mattermost(fields: &mut Fields<'_>, global: &Global, _: &mut Commo
 }
 
 /// A text of an issue: in place, or with `enable_update: false` when it stays as people have changed it.
-fn jira_text(fields: &mut Fields<'_>, key: &'static str, default: &str) -> JiraText {
+fn jira_text(fields: &mut MappingReader<'_>, key: &'static str, default: &str) -> JiraText {
     let is_section = fields.get(key).is_some_and(|node| matches!(node.kind, Kind::Map(_)));
     if !is_section {
         return JiraText {
@@ -362,10 +396,14 @@ fn jira_text(fields: &mut Fields<'_>, key: &'static str, default: &str) -> JiraT
     text
 }
 
-pub(super) fn jira(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
+pub(super) fn jira(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let url = fields.url("api_url").or(global.more.jira_url.clone());
     let url = needed(fields, "api_url", url, "no global Jira Cloud URL set");
-    let texts = Texts::read(
+    let texts = TemplateFields::read(
         fields,
         &[
             ("project", ""),
@@ -405,8 +443,12 @@ pub(super) fn jira(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> 
     })))
 }
 
-pub(super) fn sns(fields: &mut Fields<'_>, _: &Global, _: &mut Common) -> Option<Service> {
-    let texts = Texts::read(
+pub(super) fn sns(
+    fields: &mut MappingReader<'_>,
+    _: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
+    let texts = TemplateFields::read(
         fields,
         &[
             ("api_url", ""),

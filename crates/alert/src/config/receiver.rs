@@ -7,11 +7,11 @@ use golang::Value;
 use golang::yaml::{Kind, Node};
 use http_client::Source;
 
-use crate::fields::Fields;
+use crate::fields::MappingReader;
 
 /// How to reach a server: the `http_config` (or `tls_config`) in place, as YAML on one line. Who connects reads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Http(Option<Hidden>);
+pub struct HttpConfigYaml(Option<Hidden>);
 
 /// It may hold passwords.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,8 +23,8 @@ impl std::fmt::Debug for Hidden {
     }
 }
 
-impl Http {
-    pub(super) fn read(fields: &mut Fields<'_>, key: &str) -> Self {
+impl HttpConfigYaml {
+    pub(super) fn read(fields: &mut MappingReader<'_>, key: &str) -> Self {
         let dir = &fields.reader.dir;
         Self(fields.get(key).map(|node| Hidden(with_whole_paths(node, dir).to_flow())))
     }
@@ -68,10 +68,10 @@ fn with_whole_paths(node: &Node, dir: &Path) -> Node {
 
 /// Texts of a notification by their keys in the configuration: all templates.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Texts(pub(super) BTreeMap<&'static str, String>);
+pub struct TemplateFields(pub(super) BTreeMap<&'static str, String>);
 
-impl Texts {
-    pub(super) fn read(fields: &mut Fields<'_>, keys: &[(&'static str, &str)]) -> Self {
+impl TemplateFields {
+    pub(super) fn read(fields: &mut MappingReader<'_>, keys: &[(&'static str, &str)]) -> Self {
         let text = |(key, default): &(&'static str, &str)| {
             (*key, fields.template(key).unwrap_or_else(|| (*default).to_owned()))
         };
@@ -105,7 +105,7 @@ pub struct Integration {
     /// The most time for one attempt, ms.
     pub timeout: Option<i64>,
     /// How to reach the server.
-    pub http: Http,
+    pub http: HttpConfigYaml,
     /// What is sent where.
     pub service: Service,
 }
@@ -127,7 +127,7 @@ pub enum Service {
     Sns(Box<Sns>),
     Webex(Webex),
     Wechat(Box<Wechat>),
-    OldTeams(OldTeams),
+    OldTeams(LegacyTeams),
     Jira(Box<Jira>),
     RocketChat(Box<RocketChat>),
     Mattermost(Box<Mattermost>),
@@ -163,7 +163,7 @@ pub struct Slack {
     /// The app's token.
     pub token: Option<Source>,
     /// The texts that `SLACK_TEXTS` names.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Fields of the attachment.
     pub fields: Vec<SlackField>,
     /// Buttons.
@@ -180,7 +180,7 @@ pub struct Slack {
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlackField {
     /// `title` and `value`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// It may stand beside another.
     pub short: bool,
 }
@@ -189,9 +189,9 @@ pub struct SlackField {
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlackAction {
     /// `type`, `text`, `url`, `style`, `name`, `value`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// `title`, `text`, `ok_text`, `dismiss_text` of the question before it acts.
-    pub confirm: Option<Texts>,
+    pub confirm: Option<TemplateFields>,
 }
 
 /// PagerDuty, by its Events API v2, or v1 with a service key.
@@ -204,20 +204,20 @@ pub struct PagerDuty {
     /// The key is a service key: API v1.
     pub is_v1: bool,
     /// The texts that `PAGERDUTY_TEXTS` names.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Details: every text in them is a template.
     pub details: BTreeMap<String, Payload>,
     /// `src`, `alt`, `href` each.
-    pub images: Vec<Texts>,
+    pub images: Vec<TemplateFields>,
     /// `href`, `text` each.
-    pub links: Vec<Texts>,
+    pub links: Vec<TemplateFields>,
 }
 
 /// Mail.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Email {
     /// `to`, `from`, `html`, `text`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Name in the greeting.
     pub hello: String,
     /// Host and port of the server.
@@ -257,7 +257,7 @@ pub struct Teams {
     /// Where to post.
     pub url: Source,
     /// `title` and `text`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
 }
 
 /// Telegram.
@@ -272,7 +272,7 @@ pub struct Telegram {
     /// The topic within the chat; 0 = none.
     pub thread: i64,
     /// `message`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Without a sound.
     pub silent: bool,
     /// `Markdown`, `MarkdownV2`, `HTML` or empty.
@@ -287,11 +287,11 @@ pub struct Opsgenie {
     /// A template.
     pub key: Source,
     /// The texts that `OPSGENIE_TEXTS` names.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Templates.
     pub details: BTreeMap<String, String>,
     /// `id`, `name`, `username`, `type` each.
-    pub responders: Vec<Texts>,
+    pub responders: Vec<TemplateFields>,
     /// Known alerts get new texts.
     pub update: bool,
 }
@@ -302,7 +302,7 @@ pub struct Discord {
     /// Where to post.
     pub url: Source,
     /// `title`, `message`, `content`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Shown as the author.
     pub username: String,
     /// A picture of the author.
@@ -317,7 +317,7 @@ pub struct Pushover {
     /// The application's token.
     pub token: Source,
     /// `title`, `message`, `url`, `url_title`, `device`, `sound`, `priority`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// The message is a page.
     pub html: bool,
     /// In a fixed-width font.
@@ -338,7 +338,7 @@ pub struct VictorOps {
     /// The key.
     pub key: Source,
     /// `routing_key`, `message_type`, `state_message`, `entity_display_name`, `monitoring_tool`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Further fields: templates.
     pub custom: BTreeMap<String, String>,
 }
@@ -349,7 +349,7 @@ pub struct Webex {
     /// Where to post.
     pub url: String,
     /// `message` and `room_id`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
 }
 
 /// WeChat Work.
@@ -362,18 +362,18 @@ pub struct Wechat {
     /// The company: a template.
     pub corp: String,
     /// `message`, `to_user`, `to_party`, `to_tag`, `agent_id`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// The message is Markdown.
     pub is_markdown: bool,
 }
 
 /// Microsoft Teams by the old connectors.
 #[derive(Clone, Debug, PartialEq)]
-pub struct OldTeams {
+pub struct LegacyTeams {
     /// Where to post.
     pub url: Source,
     /// `title`, `summary`, `text`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
 }
 
 /// incident.io.
@@ -397,7 +397,7 @@ pub struct RocketChat {
     /// The user's token.
     pub token: Source,
     /// `channel`, `color`, `title`, `title_link`, `text`, `emoji`, `icon_url`, `image_url`, `thumb_url`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Fields of the attachment.
     pub fields: Vec<SlackField>,
     /// Buttons.
@@ -406,7 +406,7 @@ pub struct RocketChat {
 
 /// A button: `text`, `url`, `msg`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct RocketAction(pub Texts);
+pub struct RocketAction(pub TemplateFields);
 
 /// Mattermost, by an incoming webhook.
 #[derive(Clone, Debug, PartialEq)]
@@ -414,7 +414,7 @@ pub struct Mattermost {
     /// Where to post.
     pub url: Source,
     /// `channel`, `username`, `icon_url`, `icon_emoji`, `type`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// The attachment when no others are listed.
     pub own: MattermostAttachment,
     /// Attachments.
@@ -429,7 +429,7 @@ pub struct Mattermost {
 #[derive(Clone, Debug, PartialEq)]
 pub struct MattermostAttachment {
     /// By the names that Mattermost has for them.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Its fields.
     pub fields: Vec<SlackField>,
 }
@@ -442,7 +442,7 @@ pub struct Jira {
     /// It is Atlassian's, which searches otherwise.
     pub is_cloud: bool,
     /// `project`, `issue_type`, `priority`, `reopen_transition`, `resolve_transition`, `wont_fix_resolution`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// The issue's title.
     pub summary: JiraText,
     /// Its text; with API v3 a document as JSON.
@@ -468,7 +468,7 @@ pub struct JiraText {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sns {
     /// `api_url`, `topic_arn`, `phone_number`, `target_arn`, `subject`, `message`.
-    pub texts: Texts,
+    pub texts: TemplateFields,
     /// Attributes of the message: names and values are templates.
     pub attributes: BTreeMap<String, String>,
     /// Where the topic is.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use http_client::{Secret, Source};
 
-use super::other_receivers::{self, More};
+use super::other_receivers::{self, ReceiverGlobals};
 use super::receiver::{
-    Discord, Email, EmailThreading, Http, Integration, Opsgenie, PagerDuty, Payload, Receiver, Service,
-    Slack, SlackAction, SlackField, Teams, Telegram, Texts, Webhook,
+    Discord, Email, EmailThreading, HttpConfigYaml, Integration, Opsgenie, PagerDuty, Payload, Receiver,
+    Service, Slack, SlackAction, SlackField, Teams, Telegram, TemplateFields, Webhook,
 };
-use crate::fields::Fields;
+use crate::fields::MappingReader;
 
 /// Where apps post.
 const SLACK_APP_URL: &str = "https://slack.com/api/chat.postMessage";
@@ -62,9 +62,9 @@ const OPSGENIE_TEXTS: [(&str, &str); 8] = [
 ];
 
 /// What receivers take that do not say otherwise.
-pub(super) struct Global {
+pub(super) struct GlobalDefaults {
     pub(super) resolve_timeout: i64,
-    http: Http,
+    http: HttpConfigYaml,
     slack_url: Option<Source>,
     slack_token: Option<Source>,
     slack_app_url: String,
@@ -74,7 +74,7 @@ pub(super) struct Global {
     telegram_url: String,
     telegram_token: Option<Source>,
     mail: Mail,
-    pub(super) more: More,
+    pub(super) more: ReceiverGlobals,
 }
 
 /// What mails take that do not say otherwise.
@@ -88,11 +88,11 @@ struct Mail {
     identity: String,
     require_tls: bool,
     implicit_tls: Option<bool>,
-    tls: Http,
+    tls: HttpConfigYaml,
 }
 
-impl Global {
-    pub(super) fn read(mut fields: Fields<'_>) -> Self {
+impl GlobalDefaults {
+    pub(super) fn read(mut fields: MappingReader<'_>) -> Self {
         let slack_url = fields.secret_url("slack_api_url", "slack_api_url_file");
         let slack_token = fields.source("slack_app_token", "slack_app_token_file");
         let slack_app_url = fields.url("slack_app_url").unwrap_or_else(|| SLACK_APP_URL.into());
@@ -111,7 +111,7 @@ impl Global {
             slack_url,
             slack_token,
             resolve_timeout: fields.duration("resolve_timeout").unwrap_or(300_000),
-            http: Http::read(&mut fields, "http_config"),
+            http: HttpConfigYaml::read(&mut fields, "http_config"),
             opsgenie_key: fields.source("opsgenie_api_key", "opsgenie_api_key_file"),
             telegram_token: fields.source("telegram_bot_token", "telegram_bot_token_file"),
             mail: Mail {
@@ -124,16 +124,16 @@ impl Global {
                 identity: fields.text("smtp_auth_identity").unwrap_or_default(),
                 require_tls: fields.bool("smtp_require_tls").unwrap_or(true),
                 implicit_tls: fields.bool("smtp_force_implicit_tls"),
-                tls: Http::read(&mut fields, "smtp_tls_config"),
+                tls: HttpConfigYaml::read(&mut fields, "smtp_tls_config"),
             },
-            more: More::read(&mut fields),
+            more: ReceiverGlobals::read(&mut fields),
         };
         fields.finish();
         global
     }
 }
 
-fn host_port(fields: &mut Fields<'_>, key: &str) -> Option<(String, u16)> {
+fn host_port(fields: &mut MappingReader<'_>, key: &str) -> Option<(String, u16)> {
     let text = fields.text(key).filter(|text| !text.is_empty())?;
     let found = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     match found {
@@ -148,23 +148,23 @@ fn host_port(fields: &mut Fields<'_>, key: &str) -> Option<(String, u16)> {
 }
 
 /// What all integrations have.
-pub(super) struct Common {
+pub(super) struct IntegrationOptions {
     send_resolved: bool,
     pub(super) timeout: Option<i64>,
-    http: Http,
+    http: HttpConfigYaml,
 }
 
-impl Common {
-    fn read(fields: &mut Fields<'_>, global: &Global, send_resolved: bool) -> Self {
+impl IntegrationOptions {
+    fn read(fields: &mut MappingReader<'_>, global: &GlobalDefaults, send_resolved: bool) -> Self {
         Self {
             send_resolved: fields.bool("send_resolved").unwrap_or(send_resolved),
             timeout: None,
-            http: Http::read(fields, "http_config").or(&global.http),
+            http: HttpConfigYaml::read(fields, "http_config").or(&global.http),
         }
     }
 }
 
-type ReadService = fn(&mut Fields<'_>, &Global, &mut Common) -> Option<Service>;
+type ReadService = fn(&mut MappingReader<'_>, &GlobalDefaults, &mut IntegrationOptions) -> Option<Service>;
 
 /// Key, upstream's type, whether it is told when alerts end unless it says otherwise, and how it is read.
 const KINDS: [(&str, &str, bool, ReadService); 18] = [
@@ -189,7 +189,7 @@ const KINDS: [(&str, &str, bool, ReadService); 18] = [
 ];
 
 impl Receiver {
-    pub(super) fn read(mut fields: Fields<'_>, global: &Global) -> Self {
+    pub(super) fn read(mut fields: MappingReader<'_>, global: &GlobalDefaults) -> Self {
         let name = fields.text("name").unwrap_or_default();
         if name.is_empty() {
             fields.error("name", "missing name in receiver");
@@ -203,10 +203,10 @@ impl Receiver {
         for (key, kind, send_resolved, read) in KINDS {
             for (at, node) in fields.list(key).unwrap_or_default().iter().enumerate() {
                 let mut inner = fields.inner(node, kind);
-                let mut common = Common::read(&mut inner, global, send_resolved);
+                let mut common = IntegrationOptions::read(&mut inner, global, send_resolved);
                 let service = read(&mut inner, global, &mut common);
                 inner.finish();
-                let Common { send_resolved, timeout, http } = common;
+                let IntegrationOptions { send_resolved, timeout, http } = common;
                 let name = format!("{}[{at}]", key.trim_end_matches("_configs"));
                 integrations.extend(service.map(|service| Integration {
                     name,
@@ -222,7 +222,11 @@ impl Receiver {
     }
 }
 
-fn webhook(fields: &mut Fields<'_>, _: &Global, common: &mut Common) -> Option<Service> {
+fn webhook(
+    fields: &mut MappingReader<'_>,
+    _: &GlobalDefaults,
+    common: &mut IntegrationOptions,
+) -> Option<Service> {
     common.timeout = fields.timeout("timeout");
     let max_alerts = usize::try_from(fields.int("max_alerts")).unwrap_or(0);
     let payload = fields.get("payload").map(|node| Payload(node.to_value()));
@@ -233,7 +237,11 @@ fn webhook(fields: &mut Fields<'_>, _: &Global, common: &mut Common) -> Option<S
     Some(Service::Webhook(Webhook { url: url?, max_alerts, payload }))
 }
 
-fn slack(fields: &mut Fields<'_>, global: &Global, common: &mut Common) -> Option<Service> {
+fn slack(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    common: &mut IntegrationOptions,
+) -> Option<Service> {
     common.timeout = fields.timeout("timeout");
     let own_url = fields.secret_url("api_url", "api_url_file");
     let own_token = fields.source("app_token", "app_token_file");
@@ -264,9 +272,9 @@ fn slack(fields: &mut Fields<'_>, global: &Global, common: &mut Common) -> Optio
     let short = fields.bool("short_fields").unwrap_or(false);
     let slack = Slack {
         token,
-        texts: Texts::read(fields, &SLACK_TEXTS),
+        texts: TemplateFields::read(fields, &SLACK_TEXTS),
         fields: items(fields, "fields", |inner| {
-            let texts = Texts::read(inner, &[("title", ""), ("value", "")]);
+            let texts = TemplateFields::read(inner, &[("title", ""), ("value", "")]);
             for key in ["title", "value"].iter().filter(|key| texts.get(key).is_empty()) {
                 inner.error(key, format!("missing {key} in Slack field configuration"));
             }
@@ -281,15 +289,17 @@ fn slack(fields: &mut Fields<'_>, global: &Global, common: &mut Common) -> Optio
     Some(Service::Slack(Box::new(slack)))
 }
 
-fn slack_action(inner: &mut Fields<'_>) -> SlackAction {
+fn slack_action(inner: &mut MappingReader<'_>) -> SlackAction {
     let keys = [("type", ""), ("text", ""), ("url", ""), ("style", ""), ("name", ""), ("value", "")];
-    let mut texts = Texts::read(inner, &keys);
+    let mut texts = TemplateFields::read(inner, &keys);
     for key in ["type", "text"].iter().filter(|key| texts.get(key).is_empty()) {
         inner.error(key, format!("missing {key} in Slack action configuration"));
     }
     let mut confirm = inner.section("confirm", "config.plain").map(|mut confirm| {
-        let texts =
-            Texts::read(&mut confirm, &[("text", ""), ("title", ""), ("ok_text", ""), ("dismiss_text", "")]);
+        let texts = TemplateFields::read(
+            &mut confirm,
+            &[("text", ""), ("title", ""), ("ok_text", ""), ("dismiss_text", "")],
+        );
         if texts.get("text").is_empty() {
             confirm.error("text", "missing text in Slack confirmation configuration");
         }
@@ -308,9 +318,9 @@ fn slack_action(inner: &mut Fields<'_>) -> SlackAction {
 
 /// The mappings of a list.
 pub(super) fn items<T>(
-    fields: &mut Fields<'_>,
+    fields: &mut MappingReader<'_>,
     key: &str,
-    mut read: impl FnMut(&mut Fields<'_>) -> T,
+    mut read: impl FnMut(&mut MappingReader<'_>) -> T,
 ) -> Vec<T> {
     let nodes = fields.list(key).unwrap_or_default();
     let item = |node| {
@@ -322,14 +332,18 @@ pub(super) fn items<T>(
     nodes.iter().map(item).collect()
 }
 
-fn pagerduty(fields: &mut Fields<'_>, global: &Global, common: &mut Common) -> Option<Service> {
+fn pagerduty(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    common: &mut IntegrationOptions,
+) -> Option<Service> {
     common.timeout = fields.timeout("timeout");
     let service = fields.source("service_key", "service_key_file");
     let routing = fields.source("routing_key", "routing_key_file");
     if service.is_none() && routing.is_none() {
         fields.error("routing_key", "missing service or routing key in PagerDuty config");
     }
-    let mut texts = Texts::read(fields, &PAGERDUTY_TEXTS);
+    let mut texts = TemplateFields::read(fields, &PAGERDUTY_TEXTS);
     if texts.get("source").is_empty() {
         texts.0.insert("source", texts.get("client").to_owned());
     }
@@ -348,17 +362,21 @@ fn pagerduty(fields: &mut Fields<'_>, global: &Global, common: &mut Common) -> O
         texts,
         details,
         images: items(fields, "images", |inner| {
-            Texts::read(inner, &[("src", ""), ("alt", ""), ("href", "")])
+            TemplateFields::read(inner, &[("src", ""), ("alt", ""), ("href", "")])
         }),
-        links: items(fields, "links", |inner| Texts::read(inner, &[("href", ""), ("text", "")])),
+        links: items(fields, "links", |inner| TemplateFields::read(inner, &[("href", ""), ("text", "")])),
         key: service.or(routing)?,
     })))
 }
 
-fn email(fields: &mut Fields<'_>, global: &Global, common: &mut Common) -> Option<Service> {
+fn email(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    common: &mut IntegrationOptions,
+) -> Option<Service> {
     let mail = &global.mail;
-    common.http = Http::read(fields, "tls_config").or(&mail.tls);
-    let texts = Texts::read(
+    common.http = HttpConfigYaml::read(fields, "tls_config").or(&mail.tls);
+    let texts = TemplateFields::read(
         fields,
         &[
             ("to", ""),
@@ -416,7 +434,7 @@ fn canonical_header(name: &str) -> String {
     name.split('-').map(word).collect::<Vec<_>>().join("-")
 }
 
-fn threading(fields: &mut Fields<'_>, headers: &BTreeMap<String, String>) -> EmailThreading {
+fn threading(fields: &mut MappingReader<'_>, headers: &BTreeMap<String, String>) -> EmailThreading {
     let Some(mut inner) = fields.section("threading", "config.ThreadingConfig") else {
         return EmailThreading::Off;
     };
@@ -440,7 +458,7 @@ fn threading(fields: &mut Fields<'_>, headers: &BTreeMap<String, String>) -> Ema
     }
 }
 
-pub(super) fn webhook_url(fields: &mut Fields<'_>) -> Option<Source> {
+pub(super) fn webhook_url(fields: &mut MappingReader<'_>) -> Option<Source> {
     let url = fields.secret_url("webhook_url", "webhook_url_file");
     if url.is_none() {
         fields.error("webhook_url", "one of webhook_url or webhook_url_file must be configured");
@@ -448,28 +466,36 @@ pub(super) fn webhook_url(fields: &mut Fields<'_>) -> Option<Source> {
     url
 }
 
-fn teams(fields: &mut Fields<'_>, _: &Global, _: &mut Common) -> Option<Service> {
+fn teams(fields: &mut MappingReader<'_>, _: &GlobalDefaults, _: &mut IntegrationOptions) -> Option<Service> {
     let keys = [
         ("title", r#"{{ template "msteamsv2.default.title" . }}"#),
         ("text", r#"{{ template "msteamsv2.default.text" . }}"#),
     ];
-    let texts = Texts::read(fields, &keys);
+    let texts = TemplateFields::read(fields, &keys);
     Some(Service::Teams(Teams { texts, url: webhook_url(fields)? }))
 }
 
-fn discord(fields: &mut Fields<'_>, _: &Global, _: &mut Common) -> Option<Service> {
+fn discord(
+    fields: &mut MappingReader<'_>,
+    _: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let keys = [
         ("title", r#"{{ template "discord.default.title" . }}"#),
         ("message", r#"{{ template "discord.default.message" . }}"#),
         ("content", ""),
     ];
-    let texts = Texts::read(fields, &keys);
+    let texts = TemplateFields::read(fields, &keys);
     let username = fields.text("username").unwrap_or_default();
     let avatar = fields.text("avatar_url").unwrap_or_default();
     Some(Service::Discord(Discord { texts, username, avatar, url: webhook_url(fields)? }))
 }
 
-fn telegram(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
+fn telegram(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let token = fields.source("bot_token", "bot_token_file").or(global.telegram_token.clone());
     if token.is_none() {
         fields.error("bot_token", "missing bot_token or bot_token_file on telegram_config");
@@ -491,7 +517,7 @@ fn telegram(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<
     Some(Service::Telegram(Telegram {
         url: fields.url("api_url").unwrap_or_else(|| global.telegram_url.clone()),
         thread: fields.int("message_thread_id"),
-        texts: Texts::read(fields, &[("message", r#"{{ template "telegram.default.message" . }}"#)]),
+        texts: TemplateFields::read(fields, &[("message", r#"{{ template "telegram.default.message" . }}"#)]),
         silent: fields.bool("disable_notifications").unwrap_or(false),
         parse_mode,
         token: token?,
@@ -499,7 +525,11 @@ fn telegram(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<
     }))
 }
 
-fn opsgenie(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<Service> {
+fn opsgenie(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    _: &mut IntegrationOptions,
+) -> Option<Service> {
     let key = fields.source("api_key", "api_key_file").or(global.opsgenie_key.clone());
     if key.is_none() {
         fields.error("api_key", "no global OpsGenie API Key set either inline or in a file");
@@ -515,7 +545,7 @@ fn opsgenie(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<
         }
     }
     let responders = items(fields, "responders", |inner| {
-        let texts = Texts::read(inner, &[("id", ""), ("name", ""), ("username", ""), ("type", "")]);
+        let texts = TemplateFields::read(inner, &[("id", ""), ("name", ""), ("username", ""), ("type", "")]);
         if ["id", "name", "username"].iter().all(|key| texts.get(key).is_empty()) {
             inner.error(
                 "id",
@@ -533,7 +563,7 @@ fn opsgenie(fields: &mut Fields<'_>, global: &Global, _: &mut Common) -> Option<
     });
     Some(Service::Opsgenie(Box::new(Opsgenie {
         url,
-        texts: Texts::read(fields, &OPSGENIE_TEXTS),
+        texts: TemplateFields::read(fields, &OPSGENIE_TEXTS),
         details,
         responders,
         update: fields.bool("update_alerts").unwrap_or(false),

@@ -2,7 +2,7 @@
 
 use golang::Value;
 
-use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
 use crate::config::Discord;
 
 const RED: i64 = 0x99_2d22;
@@ -29,7 +29,7 @@ pub(super) fn build(discord: &Discord, ask: &MessageContext<'_>) -> Result<Reque
 }
 
 /// Discord says in the body how long to wait, in seconds with a fraction.
-pub(super) fn judge(reply: &Reply) -> Verdict {
+pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
     let verdict = by_status(reply, &reply.text());
     if reply.status != 429 {
         return verdict;
@@ -37,9 +37,9 @@ pub(super) fn judge(reply: &Reply) -> Verdict {
     let json = reply.json();
     let after = json.entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::to_float);
     match (verdict, after) {
-        (Verdict::Again(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
+        (RetryDecision::Again(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
             // Saturates.
-            Verdict::Again(Some((seconds * 1000.0).ceil() as i64), error)
+            RetryDecision::Again(Some((seconds * 1000.0).ceil() as i64), error)
         }
         (verdict, _) => verdict,
     }

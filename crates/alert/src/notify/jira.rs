@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use golang::Value;
 
-use super::{MessageContext, Reply, Request, Verdict, object, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, object, truncated};
 use crate::config::Jira;
 
 /// The requests, by the answers.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Talk {
+pub struct JiraExchange {
     at: Step,
     api: String,
     fires: bool,
@@ -32,7 +32,7 @@ enum Step {
     Over,
 }
 
-pub(super) fn build(jira: &Jira, ask: &MessageContext<'_>) -> Result<Talk, String> {
+pub(super) fn build(jira: &Jira, ask: &MessageContext<'_>) -> Result<JiraExchange, String> {
     let render =
         |key: &str, text: &str| ask.texts.text(text).map_err(|error| format!("{key} template: {error}"));
     let text = |key: &str| render(key, jira.texts.get(key));
@@ -105,7 +105,7 @@ pub(super) fn build(jira: &Jira, ask: &MessageContext<'_>) -> Result<Talk, Strin
         all.extend(fields.clone());
         object([("fields", Value::any_map(all))])
     };
-    Ok(Talk {
+    Ok(JiraExchange {
         at: Step::Search,
         fires,
         search: ask.post(search_url, &search)?,
@@ -116,16 +116,22 @@ pub(super) fn build(jira: &Jira, ask: &MessageContext<'_>) -> Result<Talk, Strin
     })
 }
 
-impl Talk {
-    fn request(&self, path: &str, method: &'static str, body: &Value) -> Result<Request, Verdict> {
-        let body =
-            if method == "GET" { String::new() } else { golang::to_json(body).map_err(Verdict::Failed)? };
+impl JiraExchange {
+    fn request(&self, path: &str, method: &'static str, body: &Value) -> Result<Request, RetryDecision> {
+        let body = if method == "GET" {
+            String::new()
+        } else {
+            golang::to_json(body).map_err(RetryDecision::Failed)?
+        };
         let url = http_client::Secret::new(format!("{}/{path}", self.api));
         Ok(Request { method, url, body, ..self.create.clone() })
     }
 
-    pub(super) fn next(&mut self, answer: Option<&Reply>) -> Result<Option<Request>, Verdict> {
-        let json = answer.map(Reply::json).unwrap_or_default();
+    pub(super) fn next(
+        &mut self,
+        answer: Option<&ServiceResponse>,
+    ) -> Result<Option<Request>, RetryDecision> {
+        let json = answer.map(ServiceResponse::json).unwrap_or_default();
         let field = |value: &Value, path: &[&str]| -> Option<Value> {
             path.iter().try_fold(value.clone(), |value, name| value.entries()?.get(*name).cloned())
         };
@@ -142,7 +148,7 @@ impl Talk {
             }
             // Taking this for "no issue" would create a second one.
             Step::Found if json.entries().is_none() => {
-                Err(Verdict::Again(None, "the response to the search for the issue is not JSON".into()))
+                Err(RetryDecision::Again(None, "the response to the search for the issue is not JSON".into()))
             }
             Step::Found => {
                 let Some(issue) = first("issues", &|_| true) else {
@@ -168,7 +174,7 @@ impl Talk {
             Step::Transitions(key, transition) => {
                 let found = first("transitions", &|item| text(item, &["name"]) == transition);
                 let Some(found) = found else {
-                    return Err(Verdict::Failed(format!(
+                    return Err(RetryDecision::Failed(format!(
                         "can't find transition {transition} for issue {key}"
                     )));
                 };

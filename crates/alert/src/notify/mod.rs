@@ -32,7 +32,7 @@ use http_client::Secret;
 use crate::config::{Integration, Service};
 use crate::data::TemplateData;
 use crate::encoding::hash;
-use crate::templates::{Renderer, Texts};
+use crate::templates::{NotificationTemplates, Renderer};
 
 /// A request to a service; the answer decides whether the next one follows.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,18 +57,22 @@ pub enum Message {
     /// Requests, one after the other.
     Http(Vec<Request>),
     /// A conversation with WeChat.
-    Wechat(Box<wechat::Talk>),
+    Wechat(Box<wechat::WechatExchange>),
     /// A conversation with Jira.
-    Jira(Box<jira::Talk>),
+    Jira(Box<jira::JiraExchange>),
     /// A request that is signed when it is sent.
-    Sns(Box<sns::Signed>),
+    Sns(Box<sns::SnsRequest>),
     /// A mail.
     Mail(Box<Mail>),
 }
 
 impl Message {
     /// The request that follows `answer` (`None` at the beginning), `None` when all is said. The error says how it ends instead.
-    pub(crate) fn next(&mut self, answer: Option<&Reply>, now_ms: i64) -> Result<Option<Request>, Verdict> {
+    pub(crate) fn next(
+        &mut self,
+        answer: Option<&ServiceResponse>,
+        now_ms: i64,
+    ) -> Result<Option<Request>, RetryDecision> {
         match self {
             Self::Http(requests) if requests.is_empty() => Ok(None),
             Self::Http(requests) => Ok(Some(requests.remove(0))),
@@ -82,7 +86,7 @@ impl Message {
 
 /// A service's answer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Reply {
+pub struct ServiceResponse {
     /// HTTP status.
     pub status: u16,
     /// `Content-Type`, or empty.
@@ -100,7 +104,7 @@ pub const MAX_REPLY: usize = 1 << 20;
 
 /// What to do after an answer.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
+pub enum RetryDecision {
     /// It was taken.
     Done,
     /// The status is 2xx, and the body neither confirms nor rejects it. Sending it again could duplicate it.
@@ -145,7 +149,7 @@ pub fn build(
     integration: &Integration,
     told: &TemplateData<'_>,
     group_key: &str,
-    texts: &Texts,
+    texts: &NotificationTemplates,
 ) -> Result<Message, String> {
     let key = hash(group_key);
     let news = told.alerts.iter().map(|alert| {
@@ -182,7 +186,7 @@ pub fn build(
 }
 
 /// What a service's answer means.
-pub fn judge(service: &Service, reply: &Reply) -> Verdict {
+pub fn judge(service: &Service, reply: &ServiceResponse) -> RetryDecision {
     match service {
         Service::Slack(_) => slack::judge(reply),
         Service::PagerDuty(pagerduty) => pagerduty::judge(pagerduty, reply),
@@ -198,22 +202,26 @@ pub fn judge(service: &Service, reply: &Reply) -> Verdict {
 }
 
 /// By what the service knows the message that it has taken; empty where it cannot be changed.
-pub(crate) fn named(service: &Service, reply: &Reply) -> String {
+pub(crate) fn named(service: &Service, reply: &ServiceResponse) -> String {
     match service {
         Service::Slack(slack) if slack.updates => slack::named(reply).unwrap_or_default(),
         _ => String::new(),
     }
 }
 
-impl Reply {
+impl ServiceResponse {
     /// The body, for errors. They are shortened only after redaction, which might miss a secret that is cut in two.
     fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim().to_owned()
     }
 
     /// The verdict on a 2xx response that is not what the service documents.
-    fn unconfirmed(&self) -> Verdict {
-        Verdict::Unconfirmed(format!("unexpected response with status code {}: {}", self.status, self.text()))
+    fn unconfirmed(&self) -> RetryDecision {
+        RetryDecision::Unconfirmed(format!(
+            "unexpected response with status code {}: {}",
+            self.status,
+            self.text()
+        ))
     }
 
     /// The body as JSON.
@@ -251,17 +259,17 @@ fn value_of(json: serde_json::Value) -> Value {
 }
 
 /// 2xx is success, 5xx and 429 are tried again, anything else not.
-fn by_status(reply: &Reply, details: &str) -> Verdict {
+fn by_status(reply: &ServiceResponse, details: &str) -> RetryDecision {
     let colon = if details.is_empty() { "" } else { ": " };
     let error = format!("unexpected status code {}{colon}{details}", reply.status);
     match reply.status {
-        200..300 => Verdict::Done,
+        200..300 => RetryDecision::Done,
         429 | 500..600 => {
             // Seconds; a date is as good as nothing.
             let seconds = reply.retry_after.trim().parse::<i64>().ok().filter(|seconds| *seconds >= 0);
-            Verdict::Again(seconds.map(|seconds| seconds.saturating_mul(1000)), error)
+            RetryDecision::Again(seconds.map(|seconds| seconds.saturating_mul(1000)), error)
         }
-        _ => Verdict::Failed(error),
+        _ => RetryDecision::Failed(error),
     }
 }
 

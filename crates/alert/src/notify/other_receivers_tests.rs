@@ -19,19 +19,23 @@ fn value<'p>(pairs: &'p [(String, String)], name: &str) -> &'p str {
 }
 
 /// Has a conversation with `service`; gives what it was asked.
-fn talk(receiver: &str, alerts: &[Alert], service: impl Fn(&Request) -> Reply) -> (Verdict, Vec<String>) {
+fn talk(
+    receiver: &str,
+    alerts: &[Alert],
+    service: impl Fn(&Request) -> ServiceResponse,
+) -> (RetryDecision, Vec<String>) {
     let (kind, message) = message_of(receiver, alerts);
     let (mut message, mut answer, mut asked) = (message.unwrap(), None, Vec::new());
     loop {
         let request = match message.next(answer.as_ref(), NOW) {
             Ok(Some(request)) => request,
-            Ok(None) => return (Verdict::Done, asked),
+            Ok(None) => return (RetryDecision::Done, asked),
             Err(verdict) => return (verdict, asked),
         };
         asked.push(format!("{} {} {}", request.method, request.url.expose(), request.body));
         let reply = service(&request);
         match judge(&kind, &reply) {
-            Verdict::Done => answer = Some(reply),
+            RetryDecision::Done => answer = Some(reply),
             other => return (other, asked),
         }
     }
@@ -60,7 +64,7 @@ fn pushover_gets_a_form_within_its_limits() {
 }
 
 /// What Pushover's messages API answers, as long as the month's messages last.
-fn pushover(request: &Request) -> Reply {
+fn pushover(request: &Request) -> ServiceResponse {
     let pairs = pairs(request);
     let count = |name: &str| value(&pairs, name).chars().count();
     let number = |name: &str| value(&pairs, name).parse::<i64>().ok();
@@ -109,7 +113,7 @@ fn pushover_takes_every_message() {
     ] {
         let receiver = format!("pushover_configs: [{{{keys}, {extras}}}]");
         for alerts in [vec![alert("a<b", i64::MAX)], vec![alert("a", NOW - 1)], long()] {
-            assert_eq!(talk(&receiver, &alerts, pushover).0, Verdict::Done, "{extras}");
+            assert_eq!(talk(&receiver, &alerts, pushover).0, RetryDecision::Done, "{extras}");
         }
     }
     let emergency = |alerts: &[Alert]| {
@@ -117,16 +121,17 @@ fn pushover_takes_every_message() {
         asked[0].contains("priority=2")
     };
     assert!(emergency(&[alert("a", i64::MAX)]) && !emergency(&[alert("a", NOW - 1)]), "only while it fires");
-    let refused = |receiver: &str, service: &dyn Fn(&Request) -> Reply| {
+    let refused = |receiver: &str, service: &dyn Fn(&Request) -> ServiceResponse| {
         talk(receiver, &[alert("a", i64::MAX)], service).0
     };
     let wrong = refused("pushover_configs: [{user_key: u, token: t, priority: high}]", &pushover);
     let error = "unexpected status code 400: application token is invalid, user identifier is not a valid user, group, or subscribed user key, priority is invalid";
-    assert_eq!(wrong, Verdict::Failed(error.into()));
+    assert_eq!(wrong, RetryDecision::Failed(error.into()));
     // A month's messages are used up; an error of the service, after which it wants a pause.
     let receiver = format!("pushover_configs: [{{{keys}}}]");
     let used_up = r#"{"status":0,"errors":["application has reached its limit"]}"#;
-    let again = |after, error: &str| Verdict::Again(Some(after), format!("unexpected status code {error}"));
+    let again =
+        |after, error: &str| RetryDecision::Again(Some(after), format!("unexpected status code {error}"));
     assert_eq!(
         refused(&receiver, &|_| reply(429, used_up)),
         again(60_000, "429: application has reached its limit")
@@ -164,9 +169,9 @@ fn chats_and_pagers_get_their_json() {
     assert_eq!(request.url.expose(), "http://r/api/v1/chat.postMessage");
     assert_eq!(request.headers, [("x-auth-token", Secret::new("t")), ("x-user-id", Secret::new("u"))]);
     assert_eq!((&json["channel"], &json["attachments"][0]["color"]), (&json!("#x"), &json!("red")));
-    assert_eq!(judge(&service, &reply(200, r#"{"success":true}"#)), Verdict::Done);
+    assert_eq!(judge(&service, &reply(200, r#"{"success":true}"#)), RetryDecision::Done);
     let refused = judge(&service, &reply(200, r#"{"success":false,"error":"error-not-allowed"}"#));
-    assert_eq!(refused, Verdict::Failed("error response from Rocketchat: error-not-allowed".into()));
+    assert_eq!(refused, RetryDecision::Failed("error response from Rocketchat: error-not-allowed".into()));
 }
 
 #[test]
@@ -178,7 +183,7 @@ fn incidentio_gets_one_alert_where_all_are_too_much() {
     assert_eq!((json["alerts"].as_array().map(Vec::len), &json["truncatedAlerts"]), (Some(1), &json!(199)));
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer t"))]);
     let refused = judge(&service, &reply(401, r#"{"message":"no","errors":["a","b"]}"#));
-    assert_eq!(refused, Verdict::Failed("unexpected status code 401: no: a, b".into()));
+    assert_eq!(refused, RetryDecision::Failed("unexpected status code 401: no: a, b".into()));
 }
 
 #[test]
@@ -190,14 +195,17 @@ fn wechat_is_asked_for_a_token_first() {
         _ => reply(200, r#"{"errcode":0,"errmsg":"ok"}"#),
     };
     let (verdict, asked) = talk(receiver, &long(), service);
-    assert_eq!((verdict, asked[0].as_str()), (Verdict::Done, "GET http://w/gettoken?corpid=c&corpsecret=s "));
+    assert_eq!(
+        (verdict, asked[0].as_str()),
+        (RetryDecision::Done, "GET http://w/gettoken?corpid=c&corpsecret=s ")
+    );
     let (url, body) = asked[1].split_once(" {").unwrap();
     assert_eq!(url, "POST http://w/message/send?access_token=T%2B");
     let json: Json = serde_json::from_str(&format!("{{{body}")).unwrap();
     assert!(json["text"]["content"].as_str().unwrap().len() <= 2048 && json["touser"] == "@all");
     let (verdict, _) =
         talk(receiver, &long(), |_| reply(200, r#"{"errcode":40001,"errmsg":"invalid credential"}"#));
-    assert_eq!(verdict, Verdict::Failed("40001: invalid credential".into()));
+    assert_eq!(verdict, RetryDecision::Failed("40001: invalid credential".into()));
 }
 
 #[test]
@@ -215,7 +223,7 @@ fn jira_has_one_issue_for_a_group() {
     };
     let (firing, resolved) = ([alert("a", i64::MAX)], [alert("a", NOW - 1)]);
     let (verdict, asked) = talk(receiver, &firing, service(r#"{"issues":[]}"#));
-    assert_eq!((verdict, asked.len()), (Verdict::Done, 2));
+    assert_eq!((verdict, asked.len()), (RetryDecision::Done, 2));
     assert!(
         asked[0].contains(r"resolutiondate \u003e= -60m")
             && asked[1].starts_with("POST http://j/rest/api/2/issue {")
@@ -227,7 +235,7 @@ fn jira_has_one_issue_for_a_group() {
     );
     let open = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"new"}}}}]}"#;
     let (verdict, asked) = talk(receiver, &resolved, service(open));
-    assert_eq!(verdict, Verdict::Done);
+    assert_eq!(verdict, RetryDecision::Done);
     assert!(
         asked[1].starts_with("PUT http://j/rest/api/2/issue/OPS-1 {") && !asked[1].contains("\"summary\"")
     );
@@ -259,7 +267,7 @@ fn sns_gets_a_signed_form() {
     assert!(request.headers[1].1.expose().contains("/20251218/eu-west-1/sns/aws4_request"));
     assert_eq!(message.next(None, NOW), Ok(None));
     let error = "<ErrorResponse><Error><Code>NotFound</Code><Message>Topic does not exist</Message></Error></ErrorResponse>";
-    let refused = Verdict::Failed("unexpected status code 404: Topic does not exist".into());
+    let refused = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());
     assert_eq!(judge(&service, &reply(404, error)), refused);
     let without = message_of("sns_configs: [{phone_number: '+1'}]", &[alert("a", i64::MAX)]).1;
     assert!(without.unwrap_err().contains("no notification was sent"));

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use golang::Value;
 
-use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
-use crate::config::{PagerDuty, Texts};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
+use crate::config::{PagerDuty, TemplateFields};
 
 /// Characters of a summary, and of a description of API v1.
 const MAX_SUMMARY: usize = 1024;
@@ -94,7 +94,7 @@ pub(super) fn build(pagerduty: &PagerDuty, ask: &MessageContext<'_>) -> Result<R
 /// Images or links; those without `needed` are left out.
 fn media(
     ask: &MessageContext<'_>,
-    all: &[Texts],
+    all: &[TemplateFields],
     needed: &str,
     keys: &[&'static str],
 ) -> Result<Value, String> {
@@ -112,7 +112,7 @@ fn media(
 }
 
 /// An invalid event is explained in the body; v1 says 403 when there are too many.
-pub(super) fn judge(pagerduty: &PagerDuty, reply: &Reply) -> Verdict {
+pub(super) fn judge(pagerduty: &PagerDuty, reply: &ServiceResponse) -> RetryDecision {
     let mut details = String::new();
     if reply.status == 400 {
         let json = reply.json();
@@ -126,7 +126,7 @@ pub(super) fn judge(pagerduty: &PagerDuty, reply: &Reply) -> Verdict {
         );
     }
     if pagerduty.is_v1 && reply.status == 403 {
-        return Verdict::Again(None, "unexpected status code 403: too many events".into());
+        return RetryDecision::Again(None, "unexpected status code 403: too many events".into());
     }
     by_status(reply, &details)
 }

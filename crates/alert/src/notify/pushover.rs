@@ -1,7 +1,7 @@
 //! Pushover: a form.
 
 use super::telegram::plain;
-use super::{MessageContext, Reply, Request, Verdict, by_status, form, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, form, truncated};
 use crate::config::Pushover;
 
 const API: &str = "https://api.pushover.net/1/messages.json";
@@ -49,10 +49,10 @@ pub(super) fn build(pushover: &Pushover, ask: &MessageContext<'_>) -> Result<Req
 
 /// What is wrong stands in the body. After an error of its own it wants a pause of 5 s at least; 429 is for a month's messages
 /// that are used up, which does not change soon.
-pub(super) fn judge(reply: &Reply) -> Verdict {
+pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
     match by_status(reply, &reply.errors()) {
-        Verdict::Again(after, error) => {
-            Verdict::Again(after.or(Some(if reply.status == 429 { 60_000 } else { 5_000 })), error)
+        RetryDecision::Again(after, error) => {
+            RetryDecision::Again(after.or(Some(if reply.status == 429 { 60_000 } else { 5_000 })), error)
         }
         verdict => verdict,
     }

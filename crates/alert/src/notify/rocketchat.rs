@@ -3,7 +3,7 @@
 use golang::Value;
 use http_client::Secret;
 
-use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
 use crate::config::RocketChat;
 
 pub(super) fn build(rocketchat: &RocketChat, ask: &MessageContext<'_>) -> Result<Request, String> {
@@ -56,16 +56,16 @@ pub(super) fn build(rocketchat: &RocketChat, ask: &MessageContext<'_>) -> Result
 }
 
 /// It also answers 200 to what it did not take.
-pub(super) fn judge(reply: &Reply) -> Verdict {
+pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
     let json = reply.json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     match (by_status(reply, &reply.text()), field("success")) {
-        (Verdict::Done, Some(Value::Bool(true))) => Verdict::Done,
-        (Verdict::Done, Some(Value::Bool(false))) => {
+        (RetryDecision::Done, Some(Value::Bool(true))) => RetryDecision::Done,
+        (RetryDecision::Done, Some(Value::Bool(false))) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
-            Verdict::Failed(format!("error response from Rocketchat: {error}"))
+            RetryDecision::Failed(format!("error response from Rocketchat: {error}"))
         }
-        (Verdict::Done, _) => reply.unconfirmed(),
+        (RetryDecision::Done, _) => reply.unconfirmed(),
         (other, _) => other,
     }
 }

@@ -6,8 +6,8 @@
 use golang::Value;
 use http_client::Secret;
 
-use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
-use crate::config::{Slack, Texts};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
+use crate::config::{Slack, TemplateFields};
 
 /// Characters of a title.
 const MAX_TITLE: usize = 1024;
@@ -44,7 +44,7 @@ fn escape(value: &str) -> String {
 }
 
 pub(super) fn build(slack: &Slack, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let render = |texts: &Texts, key: &str| -> Result<String, String> {
+    let render = |texts: &TemplateFields, key: &str| -> Result<String, String> {
         ask.texts.escaped(texts.get(key), escape).map_err(|error| format!("{key}: {error}"))
     };
     let text = |key: &str| render(&slack.texts, key).map(|text| Value::from(truncated(&text, MAX_TEXT)));
@@ -115,25 +115,25 @@ pub(super) fn build(slack: &Slack, ask: &MessageContext<'_>) -> Result<Request, 
 }
 
 /// Slack also answers 200 to what it did not take: webhooks say `ok`, the API `"ok": true`.
-pub(super) fn judge(reply: &Reply) -> Verdict {
+pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
     match by_status(reply, &reply.text()) {
-        Verdict::Done => {}
+        RetryDecision::Done => {}
         other => return other,
     }
     if reply.body.trim_ascii() == b"ok" {
-        return Verdict::Done;
+        return RetryDecision::Done;
     }
     let json = reply.json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     match field("ok") {
-        Some(Value::Bool(true)) => Verdict::Done,
+        Some(Value::Bool(true)) => RetryDecision::Done,
         Some(Value::Bool(false)) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
             match error {
                 "ratelimited" | "rate_limited" => {
-                    Verdict::Again(None, format!("error response from Slack: {error}"))
+                    RetryDecision::Again(None, format!("error response from Slack: {error}"))
                 }
-                _ => Verdict::Failed(format!("error response from Slack: {error}")),
+                _ => RetryDecision::Failed(format!("error response from Slack: {error}")),
             }
         }
         _ => reply.unconfirmed(),
@@ -141,7 +141,7 @@ pub(super) fn judge(reply: &Reply) -> Verdict {
 }
 
 /// Channel and time of a message that was taken.
-pub(super) fn named(reply: &Reply) -> Option<String> {
+pub(super) fn named(reply: &ServiceResponse) -> Option<String> {
     let json = reply.json();
     let text = |name: &str| json.entries()?.get(name).and_then(Value::as_text).map(str::to_owned);
     Some(format!("{} {}", text("channel")?, text("ts")?))

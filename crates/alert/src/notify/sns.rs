@@ -2,7 +2,7 @@
 
 use http_client::Sigv4;
 
-use super::{MessageContext, Reply, Request, Verdict, by_status, form, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, form, truncated};
 use crate::config::Sns;
 
 /// Bytes of a message, and characters of a short message to a phone.
@@ -11,12 +11,12 @@ const MAX_SHORT: usize = 1600;
 
 /// A request that is signed when it is sent: a signature holds for a quarter of an hour.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Signed {
+pub struct SnsRequest {
     request: Option<Request>,
     by: Sigv4,
 }
 
-pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<Signed, String> {
+pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<SnsRequest, String> {
     let text = |key: &str| {
         ask.texts.text(sns.texts.get(key)).map_err(|error| format!("execute '{key}' template: {error}"))
     };
@@ -67,10 +67,10 @@ pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<Signed, Strin
     let request = Request { content_type: form::MEDIA, body: form::encode(&pairs), ..ask.request(url) };
     let (region, access_key) = (sns.region.clone(), sns.access_key.clone());
     let by = Sigv4 { region, service: "sns".into(), access_key, secret_key };
-    Ok(Signed { request: Some(request), by })
+    Ok(SnsRequest { request: Some(request), by })
 }
 
-impl Signed {
+impl SnsRequest {
     pub(super) fn next(&mut self, now_ms: i64) -> Option<Request> {
         let mut request = self.request.take()?;
         let url = request.url.expose();
@@ -81,7 +81,7 @@ impl Signed {
 }
 
 /// Errors come as XML; the message stands in one element.
-pub(super) fn judge(reply: &Reply) -> Verdict {
+pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
     let text = String::from_utf8_lossy(&reply.body).into_owned();
     let message = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
     by_status(reply, message.map_or("", |(message, _)| message))

@@ -3,7 +3,7 @@
 use golang::Value;
 
 use super::{MessageContext, Request, object, truncated};
-use crate::config::{OldTeams, Teams};
+use crate::config::{LegacyTeams, Teams};
 
 /// Bytes of a message that Teams takes, less what surrounds the text.
 const MAX_MESSAGE: usize = 27_000;
@@ -50,7 +50,7 @@ pub(super) fn build(teams: &Teams, ask: &MessageContext<'_>) -> Result<Request, 
 }
 
 /// A card of the old kind; texts are cut so that it fits.
-pub(super) fn build_old(teams: &OldTeams, ask: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_old(teams: &LegacyTeams, ask: &MessageContext<'_>) -> Result<Request, String> {
     let text = |key: &str, limit: usize| {
         let text = ask.texts.text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
         Ok::<String, String>(truncated(&text, limit))

@@ -2,7 +2,7 @@
 
 use golang::Value;
 
-use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
 use crate::config::Telegram;
 
 /// Characters of a message.
@@ -56,20 +56,20 @@ pub(super) fn plain(html: &str) -> String {
 }
 
 /// Errors come as JSON; of too many messages it says how long to wait.
-pub(super) fn judge(reply: &Reply) -> Verdict {
+pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
     let json = reply.json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     let description = field("description").and_then(Value::as_text).unwrap_or_default().to_owned();
     match (reply.status, field("ok")) {
-        (200, Some(Value::Bool(true))) => return Verdict::Done,
-        (200, Some(Value::Bool(false))) => return Verdict::Failed(format!("telegram: {description}")),
+        (200, Some(Value::Bool(true))) => return RetryDecision::Done,
+        (200, Some(Value::Bool(false))) => return RetryDecision::Failed(format!("telegram: {description}")),
         (200, _) => return reply.unconfirmed(),
         _ => {}
     }
     let after = field("parameters").and_then(Value::entries).and_then(|entries| entries.get("retry_after"));
     match (by_status(reply, &description), after) {
-        (Verdict::Again(_, error), Some(Value::Int(seconds))) => {
-            Verdict::Again(Some(seconds.saturating_mul(1000)), error)
+        (RetryDecision::Again(_, error), Some(Value::Int(seconds))) => {
+            RetryDecision::Again(Some(seconds.saturating_mul(1000)), error)
         }
         (verdict, _) => verdict,
     }

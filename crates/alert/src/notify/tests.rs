@@ -56,7 +56,7 @@ fn built_after(integration: &Integration, alerts: &[Alert], message: &str) -> Re
         since: NOW,
         message,
     };
-    build(integration, &told, "{}:{alertname=\"HighLoad\"}", &Texts::new([]).unwrap())
+    build(integration, &told, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
 }
 
 fn requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
@@ -76,9 +76,14 @@ pub(super) fn one(receiver: &str, alerts: &[Alert]) -> (Service, Request, Json) 
     (service, request, json)
 }
 
-pub(super) fn reply(status: u16, body: &str) -> Reply {
+pub(super) fn reply(status: u16, body: &str) -> ServiceResponse {
     let content_type = if body.starts_with('{') { "application/json; charset=utf-8" } else { "text/plain" };
-    Reply { status, content_type: content_type.into(), body: body.into(), ..Reply::default() }
+    ServiceResponse {
+        status,
+        content_type: content_type.into(),
+        body: body.into(),
+        ..ServiceResponse::default()
+    }
 }
 
 pub(super) fn length(json: &Json) -> usize {
@@ -110,13 +115,13 @@ fn webhook_gets_upstreams_json() {
         }],
     });
     assert_eq!(json, expected);
-    assert_eq!(judge(&service, &reply(204, "")), Verdict::Done);
+    assert_eq!(judge(&service, &reply(204, "")), RetryDecision::Done);
     assert!(
-        matches!(judge(&service, &reply(503, "busy")), Verdict::Again(None, error) if error == "unexpected status code 503: busy")
+        matches!(judge(&service, &reply(503, "busy")), RetryDecision::Again(None, error) if error == "unexpected status code 503: busy")
     );
-    assert!(matches!(judge(&service, &reply(404, "")), Verdict::Failed(_)));
-    let slow = Reply { retry_after: "7".into(), ..reply(429, "") };
-    assert!(matches!(judge(&service, &slow), Verdict::Again(Some(7000), _)));
+    assert!(matches!(judge(&service, &reply(404, "")), RetryDecision::Failed(_)));
+    let slow = ServiceResponse { retry_after: "7".into(), ..reply(429, "") };
+    assert!(matches!(judge(&service, &slow), RetryDecision::Again(Some(7000), _)));
     let (.., json) = one(
         "webhook_configs: [{url: 'http://w', payload: {s: '{{ .Status }}', n: '{{ len .Alerts }}'}}]",
         &alerts,
@@ -138,17 +143,17 @@ fn slack_within_its_limits() {
         length(&json["attachments"][0]["text"]) <= 40_000 && length(&json["attachments"][0]["title"]) <= 1024
     );
     for (answer, expected) in [
-        (reply(200, "ok"), Verdict::Done),
-        (reply(200, r#"{"ok": true, "ts": "1"}"#), Verdict::Done),
+        (reply(200, "ok"), RetryDecision::Done),
+        (reply(200, r#"{"ok": true, "ts": "1"}"#), RetryDecision::Done),
         (
             reply(200, r#"{"ok": false, "error": "channel_not_found"}"#),
-            Verdict::Failed("error response from Slack: channel_not_found".into()),
+            RetryDecision::Failed("error response from Slack: channel_not_found".into()),
         ),
         (
             reply(200, "no_text"),
-            Verdict::Unconfirmed("unexpected response with status code 200: no_text".into()),
+            RetryDecision::Unconfirmed("unexpected response with status code 200: no_text".into()),
         ),
-        (reply(404, "no_service"), Verdict::Failed("unexpected status code 404: no_service".into())),
+        (reply(404, "no_service"), RetryDecision::Failed("unexpected status code 404: no_service".into())),
     ] {
         assert_eq!(judge(&service, &answer), expected);
     }
@@ -174,7 +179,7 @@ fn slack_changes_the_message_that_it_knows() {
 }
 
 /// What the Events API v2 answers.
-fn pagerduty(request: &Request, event: &Json) -> Reply {
+fn pagerduty(request: &Request, event: &Json) -> ServiceResponse {
     let mut errors = Vec::new();
     let payload = &event["payload"];
     for (good, error) in [
@@ -216,26 +221,26 @@ fn pagerduty(request: &Request, event: &Json) -> Reply {
 fn pagerduty_takes_every_event() {
     let receiver = "pagerduty_configs: [{routing_key: 0123456789abcdef0123456789abcdef, severity: '{{ .CommonLabels.severity }}', links: [{href: 'http://x', text: y}, {text: none}]}]";
     let (service, request, first) = one(receiver, &[alert("a", i64::MAX)]);
-    assert_eq!(judge(&service, &pagerduty(&request, &first)), Verdict::Done);
+    assert_eq!(judge(&service, &pagerduty(&request, &first)), RetryDecision::Done);
     assert_eq!(first["payload"]["custom_details"]["num_firing"], 1);
     assert_eq!(first["payload"]["custom_details"]["firing"][0]["labels"]["instance"], "a");
     assert_eq!(first["links"], json!([{"href": "http://x", "text": "y"}]));
     let (_, request, resolved) = one(receiver, &[alert("a", NOW - 1)]);
-    assert_eq!(judge(&service, &pagerduty(&request, &resolved)), Verdict::Done);
+    assert_eq!(judge(&service, &pagerduty(&request, &resolved)), RetryDecision::Done);
     assert_eq!((&resolved["event_action"], &resolved["dedup_key"]), (&json!("resolve"), &first["dedup_key"]));
     let odd = receiver.replace("{{ .CommonLabels.severity }}", "page");
     for alerts in [long(), vec![alert("", i64::MAX)]] {
         let (_, request, event) = one(&odd, &alerts);
-        assert_eq!(judge(&service, &pagerduty(&request, &event)), Verdict::Done);
+        assert_eq!(judge(&service, &pagerduty(&request, &event)), RetryDecision::Done);
     }
     let (service, request, event) = one("pagerduty_configs: [{routing_key: short}]", &[alert("a", i64::MAX)]);
     let error = "unexpected status code 400: Event object is invalid: Length of 'routing_key' is incorrect (should be 32 characters)";
-    assert_eq!(judge(&service, &pagerduty(&request, &event)), Verdict::Failed(error.into()));
+    assert_eq!(judge(&service, &pagerduty(&request, &event)), RetryDecision::Failed(error.into()));
     let (service, request, event) = one("pagerduty_configs: [{service_key: k}]", &[alert("a", i64::MAX)]);
     assert!(
         request.url.expose().ends_with("create_event.json") && event["incident_key"] == first["dedup_key"]
     );
-    assert!(matches!(judge(&service, &reply(403, "")), Verdict::Again(..)));
+    assert!(matches!(judge(&service, &reply(403, "")), RetryDecision::Again(..)));
 }
 
 #[test]
@@ -262,9 +267,9 @@ fn telegram_texts_fit_and_are_escaped() {
     assert!(!json["text"].as_str().unwrap().contains("&lt;"));
     let flood = r#"{"ok":false,"error_code":429,"description":"Too Many Requests: retry after 5","parameters":{"retry_after":5}}"#;
     assert!(
-        matches!(judge(&service, &reply(429, flood)), Verdict::Again(Some(5000), error) if error.contains("Too Many Requests"))
+        matches!(judge(&service, &reply(429, flood)), RetryDecision::Again(Some(5000), error) if error.contains("Too Many Requests"))
     );
-    assert_eq!(judge(&service, &reply(200, r#"{"ok":true,"result":{}}"#)), Verdict::Done);
+    assert_eq!(judge(&service, &reply(200, r#"{"ok":true,"result":{}}"#)), RetryDecision::Done);
 }
 
 #[test]
@@ -280,9 +285,9 @@ fn discord_embeds_fit() {
     assert!(length(&embed["title"]) + length(&embed["description"]) <= 6000);
     assert!(matches!(
         judge(&service, &reply(429, r#"{"retry_after": 0.25, "global": false}"#)),
-        Verdict::Again(Some(250), _)
+        RetryDecision::Again(Some(250), _)
     ));
-    assert_eq!(judge(&service, &reply(204, "")), Verdict::Done);
+    assert_eq!(judge(&service, &reply(204, "")), RetryDecision::Done);
 }
 
 #[test]

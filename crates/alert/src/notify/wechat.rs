@@ -3,7 +3,7 @@
 use golang::Value;
 use http_client::Secret;
 
-use super::{MessageContext, Reply, Request, Verdict, by_status, object, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
 use crate::config::Wechat;
 
 /// Characters of a message; it takes 2048 bytes of UTF-8.
@@ -11,12 +11,12 @@ const MAX_MESSAGE: usize = 2048;
 
 /// The two requests.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Talk {
+pub struct WechatExchange {
     token: Option<Request>,
     message: Option<Request>,
 }
 
-pub(super) fn build(wechat: &Wechat, ask: &MessageContext<'_>) -> Result<Talk, String> {
+pub(super) fn build(wechat: &Wechat, ask: &MessageContext<'_>) -> Result<WechatExchange, String> {
     let render = |text: &str| ask.texts.text(text).map_err(|error| format!("templating error: {error}"));
     let text = |key: &str| render(wechat.texts.get(key)).map(Value::from);
     let mut message = render(wechat.texts.get("message"))?;
@@ -39,22 +39,25 @@ pub(super) fn build(wechat: &Wechat, ask: &MessageContext<'_>) -> Result<Talk, S
     let api = wechat.url.trim_end_matches('/');
     let (corp, secret) = (golang::query_escape(&render(&wechat.corp)?), golang::query_escape(&secret));
     let token = ask.request(format!("{api}/gettoken?corpid={corp}&corpsecret={secret}"));
-    Ok(Talk {
+    Ok(WechatExchange {
         token: Some(Request { method: "GET", ..token }),
         message: Some(ask.post(format!("{api}/message/send?access_token="), &body)?),
     })
 }
 
-impl Talk {
-    pub(super) fn next(&mut self, answer: Option<&Reply>) -> Result<Option<Request>, Verdict> {
+impl WechatExchange {
+    pub(super) fn next(
+        &mut self,
+        answer: Option<&ServiceResponse>,
+    ) -> Result<Option<Request>, RetryDecision> {
         if let Some(token) = self.token.take() {
             return Ok(Some(token));
         }
         let Some(message) = self.message.take() else { return Ok(None) };
-        let json = answer.map(Reply::json).unwrap_or_default();
+        let json = answer.map(ServiceResponse::json).unwrap_or_default();
         let token = json.entries().and_then(|entries| entries.get("access_token")).and_then(Value::as_text);
         let Some(token) = token.filter(|token| !token.is_empty()) else {
-            return Err(Verdict::Failed("invalid APISecret for the CorpID".into()));
+            return Err(RetryDecision::Failed("invalid APISecret for the CorpID".into()));
         };
         let url = format!("{}{}", message.url.expose(), golang::query_escape(token));
         Ok(Some(Request { url: Secret::new(url), ..message }))
@@ -62,17 +65,17 @@ impl Talk {
 }
 
 /// Errors have status 200 and a code.
-pub(super) fn judge(reply: &Reply) -> Verdict {
+pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
     let json = reply.json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     match (by_status(reply, &reply.text()), field("errcode")) {
-        (Verdict::Done, Some(Value::Int(code))) if *code != 0 => {
+        (RetryDecision::Done, Some(Value::Int(code))) if *code != 0 => {
             let error = format!("{code}: {}", field("errmsg").and_then(Value::as_text).unwrap_or_default());
             // Busy, too often, a token that has just ended.
             if matches!(code, -1 | 45009 | 42001) {
-                Verdict::Again(None, error)
+                RetryDecision::Again(None, error)
             } else {
-                Verdict::Failed(error)
+                RetryDecision::Failed(error)
             }
         }
         (verdict, _) => verdict,

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::Labels;
 
-use super::inhibit::Sources;
+use super::inhibit::InhibitSources;
 use super::log::reason;
-use super::{GroupId, Intent, LogEntry, LogKey, Reason, Sending, State, group_key};
+use super::{GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State, group_key};
 use crate::alert::Alert;
 use crate::config::{Config, Integration};
 use crate::route::Route;
@@ -24,7 +24,7 @@ pub struct Notification {
     /// The route's labels: templates.
     pub route_labels: BTreeMap<String, String>,
     /// Why.
-    pub reason: Reason,
+    pub reason: NotifyReason,
     /// The alerts, in the order in which they are shown.
     pub alerts: Vec<Alert>,
     /// What counts as now, ms.
@@ -80,7 +80,7 @@ impl State {
     /// Fingerprints of the alerts in `due` that are silenced or inhibited.
     fn muted(&mut self, config: &Config, due: &[GroupId], now: i64) -> BTreeSet<u64> {
         let silences = self.silence_index(now);
-        let sources = Sources::new(&config.inhibit_rules, &self.alerts, now);
+        let sources = InhibitSources::new(&config.inhibit_rules, &self.alerts, now);
         let is_muted = |labels: &Labels| {
             sources.inhibit(labels).next().is_some() || silences.muting(labels, now).next().is_some()
         };
@@ -104,7 +104,7 @@ impl State {
         group.muted_by = muted_by(config, route, now);
         let is_muted = !group.muted_by.is_empty();
         let resolved = group.alerts.iter().filter(|(_, alert)| alert.is_resolved(now));
-        let mut sending = Sending {
+        let mut sending = InFlightFlush {
             at: now,
             waiting: 0,
             failed: false,
@@ -158,7 +158,7 @@ impl State {
         // The same for whoever sends it, when two nodes do.
         let first = || alerts.iter().map(|alert| alert.starts_at).min().unwrap_or(now);
         let since = known.map_or_else(first, |known| known.at);
-        let message = known.filter(|_| reason != Reason::First).map(|known| known.message.clone());
+        let message = known.filter(|_| reason != NotifyReason::First).map(|known| known.message.clone());
         let message = message.unwrap_or_default();
         let entry =
             LogEntry { firing, resolved, at: now, expires_at: now + 2 * repeat, message: message.clone() };
@@ -167,7 +167,7 @@ impl State {
             self.log.insert(key, entry);
             return Decision::Knows;
         }
-        self.intents.insert(key.clone(), Intent { entry, deadline });
+        self.intents.insert(key.clone(), NotificationIntent { entry, deadline });
         let wanted = alerts.iter().filter(|alert| integration.send_resolved || !alert.is_resolved(now));
         Decision::Tell(Box::new(Notification {
             key,

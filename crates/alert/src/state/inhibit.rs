@@ -12,14 +12,14 @@ use crate::matcher::matches;
 type ByEqual = BTreeMap<Labels, [Vec<u64>; 2]>;
 
 /// The alerts that fire and are sources of a rule.
-pub(crate) struct Sources<'a>(Vec<(&'a InhibitRule, ByEqual)>);
+pub(crate) struct InhibitSources<'a>(Vec<(&'a InhibitRule, ByEqual)>);
 
 /// The labels of `rule.equal`; those that are not there are empty, and so equal.
 fn equal(rule: &InhibitRule, labels: &Labels) -> Labels {
     labels.filtered(|name| rule.equal.iter().any(|equal| equal == name))
 }
 
-impl<'a> Sources<'a> {
+impl<'a> InhibitSources<'a> {
     pub(crate) fn new(rules: &'a [InhibitRule], alerts: &BTreeMap<u64, Alert>, now: i64) -> Self {
         let of_rule = |rule: &'a InhibitRule| {
             let mut sources = ByEqual::new();

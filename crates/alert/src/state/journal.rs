@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::Labels;
 use serde::{Deserialize, Serialize};
 
-use super::{LogKey, Reason, State};
+use super::{LogKey, NotifyReason, State};
 use crate::encoding::labels;
 
 /// Deliveries that are remembered.
@@ -23,7 +23,7 @@ pub struct Delivery {
     /// Who was told of which group.
     pub key: LogKey,
     /// Why.
-    pub reason: Reason,
+    pub reason: NotifyReason,
     /// What the group's alerts have in common by the route.
     #[serde(with = "labels")]
     pub labels: Labels,

@@ -37,7 +37,7 @@ pub struct LogEntry {
 
 /// A notification that may have been sent: written down before, taken away once it was taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Intent {
+pub struct NotificationIntent {
     /// What the log will say if it succeeds.
     pub entry: LogEntry,
     /// Until when it is tried, ms. Later nobody tries any more, whatever became of who did. 0 = it was not taken.
@@ -46,7 +46,7 @@ pub struct Intent {
 
 /// Why somebody is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
+pub enum NotifyReason {
     /// Nobody was told of the group yet, or last that all is over.
     First,
     /// Further alerts fire.
@@ -59,7 +59,7 @@ pub enum Reason {
     Repeat,
 }
 
-impl Reason {
+impl NotifyReason {
     /// The words that templates and webhooks get.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -80,17 +80,17 @@ pub(super) fn reason(
     send_resolved: bool,
     repeat: i64,
     now: i64,
-) -> Option<Reason> {
-    let Some(entry) = entry else { return (!firing.is_empty()).then_some(Reason::First) };
+) -> Option<NotifyReason> {
+    let Some(entry) = entry else { return (!firing.is_empty()).then_some(NotifyReason::First) };
     if !firing.is_subset(&entry.firing) {
-        return Some(if entry.firing.is_empty() { Reason::First } else { Reason::NewAlerts });
+        return Some(if entry.firing.is_empty() { NotifyReason::First } else { NotifyReason::NewAlerts });
     }
     if firing.is_empty() {
         // Of alerts that began and ended in between nobody knows.
-        return (!entry.firing.is_empty()).then_some(Reason::AllResolved);
+        return (!entry.firing.is_empty()).then_some(NotifyReason::AllResolved);
     }
     if send_resolved && !resolved.is_subset(&entry.resolved) {
-        return Some(Reason::SomeResolved);
+        return Some(NotifyReason::SomeResolved);
     }
-    (entry.at < now - repeat).then_some(Reason::Repeat)
+    (entry.at < now - repeat).then_some(NotifyReason::Repeat)
 }

@@ -26,13 +26,13 @@ use model::Labels;
 
 pub(crate) use expiry::QuorumSpan;
 pub use flush::Notification;
-pub(crate) use inhibit::Sources;
+pub(crate) use inhibit::InhibitSources;
 pub use intake::Overflow;
 pub use journal::Delivery;
-pub use log::{Intent, LogEntry, LogKey, Reason};
-pub use record::Change;
+pub use log::{LogEntry, LogKey, NotificationIntent, NotifyReason};
+pub use record::RecordChange;
 pub(crate) use silence_index::SilenceIndex;
-pub use tracked_map::Kept;
+pub use tracked_map::TrackedMap;
 
 use crate::alert::Alert;
 use crate::config::Config;
@@ -59,12 +59,12 @@ pub struct Group {
     /// Time intervals that mute it, as of the last flush.
     pub muted_by: Vec<String>,
     /// What is being sent.
-    pub(crate) sending: Option<Sending>,
+    pub(crate) sending: Option<InFlightFlush>,
 }
 
 /// A flush whose notifications are under way.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Sending {
+pub(crate) struct InFlightFlush {
     /// When it began, ms: which flush it is.
     at: i64,
     /// How many have no outcome yet.
@@ -78,34 +78,39 @@ pub(crate) struct Sending {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
     /// Alerts by fingerprint.
-    pub alerts: Kept<u64, Alert>,
+    pub alerts: TrackedMap<u64, Alert>,
     /// Groups: follow from the alerts and the routes.
     pub groups: BTreeMap<GroupId, Group>,
     /// When somebody is told of each group next, ms.
-    pub timers: Kept<GroupId, i64>,
+    pub timers: TrackedMap<GroupId, i64>,
     /// Silences by id.
-    pub silences: Kept<String, Arc<Silence>>,
+    pub silences: TrackedMap<String, Arc<Silence>>,
     /// Must be reset when the silences change.
-    index: silence_index::Cached,
+    index: silence_index::LazySilenceIndex,
     /// What each receiver was last told of each group.
-    pub log: Kept<LogKey, LogEntry>,
+    pub log: TrackedMap<LogKey, LogEntry>,
     /// What is being sent, or was not taken.
-    pub intents: Kept<LogKey, Intent>,
+    pub intents: TrackedMap<LogKey, NotificationIntent>,
     /// Who was told what, by number.
-    pub journal: Kept<u64, Arc<Delivery>>,
+    pub journal: TrackedMap<u64, Arc<Delivery>>,
 }
 
 /// Why an alert is not told of.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Suppressed {
+pub struct Suppression {
     /// Silences, by id.
     pub silenced_by: Vec<String>,
     /// Alerts that hold it back, by fingerprint.
     pub inhibited_by: Vec<u64>,
 }
 
-impl Suppressed {
-    pub(crate) fn of(labels: &Labels, silences: &SilenceIndex, sources: &Sources<'_>, now: i64) -> Self {
+impl Suppression {
+    pub(crate) fn of(
+        labels: &Labels,
+        silences: &SilenceIndex,
+        sources: &InhibitSources<'_>,
+        now: i64,
+    ) -> Self {
         let ids: BTreeSet<&String> = silences.muting(labels, now).map(|silence| &silence.id).collect();
         let inhibitors: BTreeSet<u64> = sources.inhibit(labels).take(MAX_INHIBITORS).collect();
         Self {
@@ -155,7 +160,7 @@ impl State {
     /// Makes these the only silences.
     pub(crate) fn replace_silences(&mut self, silences: Vec<Arc<Silence>>) {
         self.silences =
-            Kept::known(silences.into_iter().map(|silence| (silence.id.clone(), silence)).collect());
+            TrackedMap::known(silences.into_iter().map(|silence| (silence.id.clone(), silence)).collect());
         self.index.reset();
     }
 
@@ -206,9 +211,14 @@ impl State {
     }
 
     /// Why alerts with `labels` are not told of at `now`.
-    pub fn suppressed(&mut self, config: &Config, labels: &Labels, now: i64) -> Suppressed {
+    pub fn suppressed(&mut self, config: &Config, labels: &Labels, now: i64) -> Suppression {
         let silences = self.silence_index(now);
-        Suppressed::of(labels, &silences, &Sources::new(&config.inhibit_rules, &self.alerts, now), now)
+        Suppression::of(
+            labels,
+            &silences,
+            &InhibitSources::new(&config.inhibit_rules, &self.alerts, now),
+            now,
+        )
     }
 
     /// Forgets what nobody needs any more.

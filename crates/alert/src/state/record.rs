@@ -9,12 +9,12 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::tracked_map::Kept;
-use super::{GroupId, Intent, LogEntry, LogKey, State};
+use super::tracked_map::TrackedMap;
+use super::{GroupId, LogEntry, LogKey, NotificationIntent, State};
 use crate::encoding::{hash, labels};
 
 /// A record: its key, and its bytes or `None` when it is to be forgotten.
-pub type Change = (Vec<u8>, Option<Vec<u8>>);
+pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// Keys begin with these. What a receiver knows is written before what it is being sent is taken away, should one write not hold
 /// both.
@@ -26,7 +26,7 @@ const SILENCE: &str = "silence/";
 const TIMER: &str = "timer/";
 
 #[derive(Serialize, Deserialize)]
-struct Known<K, V> {
+struct KeyedRecord<K, V> {
     key: K,
     value: V,
 }
@@ -43,7 +43,7 @@ fn log_key(key: &LogKey) -> String {
     hash(format!("{}\0{}\0{}", key.group, key.receiver, key.integration))
 }
 
-fn push<T: Serialize>(into: &mut Vec<Change>, key: String, value: Option<T>) {
+fn push<T: Serialize>(into: &mut Vec<RecordChange>, key: String, value: Option<T>) {
     // Nothing that is remembered can fail to be JSON: its maps have texts as keys.
     let value = value.and_then(|value| serde_json::to_vec(&value).ok());
     into.push((key.into_bytes(), value));
@@ -51,7 +51,7 @@ fn push<T: Serialize>(into: &mut Vec<Change>, key: String, value: Option<T>) {
 
 impl State {
     /// What has changed since the last call.
-    pub fn changes(&mut self) -> Vec<Change> {
+    pub fn changes(&mut self) -> Vec<RecordChange> {
         let mut all = Vec::new();
         for (fingerprint, alert) in self.alerts.changes() {
             push(&mut all, format!("{ALERT}{fingerprint:016x}"), alert);
@@ -61,11 +61,11 @@ impl State {
         }
         for (key, value) in self.log.changes() {
             let id = log_key(&key);
-            push(&mut all, format!("{KNOWN}{id}"), value.map(|value| Known { key, value }));
+            push(&mut all, format!("{KNOWN}{id}"), value.map(|value| KeyedRecord { key, value }));
         }
         for (key, value) in self.intents.changes() {
             let id = log_key(&key);
-            push(&mut all, format!("{SENDING}{id}"), value.map(|value| Known { key, value }));
+            push(&mut all, format!("{SENDING}{id}"), value.map(|value| KeyedRecord { key, value }));
         }
         for (id, silence) in self.silences.changes() {
             push(&mut all, format!("{SILENCE}{id}"), silence);
@@ -96,10 +96,10 @@ impl State {
                         })
                     })
                 }
-                KNOWN => read(&value, |known: Known<LogKey, LogEntry>| {
+                KNOWN => read(&value, |known: KeyedRecord<LogKey, LogEntry>| {
                     log.insert(known.key, known.value);
                 }),
-                SENDING => read(&value, |known: Known<LogKey, Intent>| {
+                SENDING => read(&value, |known: KeyedRecord<LogKey, NotificationIntent>| {
                     intents.insert(known.key, known.value);
                 }),
                 SILENCE => read(&value, |silence: crate::Silence| {
@@ -116,14 +116,14 @@ impl State {
             }
         }
         let state = Self {
-            alerts: Kept::known(alerts),
+            alerts: TrackedMap::known(alerts),
             groups: BTreeMap::new(),
-            timers: Kept::known(timers),
-            silences: Kept::known(silences),
+            timers: TrackedMap::known(timers),
+            silences: TrackedMap::known(silences),
             index: Default::default(),
-            log: Kept::known(log),
-            intents: Kept::known(intents),
-            journal: Kept::known(journal),
+            log: TrackedMap::known(log),
+            intents: TrackedMap::known(intents),
+            journal: TrackedMap::known(journal),
         };
         (state, errors)
     }

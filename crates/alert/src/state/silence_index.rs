@@ -108,15 +108,15 @@ impl SilenceIndex {
 
 /// The index, once it was needed. It follows from the silences, so it makes no difference between two states.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cached(Option<Arc<SilenceIndex>>);
+pub(super) struct LazySilenceIndex(Option<Arc<SilenceIndex>>);
 
-impl PartialEq for Cached {
+impl PartialEq for LazySilenceIndex {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Cached {
+impl LazySilenceIndex {
     pub(super) fn reset(&mut self) {
         self.0 = None;
     }

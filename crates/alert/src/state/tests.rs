@@ -193,7 +193,7 @@ fn everything_is_remembered() {
     bench.state.note(Delivery {
         at: START,
         key: bench.state.log.keys().next().unwrap().clone(),
-        reason: Reason::First,
+        reason: NotifyReason::First,
         labels: Labels::empty(),
         firing: 2,
         resolved: 0,

@@ -5,18 +5,18 @@ use std::ops::Deref;
 
 /// Reads as a map; each change is noted.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Kept<K, V> {
+pub struct TrackedMap<K, V> {
     map: BTreeMap<K, V>,
     changed: BTreeSet<K>,
 }
 
-impl<K, V> Default for Kept<K, V> {
+impl<K, V> Default for TrackedMap<K, V> {
     fn default() -> Self {
         Self { map: BTreeMap::new(), changed: BTreeSet::new() }
     }
 }
 
-impl<K, V> Deref for Kept<K, V> {
+impl<K, V> Deref for TrackedMap<K, V> {
     type Target = BTreeMap<K, V>;
 
     fn deref(&self) -> &Self::Target {
@@ -24,7 +24,7 @@ impl<K, V> Deref for Kept<K, V> {
     }
 }
 
-impl<K: Ord + Clone, V> Kept<K, V> {
+impl<K: Ord + Clone, V> TrackedMap<K, V> {
     /// Entries that are written down already.
     pub(super) fn known(map: BTreeMap<K, V>) -> Self {
         Self { map, changed: BTreeSet::new() }

@@ -1,7 +1,7 @@
 //! Writes responses in chunks, so that a large one is never in memory twice.
 
 use model::number;
-use query::{Between, QueryStats, Sample, Series, StepSamples, Value};
+use query::{NetworkStats, QueryStats, Sample, Series, StepSamples, Value};
 
 use super::{
     ELEMENT_BYTES, push_list, push_missing, push_notes, push_sample, push_series, push_string, push_time,
@@ -9,7 +9,7 @@ use super::{
 };
 
 /// Something that is written piece by piece.
-pub(crate) trait Pieces {
+pub(crate) trait ChunkedEncoder {
     /// Appends to `out` until it holds at least `target` bytes or nothing is left; true when nothing is left.
     fn fill(&mut self, out: &mut String, target: usize) -> bool;
 
@@ -73,7 +73,7 @@ impl ResultEncoder {
     }
 }
 
-impl Pieces for ResultEncoder {
+impl ChunkedEncoder for ResultEncoder {
     fn left(&self) -> usize {
         match &self.rest {
             Rest::Vector(samples) => samples.len(),
@@ -153,7 +153,7 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ListEncoder<I, F> {
     }
 }
 
-impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> Pieces for ListEncoder<I, F> {
+impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ChunkedEncoder for ListEncoder<I, F> {
     fn left(&self) -> usize {
         self.rest.len()
     }
@@ -235,8 +235,8 @@ fn push_steps(out: &mut String, name: &str, steps: &[StepSamples], of: fn(&StepS
 }
 
 /// Appends what went between nodes for a query, when anything did.
-fn push_between(out: &mut String, between: &Between) {
-    if *between == Between::default() {
+fn push_between(out: &mut String, between: &NetworkStats) {
+    if *between == NetworkStats::default() {
         return;
     }
     let all = [

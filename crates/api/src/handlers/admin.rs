@@ -11,14 +11,14 @@ use crate::error::ApiError;
 use crate::http::body::success;
 use crate::options::selectors;
 use crate::params::{Params, go_bool};
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 fn check(state: &ApiState) -> Result<(), ApiError> {
     if state.settings.admin { Ok(()) } else { Err(ApiError::switched_off("admin APIs disabled")) }
 }
 
 /// Deletes samples of the request's tenant in this cluster, never in other regions. 204 once every shard has committed it.
-pub(crate) async fn delete_series(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     check(&state)?;
     if params.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
@@ -51,7 +51,7 @@ pub(crate) async fn delete_series(State(state): Shared, params: Params) -> Resul
 }
 
 /// Frees the space of deleted samples on this node. 204 once it is done.
-pub(crate) async fn clean_tombstones(State(state): Shared) -> Result<Response, ApiError> {
+pub(crate) async fn clean_tombstones(State(state): SharedState) -> Result<Response, ApiError> {
     check(&state)?;
     state.storage.clean_deleted().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -59,7 +59,7 @@ pub(crate) async fn clean_tombstones(State(state): Shared) -> Result<Response, A
 
 /// Makes a copy of all data of the cluster and names its folder. `skip_head` is taken and changes nothing: what is newest is
 /// part of the database like everything else.
-pub(crate) async fn snapshot(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn snapshot(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     check(&state)?;
     let text = params.get("skip_head");
     if !text.is_empty() && go_bool(text).is_none() {

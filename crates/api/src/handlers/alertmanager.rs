@@ -21,13 +21,13 @@ use serde::de::DeserializeOwned;
 
 use self::forward::at_holder;
 use crate::encode::{push_labels, push_list, push_string, push_strings};
-use crate::endpoints::{GET, Media, Parameter, READ, Table, in_path, optional};
+use crate::endpoints::{GET, Parameter, READ, ResponseMedia, RouteTable, in_path, optional};
 use crate::error::ApiError;
-use crate::http::access::Reach;
+use crate::http::access::AccessScope;
 use crate::http::body::{json_text, read_limited};
 use crate::http::offload::compute;
 use crate::params::{Params, tenant};
-use crate::state::{ApiState, Rules, Shared};
+use crate::state::{ApiState, Rules, SharedState};
 
 const FILTER: &[Parameter] = &[
     optional("filter", "a=b"),
@@ -58,18 +58,25 @@ const ID: &[Parameter] = &[in_path("id", "00000000-0000-4000-8000-000000000000")
 const READS: MethodFilter = MethodFilter::GET.or(MethodFilter::POST);
 
 /// Adds the paths of the API, and the same below `/alertmanager`, where Mimir's clients look for them.
-pub(crate) fn paths(table: Table) -> Table {
+pub(crate) fn paths(table: RouteTable) -> RouteTable {
     ["", "/alertmanager"].into_iter().fold(table, |table, prefix| {
         let path = |path: &str| format!("{prefix}/api/v2/{path}");
         table
-            .about(Reach::Changes)
-            .add(&path("status"), GET, &[], Media::Json, "The active Alertmanager configuration", get(status))
-            .add(&path("receivers"), GET, RECEIVERS, Media::Json, "Receivers", get(receivers))
+            .about(AccessScope::Changes)
+            .add(
+                &path("status"),
+                GET,
+                &[],
+                ResponseMedia::Json,
+                "The active Alertmanager configuration",
+                get(status),
+            )
+            .add(&path("receivers"), GET, RECEIVERS, ResponseMedia::Json, "Receivers", get(receivers))
             .add(
                 &path("silences"),
                 READ,
                 SILENCES,
-                Media::Json,
+                ResponseMedia::Json,
                 "Silences; POST creates or updates one",
                 at_holder(READS, get(silences::list).post(silences::set)),
             )
@@ -78,7 +85,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 &path("silence/{id}"),
                 &["GET", "DELETE"],
                 ID,
-                Media::Json,
+                ResponseMedia::Json,
                 "A silence; DELETE expires it",
                 at_holder(
                     MethodFilter::GET.or(MethodFilter::DELETE),
@@ -89,16 +96,16 @@ pub(crate) fn paths(table: Table) -> Table {
                 &path("alerts/groups"),
                 GET,
                 GROUPS,
-                Media::Json,
+                ResponseMedia::Json,
                 "Alerts by group and receiver",
                 at_holder(MethodFilter::GET, get(groups)),
             )
-            .about(Reach::Stores)
+            .about(AccessScope::Stores)
             .add(
                 &path("alerts"),
                 READ,
                 FILTER,
-                Media::Json,
+                ResponseMedia::Json,
                 "Firing alerts; POST accepts alerts, including those of Prometheus",
                 at_holder(READS, get(alerts).post(post_alerts::take)),
             )
@@ -110,7 +117,7 @@ const ZERO_TIME: i64 = -62_135_596_800_000;
 
 /// What is wrong with a request.
 #[derive(Debug)]
-pub(crate) enum Refused {
+pub(crate) enum RequestRejection {
     /// With the whole interface's words: limits, tenants.
     Api(ApiError),
     /// Status and a text, which is a JSON string.
@@ -119,7 +126,7 @@ pub(crate) enum Refused {
     Schema(u16, String),
 }
 
-impl Refused {
+impl RequestRejection {
     fn bad(message: impl Into<String>) -> Self {
         Self::Said(StatusCode::BAD_REQUEST, message.into())
     }
@@ -129,13 +136,13 @@ impl Refused {
     }
 }
 
-impl From<ApiError> for Refused {
+impl From<ApiError> for RequestRejection {
     fn from(error: ApiError) -> Self {
         Self::Api(error)
     }
 }
 
-impl From<Failure> for Refused {
+impl From<Failure> for RequestRejection {
     fn from(failure: Failure) -> Self {
         match failure.code {
             Code::Invalid => Self::bad(failure.message),
@@ -144,7 +151,7 @@ impl From<Failure> for Refused {
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for RequestRejection {
     fn into_response(self) -> Response {
         let mut out = String::new();
         let status = match self {
@@ -174,7 +181,10 @@ fn alerting<'s>(state: &'s ApiState, params: &Params) -> Option<&'s Alerting> {
 }
 
 /// As [`alerting`], for requests that would change something.
-fn changed<'s>(state: &'s ApiState, request: &http::request::Parts) -> Result<&'s Alerting, Refused> {
+fn changed<'s>(
+    state: &'s ApiState,
+    request: &http::request::Parts,
+) -> Result<&'s Alerting, RequestRejection> {
     let tenant = tenant(request, state)?;
     let owned = !state.settings.tenancy || tenant == state.settings.default_tenant;
     match state.rules.as_ref().filter(|_| owned) {
@@ -210,20 +220,19 @@ struct Wanted {
 }
 
 impl Wanted {
-    fn read(params: &Params) -> Result<Self, Refused> {
+    fn read(params: &Params) -> Result<Self, RequestRejection> {
         let receiver = match params.get("receiver") {
             "" => None,
-            text => Some(
-                Regex::anchored(text)
-                    .map_err(|error| Refused::bad(format!("failed to parse receiver param: {error}")))?,
-            ),
+            text => Some(Regex::anchored(text).map_err(|error| {
+                RequestRejection::bad(format!("failed to parse receiver param: {error}"))
+            })?),
         };
-        let wrong = |why| Refused::bad(format!("failed to parse receiver_matchers param: {why}"));
+        let wrong = |why| RequestRejection::bad(format!("failed to parse receiver_matchers param: {why}"));
         Ok(Self {
             active: is_on(params, "active"),
             silenced: is_on(params, "silenced"),
             inhibited: is_on(params, "inhibited"),
-            filter: matchers(params, "filter").map_err(Refused::bad)?,
+            filter: matchers(params, "filter").map_err(RequestRejection::bad)?,
             receiver,
             receiver_labels: matchers(params, "receiver_matchers").map_err(wrong)?,
         })
@@ -296,7 +305,7 @@ fn push_alert(out: &mut String, found: &AlertStatus, muted_by: &[String]) {
     out.push('}');
 }
 
-pub(crate) async fn alerts(State(state): Shared, params: Params) -> Result<Response, Refused> {
+pub(crate) async fn alerts(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
     let wanted = Wanted::read(&params)?;
     let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
     let snapshot = alerting.snapshot().await;
@@ -327,7 +336,7 @@ fn push_group(out: &mut String, group: &GroupStatus) {
     out.push('}');
 }
 
-pub(crate) async fn groups(State(state): Shared, params: Params) -> Result<Response, Refused> {
+pub(crate) async fn groups(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
     let wanted = Wanted::read(&params)?;
     let muted = is_on(&params, "muted");
     let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
@@ -348,8 +357,11 @@ pub(crate) async fn groups(State(state): Shared, params: Params) -> Result<Respo
     Ok(json_text(text.await?))
 }
 
-pub(crate) async fn receivers(State(state): Shared, params: Params) -> Result<Response, Refused> {
-    let wrong = |why| Refused::bad(format!("failed to parse receiver_matchers param: {why}"));
+pub(crate) async fn receivers(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, RequestRejection> {
+    let wrong = |why| RequestRejection::bad(format!("failed to parse receiver_matchers param: {why}"));
     let wanted = matchers(&params, "receiver_matchers").map_err(wrong)?;
     let mut all = alerting(&state, &params).map(Alerting::receivers).unwrap_or_default();
     all.retain(|_, labels| match_all(&wanted, |name| labels.get(name).cloned()));
@@ -364,7 +376,7 @@ pub(crate) async fn receivers(State(state): Shared, params: Params) -> Result<Re
 }
 
 /// Versions and the configuration, secrets masked.
-pub(crate) async fn status(State(state): Shared, params: Params) -> Response {
+pub(crate) async fn status(State(state): SharedState, params: Params) -> Response {
     let config = alerting(&state, &params).map(Alerting::config_text).unwrap_or_default();
     let mut out = String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
     push_string(&mut out, &config);
@@ -391,34 +403,35 @@ async fn json_body<T: DeserializeOwned>(
     state: &ApiState,
     request: Request,
     what: &str,
-) -> Result<T, Refused> {
+) -> Result<T, RequestRejection> {
     parsed(&json_bytes(state, request).await?, what)
 }
 
 /// A body that is declared as JSON.
-async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, Refused> {
+async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, RequestRejection> {
     let media =
         request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
     let kind = media.split(';').next().unwrap_or("").trim();
     // Also keeps forms of foreign pages out, which can send no JSON.
     if !kind.is_empty() && !kind.eq_ignore_ascii_case("application/json") {
         let message = format!("unsupported media type {media:?}, only [application/json] are allowed");
-        return Err(Refused::Schema(415, message));
+        return Err(RequestRejection::Schema(415, message));
     }
     let settings = &state.settings;
     Ok(read_limited(request.into_body(), settings.max_write_bytes, settings.body_timeout).await?)
 }
 
-fn parsed<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, Refused> {
+fn parsed<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, RequestRejection> {
     if body.is_empty() {
-        return Err(Refused::required(what));
+        return Err(RequestRejection::required(what));
     }
-    let wrong = |why| Refused::Schema(400, format!("parsing {what} body from \"\" failed, because {why}"));
+    let wrong =
+        |why| RequestRejection::Schema(400, format!("parsing {what} body from \"\" failed, because {why}"));
     serde_json::from_slice(body).map_err(wrong)
 }
 
 /// A time as Go's clients write it, ms; none and Go's zero time are 0.
-fn moment_of(text: Option<&str>, what: &str) -> Result<i64, Refused> {
+fn moment_of(text: Option<&str>, what: &str) -> Result<i64, RequestRejection> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(0) };
     // Without a zone it is UTC; a blank may stand for the `T`.
     let found = time::parse_rfc3339(text)
@@ -426,7 +439,10 @@ fn moment_of(text: Option<&str>, what: &str) -> Result<i64, Refused> {
     let Some(ms) = found else {
         let shown = shortened(text);
         let why = format!("parsing time {shown:?}: not in RFC 3339 format");
-        return Err(Refused::Schema(400, format!("parsing {what} body from \"\" failed, because {why}")));
+        return Err(RequestRejection::Schema(
+            400,
+            format!("parsing {what} body from \"\" failed, because {why}"),
+        ));
     };
     Ok(if ms == ZERO_TIME { 0 } else { ms })
 }

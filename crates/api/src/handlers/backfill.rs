@@ -11,7 +11,7 @@ use crate::encode::{push_string, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::success;
 use crate::params::{Params, parse_duration_ns};
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 /// Where groups say no interval, ms: promtool's default.
 const INTERVAL: i64 = 60_000;
@@ -38,7 +38,7 @@ impl Done {
 }
 
 /// Takes the text of a rule file (`rules`), `start`, `end` and `interval`, the interval of groups that say none.
-pub(crate) async fn backfill(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn backfill(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let (start, end) = (params.time("start")?, params.time("end")?);
     if end < start {
         return Err(ApiError::parameter("end", "end timestamp must not be before start time"));

@@ -9,7 +9,7 @@ use crate::encode::{push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::success;
 use crate::params::Params;
-use crate::state::Shared;
+use crate::state::SharedState;
 
 fn push_node(out: &mut String, node: NodeId) {
     push_string(out, &format!("{:016x}", node.0));
@@ -138,7 +138,7 @@ fn push_status(out: &mut String, status: &ClusterStatus, notes: &[String]) {
 }
 
 /// The cluster as this node sees it. Answers also while the node starts or looks for its cluster.
-pub(crate) async fn status(State(state): Shared) -> Response {
+pub(crate) async fn status(State(state): SharedState) -> Response {
     let status = state.cluster.status().await;
     let notes = state.cluster.notes();
     success(|out| push_status(out, &status, &notes))
@@ -149,7 +149,7 @@ fn expect_admin(admin: bool) -> Result<(), ApiError> {
 }
 
 /// `POST cluster/settings?KEY=VALUE&…`: changes settings that must agree.
-pub(crate) async fn settings(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn settings(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     let changes: Vec<(String, String)> = params.pairs().to_vec();
     if changes.is_empty() {
@@ -166,7 +166,7 @@ fn shard_of(params: &Params) -> Result<ShardId, Failure> {
 }
 
 /// `POST cluster/transfer_leader?shard=N&node=NAME`.
-pub(crate) async fn transfer_leader(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn transfer_leader(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     let shard = shard_of(&params)?;
     let node = params.get("node").to_owned();
@@ -175,21 +175,21 @@ pub(crate) async fn transfer_leader(State(state): Shared, params: Params) -> Res
 }
 
 /// `POST cluster/remove?node=NAME`.
-pub(crate) async fn remove(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn remove(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     state.cluster.remove_node(params.get("node").to_owned()).await?;
     Ok(success(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/replace?node=NAME`.
-pub(crate) async fn replace(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn replace(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     state.cluster.replace_node(params.get("node").to_owned()).await?;
     Ok(success(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/move?shard=N&from=NAME&to=NAME`.
-pub(crate) async fn move_copy(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn move_copy(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     let (from, to) = (params.get("from").to_owned(), params.get("to").to_owned());
     state.cluster.move_copy(shard_of(&params)?, from, to).await?;
@@ -197,7 +197,7 @@ pub(crate) async fn move_copy(State(state): Shared, params: Params) -> Result<Re
 }
 
 /// `POST cluster/drain?node=NAME&fewer_zones=BOOL`.
-pub(crate) async fn drain(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn drain(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     let fewer_zones = params.flag("fewer_zones")?;
     state.cluster.drain(params.get("node").to_owned(), true, fewer_zones).await?;
@@ -205,14 +205,14 @@ pub(crate) async fn drain(State(state): Shared, params: Params) -> Result<Respon
 }
 
 /// `POST cluster/undrain?node=NAME`.
-pub(crate) async fn undrain(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn undrain(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     state.cluster.drain(params.get("node").to_owned(), false, false).await?;
     Ok(success(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/rebalance?dry_run=BOOL`: what moves, or would.
-pub(crate) async fn rebalance(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn rebalance(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     expect_admin(state.settings.admin)?;
     let moves = state.cluster.rebalance(params.flag("dry_run")?).await?;
     Ok(success(|out| {

@@ -8,9 +8,9 @@ use crate::error::ApiError;
 use crate::http::body::success;
 use crate::options::options;
 use crate::params::{Params, parse_duration_ns};
-use crate::state::Shared;
+use crate::state::SharedState;
 
-pub(crate) async fn query_explain(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn query_explain(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let now = state.clock.now_ms();
     let at = params.time_or("time", now)?;
     let (start, end) = (params.time_or("start", at)?, params.time_or("end", at)?);

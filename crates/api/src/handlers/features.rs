@@ -5,9 +5,9 @@ use axum::response::Response;
 use serde_json::{Map, Value, json};
 
 use crate::http::body::success;
-use crate::state::Shared;
+use crate::state::SharedState;
 
-pub(crate) async fn features(State(state): Shared) -> Response {
+pub(crate) async fn features(State(state): SharedState) -> Response {
     let settings = &state.settings;
     let parser = &state.frontend.config().parser;
     let engine = &state.frontend.config().features;

@@ -10,15 +10,15 @@ use formats::expose::{self, Exposition, Value};
 use http::{HeaderMap, header};
 use model::seam::SeriesData;
 use model::{Histogram, Labels, TimeRange, is_stale};
-use query::{QueryError, Wanted};
+use query::{QueryError, RawSelection};
 
 use crate::error::ApiError;
 use crate::http::offload::compute;
 use crate::options::options;
 use crate::params::Params;
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
-pub(crate) async fn federate(State(state): Shared, headers: HeaderMap, params: Params) -> Response {
+pub(crate) async fn federate(State(state): SharedState, headers: HeaderMap, params: Params) -> Response {
     match answer(&state, &headers, &params).await {
         Ok(response) => response,
         Err(error) => error.into_text(),
@@ -31,7 +31,7 @@ enum Newest {
 }
 
 /// By metric name, then labels: the order of the answer, each series once.
-type Found = BTreeMap<(String, Labels), (i64, Newest)>;
+type FederatedSeries = BTreeMap<(String, Labels), (i64, Newest)>;
 
 async fn answer(state: &ApiState, headers: &HeaderMap, params: &Params) -> Result<Response, ApiError> {
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
@@ -46,9 +46,9 @@ async fn answer(state: &ApiState, headers: &HeaderMap, params: &Params) -> Resul
             QueryError::Parse(why) => ApiError::bad_data(why),
             other => other.into(),
         })?;
-        wanted.push(Wanted { matchers, range });
+        wanted.push(RawSelection { matchers, range });
     }
-    let mut found = Found::new();
+    let mut found = FederatedSeries::new();
     if !wanted.is_empty() {
         found = state.frontend.select("federate", wanted, &options(params)?, found, keep).await?;
     }
@@ -80,7 +80,7 @@ fn external_labels(state: &ApiState) -> BTreeMap<String, String> {
 }
 
 /// Keeps the newest sample of a series; a staleness marker means that there is none.
-fn keep(found: &mut Found, _: usize, data: &SeriesData) -> Result<u64, QueryError> {
+fn keep(found: &mut FederatedSeries, _: usize, data: &SeriesData) -> Result<u64, QueryError> {
     let Some(last) = data.stamps.len().checked_sub(1) else { return Ok(0) };
     let name = data.labels.metric_name();
     if name.is_empty() {

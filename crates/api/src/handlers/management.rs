@@ -9,13 +9,13 @@ use prometheus_client::registry::Registry;
 use crate::encode::push_string;
 use crate::error::{ApiError, ErrorKind};
 use crate::exposition::to_prometheus_text;
-use crate::state::{ReadyState, Shared};
+use crate::state::{ReadyState, SharedState};
 
 pub(crate) async fn healthy() -> &'static str {
     "Isobar is Healthy.\n"
 }
 
-pub(crate) async fn ready(State(state): Shared) -> Response {
+pub(crate) async fn ready(State(state): SharedState) -> Response {
     let serving = state.readiness.get();
     match (state.unready)() {
         None if serving == ReadyState::Ready => "Isobar is Ready.\n".into_response(),
@@ -40,7 +40,7 @@ fn switched_off() -> Response {
     (StatusCode::FORBIDDEN, "Lifecycle API is not enabled.").into_response()
 }
 
-pub(crate) async fn reload(State(state): Shared) -> Response {
+pub(crate) async fn reload(State(state): SharedState) -> Response {
     if !state.settings.lifecycle {
         return switched_off();
     }
@@ -52,7 +52,7 @@ pub(crate) async fn reload(State(state): Shared) -> Response {
     }
 }
 
-pub(crate) async fn quit(State(state): Shared) -> Response {
+pub(crate) async fn quit(State(state): SharedState) -> Response {
     if !state.settings.lifecycle {
         return switched_off();
     }
@@ -65,7 +65,7 @@ pub(crate) async fn only_post() -> Response {
         .into_response()
 }
 
-pub(crate) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(crate) async fn metrics(State(state): SharedState, headers: HeaderMap) -> Result<Response, ApiError> {
     let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or("");
     let (media, text) = own_metrics(&state.registry, accept)
         .map_err(|e| ApiError::new(ErrorKind::Internal, format!("error writing metrics: {e}")))?;
@@ -84,7 +84,7 @@ pub fn own_metrics(registry: &Registry, accept: &str) -> Result<(&'static str, S
     Ok((content_type(format), text))
 }
 
-pub(crate) async fn version(State(state): Shared) -> Response {
+pub(crate) async fn version(State(state): SharedState) -> Response {
     let build = &state.build;
     let mut out = String::from("{");
     let fields = [

@@ -14,7 +14,7 @@ use tokio::sync::broadcast::error::RecvError;
 use crate::banner::Notification;
 use crate::encode::{push_list, push_string};
 use crate::http::body::{Uncompressed, success};
-use crate::state::Shared;
+use crate::state::SharedState;
 
 fn push(out: &mut String, notification: &Notification) {
     out.push_str(r#"{"text":"#);
@@ -24,7 +24,7 @@ fn push(out: &mut String, notification: &Notification) {
     out.push_str(if notification.active { r#","active":true}"# } else { r#","active":false}"# });
 }
 
-pub(crate) async fn list(State(state): Shared) -> Response {
+pub(crate) async fn list(State(state): SharedState) -> Response {
     success(|out| push_list(out, state.notifications.list(), |out, n| push(out, &n)))
 }
 
@@ -35,7 +35,7 @@ fn event(notification: &Notification) -> Bytes {
     out.into()
 }
 
-pub(crate) async fn live(State(state): Shared) -> Response {
+pub(crate) async fn live(State(state): SharedState) -> Response {
     let Some((now, receiver, subscriber)) = state.notifications.subscribe() else {
         return StatusCode::NO_CONTENT.into_response();
     };

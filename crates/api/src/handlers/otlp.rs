@@ -9,7 +9,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use formats::otlp::response::{StatusCode as RpcCode, partial_success, status};
-use formats::otlp::{Coding, Context, Settings, Translated, coding_of, translate};
+use formats::otlp::{Context, OtlpEncoding, Settings, TranslatedRequest, coding_of, translate};
 use formats::{DecodeError, gzip};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use model::seam::WriteReport;
@@ -20,14 +20,14 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
 use crate::metrics::ReasonLabel;
 use crate::params::tenant;
-use crate::state::Shared;
+use crate::state::SharedState;
 
 /// Above this many bytes a body is decoded on a thread of its own, so that it delays no other request.
 const DECODE_ASIDE_BYTES: usize = 256 << 10;
 /// What gzip makes of a body, at most.
 const GZIP_RATIO: u64 = 1032;
 
-pub(crate) async fn metrics(State(state): Shared, request: Request) -> Response {
+pub(crate) async fn metrics(State(state): SharedState, request: Request) -> Response {
     let metrics = &state.metrics.otlp;
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
@@ -62,7 +62,7 @@ pub(crate) async fn metrics(State(state): Shared, request: Request) -> Response 
 }
 
 /// `response` with another body.
-fn answer(response: Response, coding: Coding, body: Vec<u8>) -> Response {
+fn answer(response: Response, coding: OtlpEncoding, body: Vec<u8>) -> Response {
     let (mut parts, _) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(coding.media_type()));
@@ -81,7 +81,11 @@ struct Taken {
     message: String,
 }
 
-async fn accept(sender: &Sender<'_>, coding: Coding, body: axum::body::Body) -> Result<Taken, ApiError> {
+async fn accept(
+    sender: &Sender<'_>,
+    coding: OtlpEncoding,
+    body: axum::body::Body,
+) -> Result<Taken, ApiError> {
     let Sender { state, request: parts, .. } = *sender;
     let limits = &state.settings;
     let packed = is_gzip(&parts.headers)?;
@@ -109,7 +113,7 @@ async fn accept(sender: &Sender<'_>, coding: Coding, body: axum::body::Body) -> 
     } else {
         work.run()?
     };
-    let Translated { batch, points, rejected, reasons, left_out, bytes } = translated;
+    let TranslatedRequest { batch, points, rejected, reasons, left_out, bytes } = translated;
     held.grow(bytes as u64)?;
     let empty = batch.series.is_empty() && batch.metadata.is_empty();
     let report = if empty { WriteReport::default() } else { state.sink.write(batch).await? };
@@ -122,7 +126,7 @@ async fn accept(sender: &Sender<'_>, coding: Coding, body: axum::body::Body) -> 
 struct Work {
     body: Bytes,
     packed: bool,
-    coding: Coding,
+    coding: OtlpEncoding,
     /// What the body said it becomes.
     most: usize,
     context: Context,
@@ -130,7 +134,7 @@ struct Work {
 }
 
 impl Work {
-    fn run(self) -> Result<Translated, ApiError> {
+    fn run(self) -> Result<TranslatedRequest, ApiError> {
         let (limits, refused) = (self.context.limits, |error| ApiError::undecodable(&error));
         let body = match self.packed {
             true => match gzip::decompress(&self.body, self.most) {

@@ -9,7 +9,7 @@ use http::StatusCode;
 use model::seam::SeriesExemplars;
 use model::text::shortened;
 use model::{MetricMetadata, TimeRange, time};
-use query::{Annotation, AnnotationKind, Lacks, Options, Outcome, Value};
+use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, Value};
 
 use super::region::{for_frontend, success_lacking, with_missing};
 use crate::encode::chunked::{ListEncoder, ResultEncoder};
@@ -18,14 +18,14 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json, success};
 use crate::options::{lacks, options, parsed_selectors, selectors};
 use crate::params::{Params, parse_duration_ns};
-use crate::state::Shared;
+use crate::state::SharedState;
 
 const TRUNCATED: &str = "results truncated due to limit";
 
 /// Warnings (and as many infos) that an answer lists; upstream counts the rest, and so do we.
 const MAX_NOTES: usize = 10;
 
-pub(crate) async fn query(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.limit("limit")?;
     let time_ms = params.time_or("time", state.clock.now_ms())?;
     let options = options(&params)?;
@@ -34,7 +34,7 @@ pub(crate) async fn query(State(state): Shared, params: Params) -> Result<Respon
     Ok(answer(outcome, text, limit, params.get("stats"), &lacks(&options)))
 }
 
-pub(crate) async fn query_range(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.limit("limit")?;
     let start = params.time("start")?;
     let end = params.time("end")?;
@@ -59,8 +59,8 @@ pub(crate) async fn query_range(State(state): Shared, params: Params) -> Result<
     Ok(answer(outcome, text, limit, params.get("stats"), &lacks(&options)))
 }
 
-fn answer(outcome: Outcome, text: &str, limit: usize, stats: &str, lacks: &Lacks) -> Response {
-    let Outcome { mut value, annotations, stats: figures } = outcome;
+fn answer(outcome: QueryOutcome, text: &str, limit: usize, stats: &str, lacks: &MissingRegions) -> Response {
+    let QueryOutcome { mut value, annotations, stats: figures } = outcome;
     let (mut warnings, infos) = notes(&annotations, text);
     warnings.extend(lacks.list());
     if limit > 0 && truncate(&mut value, limit) {
@@ -123,11 +123,11 @@ fn list_answer<T>(
     with_missing(stream_json(ListEncoder::new(all.take(kept), one, &warnings, &lacks.regions())), &lacks)
 }
 
-fn texts_answer(all: model::Texts, limit: usize, options: &Options) -> Response {
+fn texts_answer(all: model::StringList, limit: usize, options: &Options) -> Response {
     list_answer(0..all.len(), limit, options, move |out, at| push_string(out, &all[*at]))
 }
 
-pub(crate) async fn series(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     if params.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
@@ -139,7 +139,7 @@ pub(crate) async fn series(State(state): Shared, params: Params) -> Result<Respo
     Ok(list_answer(all.into_iter(), limit, &options, push_labels))
 }
 
-pub(crate) async fn labels(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn labels(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.limit("limit")?;
     let range = params.range()?;
     let sets = parsed_selectors(&state, &params, true)?;
@@ -149,7 +149,7 @@ pub(crate) async fn labels(State(state): Shared, params: Params) -> Result<Respo
 }
 
 pub(crate) async fn label_values(
-    State(state): Shared,
+    State(state): SharedState,
     Path(name): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -192,7 +192,7 @@ fn unescape_name(name: &str) -> String {
     out
 }
 
-pub(crate) async fn metadata(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.signed("limit")?;
     let per_metric = params.signed("limit_per_metric")?;
     let family = Some(params.get("metric")).filter(|name| !name.is_empty());
@@ -228,18 +228,18 @@ pub(crate) async fn metadata(State(state): Shared, params: Params) -> Result<Res
     }))
 }
 
-pub(crate) async fn format_query(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn format_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let text = state.frontend.format(params.get("query"))?;
     Ok(success(|out| push_string(out, &text)))
 }
 
-pub(crate) async fn parse_query(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn parse_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let tree = state.frontend.syntax_tree(params.get("query"))?;
     Ok(success(|out| out.push_str(&tree.to_string())))
 }
 
 /// Over all regions, or with `own` over this cluster alone, for a frontend that asks several.
-pub(crate) async fn query_exemplars(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let TimeRange { after, until } = params.range()?;
     if until < after.saturating_add(1) && after != i64::MIN {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
@@ -273,7 +273,7 @@ fn push_exemplars(out: &mut String, series: &SeriesExemplars) {
     out.push('}');
 }
 
-pub(crate) async fn active_queries(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn active_queries(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let tenancy = state.settings.tenancy;
     let tenant = params.tenant();
     let all: Vec<_> =
@@ -302,7 +302,7 @@ pub(crate) async fn active_queries(State(state): Shared, params: Params) -> Resu
 }
 
 pub(crate) async fn cancel_query(
-    State(state): Shared,
+    State(state): SharedState,
     Path(id): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {

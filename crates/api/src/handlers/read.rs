@@ -14,18 +14,18 @@ use formats::remote_read::{self, Chunk, ReadQuery, ResponseKind};
 use formats::{DecodeError, snappy};
 use http::header;
 use model::{Labels, MatchOp, Matcher};
-use query::{Frontend, Options, QueryError, Wanted};
+use query::{Frontend, Options, QueryError, RawSelection};
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{Uncompressed, read_limited};
-use crate::http::offload::{Computed, compute};
+use crate::http::offload::{ComputedBody, compute};
 use crate::params::{Params, tenant};
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 /// Bytes of a streamed piece: the frames of several small series go together.
 const PIECE_BYTES: usize = 64 << 10;
 
-pub(crate) async fn read(State(state): Shared, request: Request) -> Response {
+pub(crate) async fn read(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     match answer(&state, &parts, body).await {
         Ok(response) => response,
@@ -72,7 +72,7 @@ async fn answer(
 struct Question {
     external: Labels,
     /// For storage: all that may match.
-    wanted: Vec<Wanted>,
+    wanted: Vec<RawSelection>,
     /// By query: what storage cannot tell.
     left: Vec<Vec<Matcher>>,
 }
@@ -96,7 +96,7 @@ impl Question {
             if stored.is_empty() {
                 stored.extend(Matcher::new(model::METRIC_NAME, MatchOp::Regex, ".*"));
             }
-            all.push(Wanted { matchers: stored, range });
+            all.push(RawSelection { matchers: stored, range });
             left.push(rest);
         }
         Self { external, wanted: all, left }
@@ -195,7 +195,7 @@ async fn chunks(
     let body = Body::from_stream(futures::stream::iter(pieces));
     let mut response = ([(header::CONTENT_TYPE, remote_read::CHUNKS_CONTENT_TYPE)], body).into_response();
     response.extensions_mut().insert(Uncompressed);
-    response.extensions_mut().insert(Computed);
+    response.extensions_mut().insert(ComputedBody);
     Ok(response)
 }
 

@@ -8,7 +8,7 @@ use axum::extract::{Request, State};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use http::{HeaderValue, header};
 use model::text::query_escape;
-use query::{Frontend, Lacks, LinkStatus, Region, Warnings, headers};
+use query::{Frontend, LinkStatus, MissingRegions, Region, Warnings, headers};
 use serde_json::json;
 
 pub(crate) use self::handshake::handshake;
@@ -16,7 +16,7 @@ use crate::encode::push_missing;
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{read_limited, success, success_with};
 use crate::params::{Params, tenant};
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 /// Bytes of a frontend's request, which may hold the small sides of joins.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
@@ -55,7 +55,7 @@ pub(crate) fn for_frontend<'s>(
 }
 
 /// Answers with bytes that are as dense as they get; failures are text.
-pub(crate) async fn region(State(state): Shared, request: Request) -> Response {
+pub(crate) async fn region(State(state): SharedState, request: Request) -> Response {
     let warnings = Warnings::default();
     let answered = async {
         let (parts, body) = request.into_parts();
@@ -74,7 +74,7 @@ pub(crate) async fn region(State(state): Shared, request: Request) -> Response {
 }
 
 /// Succeeds where [`region`] would take a request with these parameters.
-pub(crate) async fn probe(State(state): Shared, params: Params) -> Response {
+pub(crate) async fn probe(State(state): SharedState, params: Params) -> Response {
     match for_frontend(&state, &params) {
         Ok(_) => ([(header::CONTENT_TYPE, "application/octet-stream")], "").into_response(),
         Err(error) => error.into_text(),
@@ -82,7 +82,7 @@ pub(crate) async fn probe(State(state): Shared, params: Params) -> Response {
 }
 
 /// Each region with its endpoints, which are tried now.
-pub(crate) async fn status(State(state): Shared, params: Params) -> Response {
+pub(crate) async fn status(State(state): SharedState, params: Params) -> Response {
     let (regions, tenant) = (state.federation.regions(), params.tenant());
     let links = futures::future::join_all(regions.iter().map(|region| region.link.status(&tenant))).await;
     let one = |(region, link): (&Region, LinkStatus)| {
@@ -110,7 +110,7 @@ pub(crate) async fn status(State(state): Shared, params: Params) -> Response {
 }
 
 /// `response` with the header that names the regions which it lacks, if any.
-pub(crate) fn with_missing(mut response: Response, lacks: &Lacks) -> Response {
+pub(crate) fn with_missing(mut response: Response, lacks: &MissingRegions) -> Response {
     let names: Vec<String> = lacks.regions().iter().map(|name| query_escape(name)).collect();
     if let (false, Ok(value)) = (names.is_empty(), HeaderValue::from_str(&names.join(","))) {
         response.headers_mut().insert("x-isobar-missing-regions", value);
@@ -120,7 +120,7 @@ pub(crate) fn with_missing(mut response: Response, lacks: &Lacks) -> Response {
 
 /// A successful answer that says which regions it lacks: by warnings, a list and a header.
 pub(crate) fn success_lacking(
-    lacks: &Lacks,
+    lacks: &MissingRegions,
     mut warnings: Vec<String>,
     data: impl FnOnce(&mut String),
 ) -> Response {

@@ -7,11 +7,11 @@ use axum::routing::get;
 use http::{StatusCode, header};
 use model::TenantId;
 
-use crate::endpoints::{GET, Media, Parameter, Table, in_path};
+use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, in_path};
 use crate::error::ApiError;
 use crate::http::body::read_limited;
 use crate::params::tenant;
-use crate::state::{ApiState, Namespaces, RuleStore, Shared};
+use crate::state::{ApiState, Namespaces, RuleStore, SharedState};
 
 /// The most bytes of a name: it becomes a part of a key.
 const MAX_NAME: usize = 1024;
@@ -20,7 +20,7 @@ const NAMESPACE: &[Parameter] = &[in_path("namespace", "team")];
 const GROUP: &[Parameter] = &[in_path("namespace", "team"), in_path("group", "g")];
 
 /// Adds the paths of the API, and the same below `/prometheus`, where `mimirtool` looks for them.
-pub(crate) fn paths(table: Table) -> Table {
+pub(crate) fn paths(table: RouteTable) -> RouteTable {
     ["", "/prometheus"].into_iter().fold(table, |table, prefix| {
         let path = |path: &str| format!("{prefix}/config/v1/rules{path}");
         table
@@ -28,7 +28,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 &path(""),
                 GET,
                 &[],
-                Media::Yaml,
+                ResponseMedia::Yaml,
                 "Rule groups stored through the API, by namespace, as in Mimir",
                 get(all),
             )
@@ -36,7 +36,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 &path("/{namespace}"),
                 &["GET", "POST", "DELETE"],
                 NAMESPACE,
-                Media::Yaml,
+                ResponseMedia::Yaml,
                 "The rule groups of a namespace; POST stores one group, DELETE removes all",
                 get(of_namespace).post(set).delete(remove_namespace),
             )
@@ -44,7 +44,7 @@ pub(crate) fn paths(table: Table) -> Table {
                 &path("/{namespace}/{group}"),
                 &["GET", "DELETE"],
                 GROUP,
-                Media::Yaml,
+                ResponseMedia::Yaml,
                 "A rule group stored through the API; DELETE removes it",
                 get(one).delete(remove_group),
             )
@@ -105,12 +105,12 @@ fn listed(namespaces: &Namespaces) -> Response {
     yaml(if out.is_empty() { "{}\n".to_owned() } else { out })
 }
 
-pub(crate) async fn all(State(state): Shared, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn all(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     Ok(listed(&groups(&state, request)?.unwrap_or_default()))
 }
 
 pub(crate) async fn of_namespace(
-    State(state): Shared,
+    State(state): SharedState,
     Path(namespace): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -120,7 +120,7 @@ pub(crate) async fn of_namespace(
 }
 
 pub(crate) async fn one(
-    State(state): Shared,
+    State(state): SharedState,
     Path((namespace, name)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -133,7 +133,7 @@ pub(crate) async fn one(
 }
 
 pub(crate) async fn set(
-    State(state): Shared,
+    State(state): SharedState,
     Path(namespace): Path<String>,
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
@@ -169,7 +169,7 @@ async fn remove(
 }
 
 pub(crate) async fn remove_namespace(
-    State(state): Shared,
+    State(state): SharedState,
     Path(namespace): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -177,7 +177,7 @@ pub(crate) async fn remove_namespace(
 }
 
 pub(crate) async fn remove_group(
-    State(state): Shared,
+    State(state): SharedState,
     Path((namespace, name)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {

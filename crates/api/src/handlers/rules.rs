@@ -16,7 +16,7 @@ use crate::error::ApiError;
 use crate::http::body::{success, success_with};
 use crate::options::selectors;
 use crate::params::{Params, go_bool};
-use crate::state::{ApiState, Rules, Shared};
+use crate::state::{ApiState, Rules, SharedState};
 
 /// Go's zero time: what was never evaluated shows.
 const NEVER: &str = "0001-01-01T00:00:00Z";
@@ -130,7 +130,7 @@ fn push_group(out: &mut String, (group, rules): &(&GroupView, Vec<&RuleView>), w
 }
 
 /// Which rules a request asks for.
-pub(crate) struct Wanted<'p> {
+pub(crate) struct RuleFilter<'p> {
     params: &'p Params,
     alerting: bool,
     recording: bool,
@@ -141,7 +141,7 @@ pub(crate) struct Wanted<'p> {
     pub(crate) most: usize,
 }
 
-impl<'p> Wanted<'p> {
+impl<'p> RuleFilter<'p> {
     pub(crate) fn read(state: &ApiState, params: &'p Params) -> Result<Self, ApiError> {
         let shown = |name: &str| shortened(params.get(name)).to_owned();
         let matchers = selectors(state, params)?;
@@ -211,8 +211,8 @@ fn page(params: &Params) -> Result<usize, ApiError> {
     }
 }
 
-pub(crate) async fn rules(State(state): Shared, params: Params) -> Result<Response, ApiError> {
-    let wanted = Wanted::read(&state, &params)?;
+pub(crate) async fn rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    let wanted = RuleFilter::read(&state, &params)?;
     let (groups, missing) = everywhere(&state, &params).await;
     let next = params.get("group_next_token");
     let mut rest = groups.as_slice();
@@ -238,7 +238,7 @@ pub(crate) async fn rules(State(state): Shared, params: Params) -> Result<Respon
     }))
 }
 
-pub(crate) async fn alerts(State(state): Shared, params: Params) -> Response {
+pub(crate) async fn alerts(State(state): SharedState, params: Params) -> Response {
     let (groups, missing) = everywhere(&state, &params).await;
     let rules = groups.iter().flat_map(|group| &group.rules);
     let alerts = rules.filter_map(|rule| rule.alerting.as_ref()).flat_map(|alerting| &alerting.alerts);
@@ -250,7 +250,7 @@ pub(crate) async fn alerts(State(state): Shared, params: Params) -> Response {
 }
 
 /// The alertmanagers outside that this node tells of alerts.
-pub(crate) async fn alertmanagers(State(state): Shared, params: Params) -> Response {
+pub(crate) async fn alertmanagers(State(state): SharedState, params: Params) -> Response {
     let (active, dropped) =
         of(&state, &params).map_or_else(Default::default, |rules| (rules.alertmanagers)());
     success(|out| {
@@ -270,7 +270,10 @@ pub(crate) async fn alertmanagers(State(state): Shared, params: Params) -> Respo
 
 /// Who was told what, latest first: the parameters `limit`, `failed` (only what was not delivered), and `search` (all words must
 /// stand somewhere in a line, in any case).
-pub(crate) async fn notification_log(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn notification_log(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let limit = params.limit("limit")?;
     let failed = match params.get("failed") {
         "" => false,

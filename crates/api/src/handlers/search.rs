@@ -21,7 +21,7 @@ use crate::error::ApiError;
 use crate::http::offload::compute;
 use crate::options::{options, selectors};
 use crate::params::{Params, go_bool};
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 use score::{Algorithm, Search};
 
 /// Most `search[]` terms of a request.
@@ -130,7 +130,7 @@ fn asked(state: &ApiState, params: &Params, endpoint: &str) -> Result<Asked, Api
 }
 
 /// The results among `all` in order, and whether there are more than the limit.
-fn found(asked: &Asked, all: &model::Texts) -> (Vec<(String, f64)>, bool) {
+fn found(asked: &Asked, all: &model::StringList) -> (Vec<(String, f64)>, bool) {
     let scored = |text: &str| {
         query::give_way_after_piece();
         asked.search.score(text).map(|score| (text.to_owned(), score))
@@ -151,7 +151,7 @@ fn found(asked: &Asked, all: &model::Texts) -> (Vec<(String, f64)>, bool) {
 /// The answer: `key` names a result's text; `further` writes what else is known of it.
 async fn lines(
     asked: Asked,
-    all: model::Texts,
+    all: model::StringList,
     options: &query::Options,
     key: &'static str,
     further: impl Fn(&mut String, &str) + Send + 'static,
@@ -199,7 +199,7 @@ async fn lines(
     Ok(super::region::with_missing(response, &lacks))
 }
 
-pub(crate) async fn metric_names(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn metric_names(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let asked = asked(&state, &params, "metric_names")?;
     let with_metadata = boolean(&params, "include_metadata", false)?;
     let sets = selectors(&state, &params)?;
@@ -225,7 +225,7 @@ pub(crate) async fn metric_names(State(state): Shared, params: Params) -> Result
     .await
 }
 
-pub(crate) async fn label_names(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn label_names(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let asked = asked(&state, &params, "label_names")?;
     let sets = selectors(&state, &params)?;
     let options = options(&params)?;
@@ -233,7 +233,7 @@ pub(crate) async fn label_names(State(state): Shared, params: Params) -> Result<
     lines(asked, all, &options, "name", |_, _| {}).await
 }
 
-pub(crate) async fn label_values(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn label_values(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let asked = asked(&state, &params, "label_values")?;
     let label = params.get("label");
     if label.is_empty() {

@@ -12,7 +12,7 @@ use crate::encode::{push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::{success, success_with};
 use crate::params::Params;
-use crate::state::Shared;
+use crate::state::SharedState;
 
 /// Longest list that `status/tsdb` gives.
 const MAX_TSDB_LIMIT: i64 = 10_000;
@@ -30,7 +30,7 @@ fn push_object(out: &mut String, fields: &[(&str, &str)]) {
     out.push('}');
 }
 
-pub(crate) async fn build_info(State(state): Shared) -> Response {
+pub(crate) async fn build_info(State(state): SharedState) -> Response {
     let build = &state.build;
     success(|out| {
         push_object(
@@ -48,7 +48,7 @@ pub(crate) async fn build_info(State(state): Shared) -> Response {
     })
 }
 
-pub(crate) async fn runtime_info(State(state): Shared) -> Response {
+pub(crate) async fn runtime_info(State(state): SharedState) -> Response {
     let info = (state.runtime)();
     let moment = |ms: i64| time::format_rfc3339(ms);
     success(|out| {
@@ -72,12 +72,12 @@ pub(crate) async fn runtime_info(State(state): Shared) -> Response {
     })
 }
 
-pub(crate) async fn config(State(state): Shared) -> Response {
+pub(crate) async fn config(State(state): SharedState) -> Response {
     let text = (state.config_text)();
     success(|out| push_object(out, &[("yaml", &text)]))
 }
 
-pub(crate) async fn flags(State(state): Shared) -> Response {
+pub(crate) async fn flags(State(state): SharedState) -> Response {
     let flags: Vec<(&str, Cow<'_, str>)> =
         state.flags.iter().map(|(n, v)| (n.as_str(), without_passwords(v))).collect();
     let flags: Vec<(&str, &str)> = flags.iter().map(|(name, value)| (*name, &**value)).collect();
@@ -85,7 +85,7 @@ pub(crate) async fn flags(State(state): Shared) -> Response {
 }
 
 /// What the configuration asks for and this version does not do yet.
-pub(crate) async fn not_active(State(state): Shared) -> Response {
+pub(crate) async fn not_active(State(state): SharedState) -> Response {
     let lines = (state.not_active)();
     success(|out| push_strings(out, lines))
 }
@@ -108,7 +108,7 @@ fn push_counts(out: &mut String, name: &str, counts: &[NamedCount]) {
     });
 }
 
-pub(crate) async fn tsdb(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn tsdb(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = match params.get("limit") {
         "" => 10,
         text => text

@@ -16,7 +16,7 @@ use crate::encode::{push_labels, push_list, push_string, push_strings, push_unsi
 use crate::error::ApiError;
 use crate::http::body::{success, success_with};
 use crate::params::Params;
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 /// Go's zero time: what a target that was never scraped shows.
 const NEVER: &str = "0001-01-01T00:00:00Z";
@@ -70,7 +70,7 @@ fn owns_targets(state: &ApiState, params: &Params) -> bool {
     !state.settings.tenancy || params.tenant() == state.settings.default_tenant
 }
 
-pub(crate) async fn targets(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn targets(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let owned = owns_targets(&state, &params);
     let wanted = params.get("state").to_ascii_lowercase();
     let any = wanted.is_empty() || wanted == "any";
@@ -104,7 +104,7 @@ pub(crate) async fn targets(State(state): Shared, params: Params) -> Result<Resp
     }))
 }
 
-pub(crate) async fn scrape_pools(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn scrape_pools(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let all = match owns_targets(&state, &params) {
         true => state.targets.everywhere().await,
         false => ClusterTargets::default(),
@@ -134,7 +134,10 @@ fn pool<'p>(state: &ApiState, params: &'p Params) -> Result<&'p str, ApiError> {
     Ok(pool)
 }
 
-pub(crate) async fn scrape_pool_config(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn scrape_pool_config(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let pool = pool(&state, &params)?;
     let yaml = (state.pool_config)(pool).ok_or_else(|| pool_not_found(pool))?;
     Ok(success(|out| {
@@ -145,7 +148,7 @@ pub(crate) async fn scrape_pool_config(State(state): Shared, params: Params) -> 
 }
 
 /// What each relabelling rule of a pool makes of a set of labels.
-pub(crate) async fn relabel_steps(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn relabel_steps(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let pool = pool(&state, &params)?;
     let text = params.get("labels");
     if text.is_empty() {
@@ -199,7 +202,7 @@ fn push_rule(out: &mut String, rule: &RelabelConfig) {
 }
 
 /// Metadata of families as targets expose them.
-pub(crate) async fn target_metadata(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn target_metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = match params.get("limit") {
         "" => usize::MAX,
         _ => usize::try_from(params.signed("limit")?).unwrap_or(usize::MAX),

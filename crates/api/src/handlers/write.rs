@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use formats::negotiate::{WriteProtocol, write_protocol};
-use formats::remote_write::{self, Decoded};
+use formats::remote_write::{self, DecodedRequest};
 use formats::{RequestLimits, snappy};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -22,7 +22,7 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::tenant;
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 /// Above this many decompressed bytes a body is decoded on a thread of its own, so that it delays no other request. Not
 /// Prometheus's usual 2,000 samples: their bytes would be read twice from memory, on two cores.
@@ -35,7 +35,7 @@ const WRITTEN: [&str; 3] = [
     "x-prometheus-remote-write-exemplars-written",
 ];
 
-pub(crate) async fn write(State(state): Shared, request: Request) -> Response {
+pub(crate) async fn write(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::RemoteWrite };
     let protocol = match check_headers(&parts.headers) {
@@ -87,7 +87,7 @@ async fn accept(
     }
     let mut held = state.writes.take(declared, settings.max_writes_held_bytes, &state.metrics)?;
     let decode = move || decode(protocol, &packed, tenant, &limits, typed);
-    let (Decoded { batch, left_out, bytes }, empty) = if declared as usize > DECODE_ASIDE_BYTES {
+    let (DecodedRequest { batch, left_out, bytes }, empty) = if declared as usize > DECODE_ASIDE_BYTES {
         state.writes.decode_aside(decode).await?
     } else {
         decode()?
@@ -150,7 +150,7 @@ fn decode(
     tenant: TenantId,
     limits: &RequestLimits,
     typed: bool,
-) -> Result<(Decoded, EmptySeries), ApiError> {
+) -> Result<(DecodedRequest, EmptySeries), ApiError> {
     let refused = |error| ApiError::undecodable(&error);
     let body = snappy::decompress(packed, limits.max_bytes).map_err(refused)?;
     match protocol {

@@ -26,7 +26,7 @@ const SHOWN: usize = 500;
 
 /// What a path is about; what that demands of who asks, beside what the guard demands of everybody.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum AccessScope {
     /// Answers, by POST too: about the data of one tenant, or what is no secret.
     Answers,
     /// Takes samples of one tenant.
@@ -52,17 +52,17 @@ pub(crate) struct Caller {
     pub(crate) client: Arc<str>,
     /// The page of another site that has a browser ask.
     pub(crate) foreign: Option<String>,
-    pub(crate) journal: Arc<Journal>,
+    pub(crate) journal: Arc<AccessLog>,
 }
 
 /// Lines of the log about access, bounded so that nobody fills a disk with them.
 #[derive(Debug)]
-pub(crate) struct Journal {
+pub(crate) struct AccessLog {
     changes: Bucket,
     refusals: Bucket,
 }
 
-impl Default for Journal {
+impl Default for AccessLog {
     fn default() -> Self {
         Self {
             changes: Bucket::new(Duration::from_millis(100), 200),
@@ -71,7 +71,7 @@ impl Default for Journal {
     }
 }
 
-impl Journal {
+impl AccessLog {
     /// A user, or who says to be one, was refused.
     pub(crate) fn refused(&self, user: &str, client: &str, method: &Method, path: &str, why: &str) {
         if let Some(left_out) = self.refusals.take() {
@@ -82,9 +82,9 @@ impl Journal {
 
 /// The parameters of a request for a change, noted by whoever reads them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Asked(Arc<Mutex<String>>);
+pub(crate) struct AuditedParams(Arc<Mutex<String>>);
 
-impl Asked {
+impl AuditedParams {
     pub(crate) fn note(&self, pairs: &[(String, String)]) {
         let mut text = String::new();
         for (name, value) in pairs {
@@ -167,14 +167,14 @@ pub(crate) fn foreign_page(headers: &HeaderMap, authority: Option<&str>, state: 
 }
 
 /// What stands before the handler of a path with this `reach`.
-pub(crate) async fn check(reach: Reach, mut request: Request, next: Next) -> Response {
+pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Caller>().cloned() else { return next.run(request).await };
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let refuse = |why: &str, told: String| {
         caller.journal.refused(&caller.name, &caller.client, &method, &path, why);
         forbidden(told).into_response()
     };
-    if reach == Reach::Node && caller.tenants.is_some() {
+    if reach == AccessScope::Node && caller.tenants.is_some() {
         let told = format!(
             "user {:?} is restricted to tenants (isobar.user_tenants of the web configuration), and this endpoint covers the \
              whole node",
@@ -182,10 +182,10 @@ pub(crate) async fn check(reach: Reach, mut request: Request, next: Next) -> Res
         );
         return refuse("a tenant-restricted user requested a node-wide endpoint", told);
     }
-    if reach == Reach::Node {
+    if reach == AccessScope::Node {
         request.extensions_mut().insert(NodeWide);
     }
-    if reach == Reach::Answers || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS) {
+    if reach == AccessScope::Answers || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return next.run(request).await;
     }
     if let Some(page) = &caller.foreign {
@@ -194,10 +194,10 @@ pub(crate) async fn check(reach: Reach, mut request: Request, next: Next) -> Res
         );
         return refuse("cross-site request for a change", told);
     }
-    if reach == Reach::Stores {
+    if reach == AccessScope::Stores {
         return next.run(request).await;
     }
-    let asked = Asked::default();
+    let asked = AuditedParams::default();
     request.extensions_mut().insert(asked.clone());
     let response = next.run(request).await;
     if response.status() != StatusCode::METHOD_NOT_ALLOWED

@@ -15,8 +15,8 @@ use http::{HeaderValue, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use super::offload::Computed;
-use crate::encode::chunked::Pieces;
+use super::offload::ComputedBody;
+use crate::encode::chunked::ChunkedEncoder;
 use crate::encode::push_notes;
 use crate::error::{ApiError, ErrorKind};
 use crate::state::Settings;
@@ -76,7 +76,7 @@ pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Resul
 }
 
 /// A JSON answer from `pieces`: with a length when it fits one piece, else streamed.
-pub(crate) fn stream_json(mut pieces: impl Pieces + Send + Unpin + 'static) -> Response {
+pub(crate) fn stream_json(mut pieces: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
     let (mut first, all) = (String::with_capacity(1 << 10), pieces.left());
     if pieces.fill(&mut first, SAMPLE_BYTES) {
         return json_text(first);
@@ -89,7 +89,7 @@ pub(crate) fn stream_json(mut pieces: impl Pieces + Send + Unpin + 'static) -> R
         }
     }
     let body = Body::new(PiecesBody { first: Some(first), pieces: Some(pieces) });
-    ([(header::CONTENT_TYPE, "application/json")], Extension(Computed), body).into_response()
+    ([(header::CONTENT_TYPE, "application/json")], Extension(ComputedBody), body).into_response()
 }
 
 /// A JSON answer from a whole text.
@@ -116,7 +116,7 @@ struct PiecesBody<P> {
     pieces: Option<P>,
 }
 
-impl<P: Pieces + Unpin> HttpBody for PiecesBody<P> {
+impl<P: ChunkedEncoder + Unpin> HttpBody for PiecesBody<P> {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
@@ -154,7 +154,7 @@ pub(crate) fn gzipped(response: Response) -> Response {
     parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     parts.headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
     if size.exact().is_none_or(|bytes| bytes > GZIP_STEP_BYTES as u64) {
-        parts.extensions.insert(Computed);
+        parts.extensions.insert(ComputedBody);
     }
     let encoder = GzEncoder::new(Vec::new(), Compression::new(3));
     Response::from_parts(parts, Body::new(GzipBody { body, encoder: Some(encoder) }))
@@ -215,7 +215,7 @@ mod tests {
 
     struct Numbers(u32);
 
-    impl Pieces for Numbers {
+    impl ChunkedEncoder for Numbers {
         fn left(&self) -> usize {
             self.0 as usize
         }
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn what_takes_long_to_write_or_to_compress_is_computed_aside() {
-        let is_aside = |response: Response| response.extensions().get::<Computed>().is_some();
+        let is_aside = |response: Response| response.extensions().get::<ComputedBody>().is_some();
         let both = |count| [stream_json(Numbers(count)), gzipped(stream_json(Numbers(count)))].map(is_aside);
         assert_eq!([1_000, 10_000, 50_000].map(both), [[false, false], [false, true], [true, true]]);
     }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 /// How fast a client has to take an answer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MinPace {
+pub(crate) struct MinTransferRate {
     /// For each piece.
     pub(crate) least: Duration,
     /// Bytes that may take a second more.
@@ -57,7 +57,7 @@ pub(crate) struct Connection {
 
 /// A request under way.
 #[derive(Debug)]
-pub(crate) struct UnderWay {
+pub(crate) struct InFlightRequest {
     of: Arc<Connections>,
     state: Arc<State>,
     number: u64,
@@ -91,10 +91,10 @@ impl State {
 
 impl Connection {
     /// A request begins; it is over when the value is dropped.
-    pub(crate) fn begin(&self) -> UnderWay {
+    pub(crate) fn begin(&self) -> InFlightRequest {
         self.state.requests.fetch_add(1, Ordering::AcqRel);
         let number = self.of.turn.fetch_add(1, Ordering::Relaxed);
-        UnderWay { of: Arc::clone(&self.of), state: Arc::clone(&self.state), number }
+        InFlightRequest { of: Arc::clone(&self.of), state: Arc::clone(&self.state), number }
     }
 
     /// Returns when the client has not taken a piece of an answer in time; looked at a few times in `limit`.
@@ -126,9 +126,9 @@ impl Drop for Connection {
     }
 }
 
-impl UnderWay {
+impl InFlightRequest {
     /// The client shall take `bytes` of the answer.
-    fn given(&self, bytes: usize, pace: MinPace) {
+    fn given(&self, bytes: usize, pace: MinTransferRate) {
         let due = Instant::now() + pace.least + Duration::from_secs(bytes as u64 / pace.rate.max(1));
         self.state.due.lock().insert(self.number, due);
     }
@@ -139,7 +139,7 @@ impl UnderWay {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.taken();
         self.state.idle_since.store(self.of.turn.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
@@ -148,20 +148,20 @@ impl Drop for UnderWay {
 }
 
 /// The body of an answer, whose request is under way until it has been sent.
-pub(crate) struct Answer {
+pub(crate) struct TrackedBody {
     body: Body,
-    request: UnderWay,
-    pace: MinPace,
+    request: InFlightRequest,
+    pace: MinTransferRate,
 }
 
-impl Answer {
+impl TrackedBody {
     /// The body of the answer to `request`, of which the client must take each piece in time.
-    pub(crate) fn new(body: Body, request: UnderWay, pace: MinPace) -> Self {
+    pub(crate) fn new(body: Body, request: InFlightRequest, pace: MinTransferRate) -> Self {
         Self { body, request, pace }
     }
 }
 
-impl HttpBody for Answer {
+impl HttpBody for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -195,7 +195,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_piece_that_is_not_taken_is_waited_for_in_vain() {
         const LEAST: Duration = Duration::from_secs(30);
-        const PACE: MinPace = MinPace { least: LEAST, rate: 1024 };
+        const PACE: MinTransferRate = MinTransferRate { least: LEAST, rate: 1024 };
         let all = Arc::new(Connections::default());
         let (slow, stuck) = (all.open(), all.open());
         let of_slow = slow.begin();

@@ -7,17 +7,17 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
 
-use super::access::{Caller, Journal, foreign_page};
+use super::access::{AccessLog, Caller, foreign_page};
 use super::listen::{ClientAddress, ClientCertificate};
 use super::web::Web;
-use super::web::users::{self, Refusal};
+use super::web::users::{self, AuthRejection};
 use crate::state::ApiState;
 
 /// What the layer for every request works on.
 #[derive(Clone)]
 pub(crate) struct Guard {
     pub(crate) state: Arc<ApiState>,
-    pub(crate) journal: Arc<Journal>,
+    pub(crate) journal: Arc<AccessLog>,
 }
 
 impl Guard {
@@ -75,7 +75,7 @@ async fn admit(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Re
                 tenants = web.tenants.get(&user).map(Arc::clone);
                 name = user.into();
             }
-            Err(Refusal::Unauthorized) => {
+            Err(AuthRejection::Unauthorized) => {
                 // Browsers ask without a password first.
                 if given.is_some() {
                     let user = users::name_in(given).unwrap_or_default();
@@ -85,7 +85,7 @@ async fn admit(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Re
                 let headers = [(header::WWW_AUTHENTICATE, "Basic")];
                 return Err((StatusCode::UNAUTHORIZED, headers, "Unauthorized\n").into_response());
             }
-            Err(Refusal::Busy) => {
+            Err(AuthRejection::Busy) => {
                 let headers = [(header::RETRY_AFTER, "1")];
                 let text = "too many passwords are being checked\n";
                 return Err((StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response());

@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use super::bucket::Bucket;
-use super::connections::{Answer, Connection, Connections, MinPace};
+use super::connections::{Connection, Connections, MinTransferRate, TrackedBody};
 use super::linger;
 use super::raw_urls::RawUrls;
 use crate::metrics::{ApiMetrics, ReasonLabel};
@@ -269,7 +269,7 @@ async fn speak<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         .keep_alive_interval(Some(Duration::from_secs(60)));
     let router = shared.router.clone();
     let open = Arc::clone(open);
-    let pace = MinPace { least: shared.limits.answer_timeout, rate: shared.limits.answer_rate };
+    let pace = MinTransferRate { least: shared.limits.answer_timeout, rate: shared.limits.answer_rate };
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(ClientAddress(client));
         if let Some(certificate) = &certificate {
@@ -278,7 +278,7 @@ async fn speak<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let (under_way, router) = (open.begin(), router.clone());
         async move {
             let response = linger::around(request, |request| router.oneshot(request)).await?;
-            Ok::<_, Infallible>(response.map(|body| Answer::new(body, under_way, pace)))
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, under_way, pace)))
         }
     });
     let connection = builder.serve_connection(TokioIo::new(RawUrls::new(stream)), service);

@@ -15,7 +15,7 @@ const PIECES_A_TURN: usize = 8;
 
 /// Put into the extensions of an answer whose body is computed while it is read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Computed;
+pub(crate) struct ComputedBody;
 
 /// Does `work` there. It may be long: the pieces of other answers do not wait for it.
 pub(crate) async fn compute<T: Send + 'static>(
@@ -25,9 +25,9 @@ pub(crate) async fn compute<T: Send + 'static>(
     query::spawn(work).await.map_err(failed)
 }
 
-/// The same answer; where its body is [`Computed`], that is done there, one turn ahead of what is sent.
+/// The same answer; where its body is [`ComputedBody`], that is done there, one turn ahead of what is sent.
 pub(crate) fn computed_aside(response: Response) -> Response {
-    if response.extensions().get::<Computed>().is_none() {
+    if response.extensions().get::<ComputedBody>().is_none() {
         return response;
     }
     response.map(|body| {
@@ -83,7 +83,7 @@ mod tests {
 
     fn aside(pieces: impl futures::Stream<Item = std::io::Result<String>> + Send + 'static) -> Body {
         let mut response = Response::new(Body::from_stream(pieces));
-        response.extensions_mut().insert(Computed);
+        response.extensions_mut().insert(ComputedBody);
         computed_aside(response).into_body()
     }
 

@@ -14,15 +14,15 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use requests::Requests;
-use resets::Resets;
+use requests::RequestScanner;
+use resets::ResetScanner;
 
 /// A connection whose clients may write URLs raw.
 #[derive(Debug)]
 pub(crate) struct RawUrls<S> {
     stream: S,
-    requests: Requests,
-    resets: Resets,
+    requests: RequestScanner,
+    resets: ResetScanner,
     /// What was read and made longer than the reader has room for, from `given` on.
     held: Vec<u8>,
     given: usize,
@@ -30,7 +30,13 @@ pub(crate) struct RawUrls<S> {
 
 impl<S> RawUrls<S> {
     pub(crate) fn new(stream: S) -> Self {
-        Self { stream, requests: Requests::default(), resets: Resets::default(), held: Vec::new(), given: 0 }
+        Self {
+            stream,
+            requests: RequestScanner::default(),
+            resets: ResetScanner::default(),
+            held: Vec::new(),
+            given: 0,
+        }
     }
 
     fn give(&mut self, to: &mut ReadBuf<'_>) {

@@ -20,7 +20,7 @@ use model::TenantId;
 use tokio_rustls::rustls::ServerConfig;
 
 use super::bucket::Bucket;
-use replace::Reports;
+use replace::ReloadReporter;
 use users::Users;
 
 pub use replace::replace;
@@ -86,7 +86,7 @@ pub struct Web {
     pub(crate) tenants: BTreeMap<String, Arc<[TenantId]>>,
     pub(crate) rate: Option<Bucket>,
     /// Of this and of all that were in force before.
-    reports: Arc<Reports>,
+    reports: Arc<ReloadReporter>,
 }
 
 impl fmt::Debug for Web {

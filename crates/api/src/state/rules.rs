@@ -20,7 +20,7 @@ pub struct Rules {
     /// URLs of alertmanagers outside: those that are told, and those that relabelling dropped.
     pub alertmanagers: Arc<dyn Fn() -> (Vec<String>, Vec<String>) + Send + Sync>,
     /// The node that knows of them, when it is not this one.
-    pub holder: Arc<dyn Holder>,
+    pub holder: Arc<dyn AlertingLeaseHolder>,
 }
 
 /// Groups by namespace.
@@ -49,7 +49,7 @@ pub trait RuleStore: Send + Sync {
 }
 
 /// The node that does the alerting, when it is another one.
-pub trait Holder: Send + Sync {
+pub trait AlertingLeaseHolder: Send + Sync {
     /// Has it answer a question made by [`question`](crate::question).
     fn ask(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

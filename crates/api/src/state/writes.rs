@@ -11,14 +11,14 @@ use crate::metrics::ApiMetrics;
 
 /// The memory and the threads that write requests of all paths share.
 #[derive(Clone, Debug)]
-pub struct WritePlaces {
+pub struct WritePermits {
     /// Bytes taken by requests under way.
     bytes: Arc<AtomicU64>,
     /// What a request is decoded to is counted only afterwards, so few are decoded at a time.
     decoders: Arc<Semaphore>,
 }
 
-impl Default for WritePlaces {
+impl Default for WritePermits {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self { bytes: Arc::default(), decoders: Arc::new(Semaphore::new(cores.max(2))) }
@@ -26,22 +26,22 @@ impl Default for WritePlaces {
 }
 
 /// Bytes taken from the memory for requests; given back when dropped.
-pub(crate) struct Held<'a> {
-    places: &'a WritePlaces,
+pub(crate) struct MemoryReservation<'a> {
+    places: &'a WritePermits,
     metrics: &'a ApiMetrics,
     bytes: u64,
     limit: u64,
 }
 
-impl WritePlaces {
+impl WritePermits {
     /// Takes `bytes`, unless all together would be over `limit`; one request may always be there.
     pub(crate) fn take<'a>(
         &'a self,
         bytes: u64,
         limit: u64,
         metrics: &'a ApiMetrics,
-    ) -> Result<Held<'a>, ApiError> {
-        let mut held = Held { places: self, metrics, bytes: 0, limit };
+    ) -> Result<MemoryReservation<'a>, ApiError> {
+        let mut held = MemoryReservation { places: self, metrics, bytes: 0, limit };
         held.grow(bytes)?;
         Ok(held)
     }
@@ -62,7 +62,7 @@ impl WritePlaces {
     }
 }
 
-impl Held<'_> {
+impl MemoryReservation<'_> {
     /// Takes `bytes` more, by the same rule.
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), ApiError> {
         let others = self.places.bytes.fetch_add(bytes, Ordering::Relaxed) - self.bytes;
@@ -76,7 +76,7 @@ impl Held<'_> {
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for MemoryReservation<'_> {
     fn drop(&mut self) {
         self.places.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.metrics.writes_held_bytes.dec_by(self.bytes as i64);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use api::{Media, Place, endpoints, markdown};
+use api::{ParameterLocation, ResponseMedia, endpoints, markdown};
 use axum::body::Body;
 use http::Request;
 
@@ -19,12 +19,14 @@ async fn ask(server: &Server, endpoint: &api::Endpoint, method: &str) -> Answer 
     let mut query = Vec::new();
     for parameter in endpoint.parameters {
         match parameter.place {
-            Place::Path => path = path.replace(&format!("{{{}}}", parameter.name), parameter.example),
+            ParameterLocation::Path => {
+                path = path.replace(&format!("{{{}}}", parameter.name), parameter.example)
+            }
             // Alone it is refused, as upstream does.
-            Place::Query if parameter.name == "sort_dir" => {
+            ParameterLocation::Query if parameter.name == "sort_dir" => {
                 query.push(format!("sort_dir={}", parameter.example))
             }
-            Place::Query => {
+            ParameterLocation::Query => {
                 let value: String = parameter.example.bytes().map(|b| format!("%{b:02x}")).collect();
                 query.push(format!("{}={value}", parameter.name));
             }
@@ -58,7 +60,7 @@ async fn every_path_answers_as_the_table_says() {
     let all = endpoints();
     assert!(all.len() > 60, "{}", all.len());
     for endpoint in &all {
-        if endpoint.media == Media::Events {
+        if endpoint.media == ResponseMedia::Events {
             continue;
         }
         for (at, method) in endpoint.methods.iter().enumerate() {
@@ -66,12 +68,12 @@ async fn every_path_answers_as_the_table_says() {
             let about = format!("{method} {}", endpoint.path);
             let code = answer.status.as_u16();
             let expected: &[u16] = match endpoint.media {
-                Media::Page => &[200, 303],
+                ResponseMedia::Page => &[200, 303],
                 // There is no such query.
                 _ if endpoint.path.contains("active_queries/") => &[404],
                 // The second method of a path may be a change that is not there yet.
                 _ if at > 0 && endpoint.code == 200 => &[200, 501],
-                Media::Protobuf if endpoint.code == 501 => &[501, 400, 415],
+                ResponseMedia::Protobuf if endpoint.code == 501 => &[501, 400, 415],
                 _ => &[endpoint.code],
             };
             assert!(expected.contains(&code), "{about}: {code} {:?}", String::from_utf8_lossy(&answer.body));

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use api::web::{Web, WebSettings, WebSource};
 use api::{
     ApiMetrics, ApiState, BuildInfo, Notifications, Readiness, ReadyState, RuntimeInfo, Settings,
-    WritePlaces, router,
+    WritePermits, router,
 };
 use arc_swap::ArcSwap;
 use axum::Router;
@@ -444,7 +444,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         web: Arc::clone(&web),
         notifications: Arc::clone(&notifications),
         reads: Arc::new(tokio::sync::Semaphore::new(2)),
-        writes: WritePlaces::default(),
+        writes: WritePermits::default(),
         rejections: Arc::default(),
         otlp: Arc::new(Arc::default),
         runtime: Arc::new(|| RuntimeInfo {

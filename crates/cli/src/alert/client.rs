@@ -7,27 +7,27 @@ use bytes::Bytes;
 use config::load_client_file;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
-use http_client::{Call, Caller, HttpConfig, Secret};
+use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
 use model::seam::SystemClock;
 use serde_json::Value;
 
 use super::Common;
 
 /// Why a request failed: the status (0 = no answer), and what the server says.
-pub(super) struct Refusal {
+pub(super) struct RequestFailure {
     pub(super) status: u16,
     pub(super) message: String,
 }
 
-impl From<Refusal> for String {
-    fn from(refusal: Refusal) -> Self {
+impl From<RequestFailure> for String {
+    fn from(refusal: RequestFailure) -> Self {
         refusal.message
     }
 }
 
 /// A server.
 pub(super) struct Client {
-    caller: Caller,
+    caller: RequestClient,
     base: String,
     timeout: Duration,
 }
@@ -43,7 +43,7 @@ impl Client {
         let base = common.url.trim_end_matches('/');
         let scheme = if base.contains("://") { "" } else { "http://" };
         Ok(Self {
-            caller: Caller::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new())),
+            caller: RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new())),
             base: format!("{scheme}{base}"),
             timeout: Duration::from_millis(timeout.unsigned_abs()),
         })
@@ -60,9 +60,9 @@ impl Client {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, RequestFailure> {
         let json = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let call = Call {
+        let call = OutboundRequest {
             method,
             url: &Secret::new(format!("{}{path}", self.base)),
             headers: body.map(|_| json).into_iter().collect(),
@@ -70,7 +70,7 @@ impl Client {
             answer_limit: usize::MAX,
             timeout: self.timeout,
         };
-        let unanswered = |message: String| Refusal { status: 0, message };
+        let unanswered = |message: String| RequestFailure { status: 0, message };
         let reply = self.caller.call(call).await.map_err(|error| unanswered(error.to_string()))?;
         let text = String::from_utf8_lossy(&reply.body);
         let answer: Option<Value> = serde_json::from_slice(&reply.body).ok();
@@ -82,7 +82,7 @@ impl Client {
             let said = said.unwrap_or(text.trim());
             let message =
                 format!("{path}: status {}{}{said}", reply.status, if said.is_empty() { "" } else { ": " });
-            return Err(Refusal { status: reply.status, message });
+            return Err(RequestFailure { status: reply.status, message });
         }
         match answer {
             Some(answer) => Ok(answer),

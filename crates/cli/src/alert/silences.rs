@@ -39,7 +39,7 @@ pub(super) enum Silences {
         #[arg(long)]
         annotation: Vec<String>,
         #[command(flatten)]
-        hours: Hours,
+        hours: RecurringHours,
         /// Matchers such as severity=critical; the first may be an alert name.
         #[arg(required = true)]
         matchers: Vec<String>,
@@ -103,7 +103,7 @@ pub(super) enum Silences {
 
 /// The recurring hours in which a silence mutes; without any of these flags it always does.
 #[derive(Args, Debug, Default)]
-pub(super) struct Hours {
+pub(super) struct RecurringHours {
     /// Hours of the day, such as 02:00-04:00; may be repeated.
     #[arg(long, value_name = "FROM-TO")]
     times: Vec<String>,
@@ -118,7 +118,7 @@ pub(super) struct Hours {
     location: Option<String>,
 }
 
-impl Hours {
+impl RecurringHours {
     /// As the API takes them.
     fn json(&self) -> Result<Option<Value>, String> {
         let mut interval = Map::new();
@@ -290,7 +290,7 @@ fn show(silences: Vec<Value>, quiet: bool, common: &Common, out: &mut String) {
     }
 }
 
-async fn set(client: &Client, silence: &Value) -> Result<String, super::client::Refusal> {
+async fn set(client: &Client, silence: &Value) -> Result<String, super::client::RequestFailure> {
     let answer = client.send(Method::POST, "/api/v2/silences", Some(silence)).await?;
     Ok(answer["silenceID"].as_str().unwrap_or_default().to_owned())
 }
@@ -337,16 +337,16 @@ mod tests {
 
     #[test]
     fn hours_are_intervals_of_the_api() {
-        let hours = Hours {
+        let hours = RecurringHours {
             times: vec!["02:00-04:00".into()],
             weekdays: vec!["monday:friday".into()],
             location: Some("Europe/Berlin".into()),
-            ..Hours::default()
+            ..RecurringHours::default()
         };
         let json = hours.json().unwrap().unwrap();
         alert::Schedule::parse(&json.to_string()).unwrap();
-        assert!(Hours::default().json().unwrap().is_none());
-        assert!(Hours { location: Some("UTC".into()), ..Hours::default() }.json().is_err());
+        assert!(RecurringHours::default().json().unwrap().is_none());
+        assert!(RecurringHours { location: Some("UTC".into()), ..RecurringHours::default() }.json().is_err());
         assert_eq!(span(5, None, Some("1s"), 0), Ok(1005));
         assert!(span(5, None, None, 4).is_err());
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use alert::{Alert, TemplateData, Texts};
+use alert::{Alert, NotificationTemplates, TemplateData};
 use clap::{Subcommand, ValueEnum};
 use config::alertmanager;
 use model::Labels;
@@ -62,7 +62,13 @@ fn example() -> Value {
     })
 }
 
-fn render(texts: &Texts, text: &str, kind: Kind, data: &Value, now: i64) -> Result<String, String> {
+fn render(
+    texts: &NotificationTemplates,
+    text: &str,
+    kind: Kind,
+    data: &Value,
+    now: i64,
+) -> Result<String, String> {
     let text_of = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let labels = |value: &Value| {
         let pairs = value.as_object().into_iter().flatten();
@@ -108,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_template_gives_what_a_notification_would_have() {
-        let texts = Texts::new([(
+        let texts = NotificationTemplates::new([(
             "own",
             "{{ define \"mine\" }}{{ .CommonLabels.job }} {{ len .Alerts.Resolved }}{{ end }}",
         )]);

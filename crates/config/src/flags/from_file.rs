@@ -64,7 +64,7 @@ mod tests {
     use super::*;
     use crate::flags::{Bytes, Factor, Millis};
 
-    fn load(block: &str) -> Result<crate::Loaded, String> {
+    fn load(block: &str) -> Result<crate::LoadedConfig, String> {
         crate::load_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
             .map_err(|error| error.to_string())
     }

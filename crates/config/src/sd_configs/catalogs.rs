@@ -9,7 +9,7 @@ use discovery::{Discovery, Kind, Refreshed};
 use http_client::{Auth, HttpConfig, Secret, Source};
 
 use super::{filters, ms, port, refreshed, role, server};
-use crate::effective::Out;
+use crate::effective::EffectiveValue;
 use crate::section::Section;
 
 /// Reads the items of these kinds.
@@ -36,7 +36,7 @@ fn dns(section: &mut Section<'_>, found: &mut Vec<Discovery>) {
             }
             port => port.and_then(Result::ok).unwrap_or(0),
         };
-        item.put("port", Out::Number(port.into()));
+        item.put("port", EffectiveValue::Number(port.into()));
         let Some(kind) = RecordType::parse(&name) else {
             item.problem("type", format!("invalid DNS-SD records type {name}"));
             return item.finish();
@@ -136,7 +136,7 @@ fn nomad(item: &mut Section<'_>) -> Option<Kind> {
             None
         }
         false => {
-            item.put("server", Out::Text("http://localhost:4646".into()));
+            item.put("server", EffectiveValue::Text("http://localhost:4646".into()));
             Some(Secret::new("http://localhost:4646"))
         }
     };

@@ -5,9 +5,9 @@ use std::path::Path;
 use discovery::kubernetes::{Access, Role};
 use discovery::{Discovery, Kind};
 
-use crate::{ConfigError, Loaded, load_str};
+use crate::{ConfigError, LoadedConfig, load_str};
 
-fn load(items: &str) -> Result<Loaded, ConfigError> {
+fn load(items: &str) -> Result<LoadedConfig, ConfigError> {
     let text = format!("scrape_configs:\n- job_name: a\n  {items}\n");
     let env = |name: &str| (name == "KUBERNETES_SERVICE_HOST").then(|| "10.0.0.1".to_owned());
     load_str(&text, "p.yml", Path::new("/etc/p"), &env)

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, separated};
+use crate::meta_labels::{MetaLabels, join_host_port, separated};
 use crate::refresh::Filter;
 
 const VERSION: (&str, &str) = ("Version", "2016-11-15");
@@ -80,7 +80,7 @@ impl Ec2 {
         let private = text(&machine["privateIpAddress"]);
         let address = if private.is_empty() { default?.clone() } else { private };
 
-        let mut labels = Found::new("__meta_ec2_");
+        let mut labels = MetaLabels::new("__meta_ec2_");
         labels.read(
             machine,
             &[

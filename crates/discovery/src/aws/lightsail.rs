@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
 
 /// Where to ask.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,7 +38,7 @@ impl Lightsail {
 
     fn target(&self, machine: &Value, region: &str) -> Option<TargetGroup> {
         let address = Some(text(&machine["privateIpAddress"])).filter(|address| !address.is_empty())?;
-        let mut labels = Found::new("__meta_lightsail_");
+        let mut labels = MetaLabels::new("__meta_lightsail_");
         labels.set("region", region).read(
             machine,
             &[

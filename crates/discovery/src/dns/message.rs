@@ -58,7 +58,7 @@ pub(crate) enum Record {
 
 /// What a server said.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Reply {
+pub(crate) struct DnsResponse {
     /// 0 = good, 3 = there is no such name.
     pub(crate) code: u8,
     /// It did not fit.
@@ -100,7 +100,7 @@ pub(crate) fn question(id: u16, name: &str, kind: RecordType, udp: bool) -> Resu
 }
 
 /// Reads the answer to `question`; `None` when it answers another one.
-pub(crate) fn reply(bytes: &[u8], question: &[u8]) -> Result<Option<Reply>, String> {
+pub(crate) fn reply(bytes: &[u8], question: &[u8]) -> Result<Option<DnsResponse>, String> {
     let mut reader = Reader { bytes, at: 0 };
     let (id, flags) = (reader.u16()?, reader.u16()?);
     let (questions, answers) = (reader.u16()?, reader.u16()?);
@@ -131,7 +131,7 @@ pub(crate) fn reply(bytes: &[u8], question: &[u8]) -> Result<Option<Reply>, Stri
         reader.at = end;
     }
     let code = u8::try_from(flags & 0xf).unwrap_or_default();
-    Ok(Some(Reply { code, truncated: flags & 0x0200 != 0, records }))
+    Ok(Some(DnsResponse { code, truncated: flags & 0x0200 != 0, records }))
 }
 
 const SHORT: &str = "the response is truncated";

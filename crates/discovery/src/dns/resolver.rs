@@ -10,7 +10,7 @@ use http_client::api::ApiError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::message::{Record, RecordType, Reply, UDP_SIZE, question, reply};
+use super::message::{DnsResponse, Record, RecordType, UDP_SIZE, question, reply};
 
 /// There is no such name.
 const NO_NAME: u8 = 3;
@@ -94,7 +94,7 @@ impl Resolver {
         }
     }
 
-    async fn ask_any(&self, name: &str, kind: RecordType) -> Result<Reply, String> {
+    async fn ask_any(&self, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
         let mut failures = Vec::new();
         for server in &self.servers {
             let answer = tokio::time::timeout(self.timeout, ask(*server, name, kind)).await;
@@ -109,7 +109,7 @@ impl Resolver {
 }
 
 /// Asks one server over UDP, and over TCP when the answer does not fit.
-async fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Reply, String> {
+async fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
     let io = |error: io::Error| error.to_string();
     let id = RandomState::new().hash_one(name).to_be_bytes();
     let id = u16::from_be_bytes([id[0], id[1]]);

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{ask, networks};
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, texts};
 use crate::refresh::Filter;
 
 const PREFIX: &str = "__meta_dockerswarm_";
@@ -96,7 +96,7 @@ impl DockerSwarm {
         labels.target(join_host_port(&text(&node["Status"]["Addr"]), self.port), "DockerSwarm")
     }
 
-    fn service(&self, service: &Value, networks: &BTreeMap<String, Found>) -> Vec<TargetGroup> {
+    fn service(&self, service: &Value, networks: &BTreeMap<String, MetaLabels>) -> Vec<TargetGroup> {
         let mut common = service_labels(service);
         common.read(
             service,
@@ -136,9 +136,9 @@ impl DockerSwarm {
         task: &Value,
         service: &Value,
         node: Option<&Value>,
-        networks: &BTreeMap<String, Found>,
+        networks: &BTreeMap<String, MetaLabels>,
     ) -> Vec<TargetGroup> {
-        let mut common = Found::new(PREFIX);
+        let mut common = MetaLabels::new(PREFIX);
         common
             .read(
                 task,
@@ -157,7 +157,7 @@ impl DockerSwarm {
         if let Some(node) = node {
             common.merge(&node_labels(node));
         }
-        let with_mode = |common: &Found, port: &Value| {
+        let with_mode = |common: &MetaLabels, port: &Value| {
             let mut labels = common.clone();
             labels.read(port, &[("task_port_publish_mode", "/PublishMode")]);
             labels
@@ -189,8 +189,8 @@ impl DockerSwarm {
     }
 }
 
-fn node_labels(node: &Value) -> Found {
-    let mut labels = Found::new(PREFIX);
+fn node_labels(node: &Value) -> MetaLabels {
+    let mut labels = MetaLabels::new(PREFIX);
     labels
         .read(
             node,
@@ -209,10 +209,10 @@ fn node_labels(node: &Value) -> Found {
     labels
 }
 
-fn service_labels(service: &Value) -> Found {
+fn service_labels(service: &Value) -> MetaLabels {
     let mode = &service["Spec"]["Mode"];
     let known = ["Global", "Replicated"].into_iter().find(|name| mode[name].is_object());
-    let mut labels = Found::new(PREFIX);
+    let mut labels = MetaLabels::new(PREFIX);
     labels
         .read(service, &[("service_id", "/ID"), ("service_name", "/Spec/Name")])
         .set("service_mode", known.unwrap_or_default().to_ascii_lowercase())

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{pages, set_list};
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, texts};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.digitalocean.com";
@@ -55,7 +55,7 @@ impl DigitalOcean {
         };
         droplet["networks"]["v4"].as_array().filter(|all| !all.is_empty())?;
         let public = address("v4", "public");
-        let mut labels = Found::new(PREFIX);
+        let mut labels = MetaLabels::new(PREFIX);
         labels
             .read(
                 droplet,
@@ -83,7 +83,7 @@ impl DigitalOcean {
             (text(&database["private_connection"]["host"]), text(&database["connection"]["host"]));
         let host =
             Some(if private.is_empty() { &public } else { &private }).filter(|host| !host.is_empty())?;
-        let mut labels = Found::new(PREFIX);
+        let mut labels = MetaLabels::new(PREFIX);
         labels
             .read(
                 database,

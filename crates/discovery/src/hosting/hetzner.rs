@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::pages;
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 
 const PREFIX: &str = "__meta_hetzner_";
 
@@ -64,7 +64,7 @@ impl Hetzner {
     }
 
     fn machine(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {
-        let mut labels = Found::new(PREFIX);
+        let mut labels = MetaLabels::new(PREFIX);
         labels.set("role", "hcloud").read(
             server,
             &[
@@ -105,7 +105,7 @@ impl Hetzner {
 
     fn dedicated(&self, server: &Value) -> TargetGroup {
         let place = text(&server["dc"]).to_lowercase();
-        let mut labels = Found::new(PREFIX);
+        let mut labels = MetaLabels::new(PREFIX);
         labels
             .set("role", "robot")
             .read(

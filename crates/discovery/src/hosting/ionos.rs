@@ -6,7 +6,7 @@ use http_client::api::{Api, ApiError, escape, text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.ionos.com";
@@ -40,7 +40,7 @@ impl Ionos {
             by_name.entry(name.to_owned()).or_default().splice(0..0, own);
         }
         let address = join_host_port(all.first()?, self.port);
-        let mut labels = Found::new("__meta_ionos_server_");
+        let mut labels = MetaLabels::new("__meta_ionos_server_");
         labels
             .read(
                 machine,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::take;
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.linode.com";
@@ -53,7 +53,7 @@ impl Linode {
         let known = |ip: &str| addresses.iter().find(|one| one["address"] == *ip);
         let name_of =
             |one: &Value| Some(text(&one["rdns"])).filter(|name| name != "null").unwrap_or_default();
-        let mut labels = Found::new("__meta_linode_");
+        let mut labels = MetaLabels::new("__meta_linode_");
         let (mut public, mut private, mut others) = (String::new(), String::new(), Vec::new());
         for ip in texts(&machine["ipv4"]) {
             let Some(one) = known(&ip) else { continue };

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, texts};
+use crate::meta_labels::{MetaLabels, texts};
 
 /// The server that configurations call `name`; a URL is one.
 pub fn server(name: &str) -> Option<String> {
@@ -97,7 +97,7 @@ impl OvhCloud {
         let mut labels;
         let source = match self.service {
             Service::Vps => {
-                labels = Found::new("__meta_ovhcloud_vps_");
+                labels = MetaLabels::new("__meta_ovhcloud_vps_");
                 labels.read(
                     machine,
                     &[
@@ -124,7 +124,7 @@ impl OvhCloud {
                 "ovhcloud_vps"
             }
             Service::DedicatedServer => {
-                labels = Found::new("__meta_ovhcloud_dedicated_server_");
+                labels = MetaLabels::new("__meta_ovhcloud_dedicated_server_");
                 labels.read(
                     machine,
                     &[

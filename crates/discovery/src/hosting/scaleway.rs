@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{pages, set_list};
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, separated};
+use crate::meta_labels::{MetaLabels, join_host_port, separated};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.scaleway.com";
@@ -113,7 +113,7 @@ impl Scaleway {
     }
 
     fn instance(&self, server: &Value, private: &BTreeMap<String, String>) -> Option<TargetGroup> {
-        let mut labels = Found::new("__meta_scaleway_instance_");
+        let mut labels = MetaLabels::new("__meta_scaleway_instance_");
         labels.set("region", self.region()).read(
             server,
             &[
@@ -162,7 +162,7 @@ impl Scaleway {
     }
 
     fn dedicated(&self, server: &Value, offers: &[Value], systems: &[Value]) -> Option<TargetGroup> {
-        let mut labels = Found::new("__meta_scaleway_baremetal_");
+        let mut labels = MetaLabels::new("__meta_scaleway_baremetal_");
         labels.read(
             server,
             &[

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{set_list, take};
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 
 /// The service's server.
 pub const SERVER: &str = "https://api.vultr.com";
@@ -36,7 +36,7 @@ impl Vultr {
     }
 
     fn target(&self, machine: &Value) -> TargetGroup {
-        let mut labels = Found::new("__meta_vultr_instance_");
+        let mut labels = MetaLabels::new("__meta_vultr_instance_");
         labels.read(
             machine,
             &[

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use http_client::Common;
+use http_client::ConnectionContext;
 use http_client::api::{Api, ApiError};
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::access::{Access, Server};
 use super::client::{Change, Resource, follow};
 use super::objects::Object;
-use crate::Condition;
+use crate::SourceHealth;
 use crate::metrics::{EventLabel, Metrics};
 
 /// The longest time for the head of an answer, and for a page of a list.
@@ -39,16 +39,16 @@ pub(super) struct Cluster {
 }
 
 /// Objects that are followed for as long as somebody holds this.
-pub(super) struct Followed<T> {
-    known: Arc<Known<T>>,
+pub(super) struct WatchedObjects<T> {
+    known: Arc<ObjectCache<T>>,
     _task: JoinSet<()>,
 }
 
-struct Known<T> {
+struct ObjectCache<T> {
     objects: RwLock<Arc<Objects<T>>>,
     /// Counts changes; 0 = nothing has been listed yet.
     version: watch::Sender<u64>,
-    condition: Condition,
+    condition: SourceHealth,
 }
 
 impl Clusters {
@@ -56,7 +56,7 @@ impl Clusters {
     pub(super) async fn get(
         &self,
         access: &Access,
-        common: &Common,
+        common: &ConnectionContext,
         metrics: &Metrics,
     ) -> Result<Arc<Cluster>, ApiError> {
         if let Some(cluster) = find(&self.known.lock(), access) {
@@ -98,16 +98,16 @@ impl Cluster {
         &self,
         resource: Resource,
         role: &'static str,
-    ) -> Arc<Followed<T>> {
+    ) -> Arc<WatchedObjects<T>> {
         let mut followed = self.followed.lock();
         let shared = followed.get(&resource).and_then(Weak::upgrade);
-        if let Some(Ok(shared)) = shared.map(Arc::downcast::<Followed<T>>) {
+        if let Some(Ok(shared)) = shared.map(Arc::downcast::<WatchedObjects<T>>) {
             return shared;
         }
-        let known = Arc::new(Known {
+        let known = Arc::new(ObjectCache {
             objects: RwLock::default(),
             version: watch::Sender::new(0),
-            condition: Condition::default(),
+            condition: SourceHealth::default(),
         });
         let mut task = JoinSet::new();
         let (url, api, metrics) = (self.server.url.clone(), Arc::clone(&self.api), self.metrics.clone());
@@ -121,15 +121,15 @@ impl Cluster {
             };
             follow(&api, &url, &asked, |change| changed.take_in(change, count), failed).await;
         });
-        let new = Arc::new(Followed { known, _task: task });
-        let weak: Weak<Followed<T>> = Arc::downgrade(&new);
+        let new = Arc::new(WatchedObjects { known, _task: task });
+        let weak: Weak<WatchedObjects<T>> = Arc::downgrade(&new);
         followed.retain(|_, other| other.strong_count() > 0);
         followed.insert(resource, weak);
         new
     }
 }
 
-impl<T: Object> Known<T> {
+impl<T: Object> ObjectCache<T> {
     /// Applies a change; what does not change anything that discovery looks at is no change.
     fn take_in(&self, change: Change<T>, count: impl Fn(&'static str) -> u64) {
         self.condition.good();
@@ -177,7 +177,7 @@ impl<T: Object> Known<T> {
     }
 }
 
-impl<T> Followed<T> {
+impl<T> WatchedObjects<T> {
     /// The objects as they are now.
     pub(super) fn objects(&self) -> Arc<Objects<T>> {
         Arc::clone(&self.known.objects.read())
@@ -185,16 +185,16 @@ impl<T> Followed<T> {
 }
 
 /// Objects of any kind that are followed.
-pub(super) trait Follows: Send + Sync {
+pub(super) trait AnyWatch: Send + Sync {
     /// Whether the server answers.
-    fn condition(&self) -> Condition;
+    fn condition(&self) -> SourceHealth;
 
     /// Counts changes; 0 = nothing has been listed yet.
     fn version(&self) -> watch::Receiver<u64>;
 }
 
-impl<T: Send + Sync> Follows for Followed<T> {
-    fn condition(&self) -> Condition {
+impl<T: Send + Sync> AnyWatch for WatchedObjects<T> {
+    fn condition(&self) -> SourceHealth {
         self.known.condition.clone()
     }
 

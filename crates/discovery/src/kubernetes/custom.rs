@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use super::access::Access;
-use super::cache::{Cluster, Followed, Follows};
+use super::cache::{AnyWatch, Cluster, WatchedObjects};
 use super::client::Resource;
 use super::objects::{Metadata, Object};
 use crate::context::Context;
@@ -66,7 +66,7 @@ impl<'de> Deserialize<'de> for Whole {
 /// Objects of a cluster that are followed for as long as this is kept.
 pub struct Watch {
     cluster: Arc<Cluster>,
-    kinds: Vec<(Kind, Vec<Arc<Followed<Whole>>>)>,
+    kinds: Vec<(Kind, Vec<Arc<WatchedObjects<Whole>>>)>,
     versions: Vec<watch::Receiver<u64>>,
 }
 

@@ -7,10 +7,10 @@ mod endpoints;
 use std::sync::Arc;
 
 use super::cache::{Objects, key};
-use super::objects::{Bare, EndpointSlice, Endpoints, Ingress, Metadata, Node, Pairs, Pod, Service};
+use super::objects::{EndpointSlice, Endpoints, Ingress, Metadata, MetadataOnly, Node, Pairs, Pod, Service};
 use super::{Attach, Role};
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, Names, join_host_port, sanitized};
+use crate::meta_labels::{LabelNameInterner, MetaLabels, join_host_port, sanitized};
 
 const PREFIX: &str = "__meta_kubernetes_";
 
@@ -36,11 +36,11 @@ pub(super) struct Views {
     pub(super) endpoints: View<Endpoints>,
     pub(super) slices: View<EndpointSlice>,
     pub(super) nodes: View<Node>,
-    pub(super) namespaces: View<Bare>,
-    pub(super) replica_sets: View<Bare>,
-    pub(super) jobs: View<Bare>,
+    pub(super) namespaces: View<MetadataOnly>,
+    pub(super) replica_sets: View<MetadataOnly>,
+    pub(super) jobs: View<MetadataOnly>,
     pub(super) attach: Attach,
-    pub(super) names: Arc<Names>,
+    pub(super) names: Arc<LabelNameInterner>,
 }
 
 impl Views {
@@ -106,12 +106,12 @@ impl Views {
     }
 
     /// No labels yet.
-    fn found(&self) -> Found {
-        Found::with_names(PREFIX, &self.names)
+    fn found(&self) -> MetaLabels {
+        MetaLabels::with_names(PREFIX, &self.names)
     }
 
     /// What a pod's targets have in common, also where an endpoint leads to it.
-    fn pod_labels(&self, pod: &Pod) -> Found {
+    fn pod_labels(&self, pod: &Pod) -> MetaLabels {
         let mut labels = self.found();
         labels
             .set("pod_ip", &*pod.status.pod_ip)
@@ -124,7 +124,7 @@ impl Views {
         let Some(owner) = &pod.metadata.controller else { return labels };
         labels.set("pod_controller_kind", &*owner.kind).set("pod_controller_name", &*owner.name);
         // Who controls the controller: deployments have replica sets, cron jobs have jobs.
-        let above = |view: &View<Bare>, kind: &str| {
+        let above = |view: &View<MetadataOnly>, kind: &str| {
             let object = view.get(&pod.metadata.namespace, &owner.name)?;
             let above = object.metadata.controller.as_ref().filter(|above| &*above.kind == kind)?;
             Some(above.name.to_string())
@@ -200,7 +200,7 @@ impl Views {
         }
     }
 
-    fn service_labels(&self, service: &Service) -> Found {
+    fn service_labels(&self, service: &Service) -> MetaLabels {
         let mut labels = self.found();
         labels.set("namespace", &*service.metadata.namespace);
         add_metadata(&mut labels, &service.metadata, "service");
@@ -208,14 +208,14 @@ impl Views {
     }
 
     /// Adds what is known of the node called `name`, where that is wanted.
-    fn add_node(&self, labels: &mut Found, name: Option<&str>) {
+    fn add_node(&self, labels: &mut MetaLabels, name: Option<&str>) {
         if let Some(node) = name.filter(|_| self.attach.node).and_then(|name| self.nodes.get("", name)) {
             add_metadata(labels, &node.metadata, "node");
         }
     }
 
     /// Adds the labels and annotations of a namespace, where that is wanted.
-    fn add_namespace(&self, labels: &mut Found, name: &str) {
+    fn add_namespace(&self, labels: &mut MetaLabels, name: &str) {
         if let Some(namespace) = self.namespaces.get("", name).filter(|_| self.attach.namespace) {
             add_pairs(labels, &namespace.metadata, "namespace");
         }
@@ -223,12 +223,12 @@ impl Views {
 }
 
 /// Adds an object's name, labels and annotations.
-fn add_metadata(labels: &mut Found, metadata: &Metadata, role: &str) {
+fn add_metadata(labels: &mut MetaLabels, metadata: &Metadata, role: &str) {
     labels.set(&format!("{role}_name"), &*metadata.name);
     add_pairs(labels, metadata, role);
 }
 
-fn add_pairs(labels: &mut Found, metadata: &Metadata, role: &str) {
+fn add_pairs(labels: &mut MetaLabels, metadata: &Metadata, role: &str) {
     for (what, Pairs(pairs)) in [("label", &metadata.labels), ("annotation", &metadata.annotations)] {
         for (name, value) in pairs {
             let name = sanitized(name);
@@ -239,7 +239,7 @@ fn add_pairs(labels: &mut Found, metadata: &Metadata, role: &str) {
 }
 
 fn node_target(node: &Node) -> Option<TargetGroup> {
-    let mut labels = Found::new(PREFIX);
+    let mut labels = MetaLabels::new(PREFIX);
     labels.set("node_provider_id", &*node.spec.provider_id);
     for condition in &node.status.conditions {
         let name = sanitized(&condition.kind.to_ascii_lowercase());

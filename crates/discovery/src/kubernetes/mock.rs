@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::StreamBody;
 use http_body_util::combinators::BoxBody;
-use http_client::test_server::{Answer, Asked, Server, answer};
+use http_client::test_server::{RecordedRequest, Server, TestResponse, answer};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
@@ -107,7 +107,7 @@ fn name_of(object: &Value) -> String {
     format!("{}/{}", part("namespace"), part("name"))
 }
 
-fn refusal(code: u16, reason: &str) -> Answer {
+fn refusal(code: u16, reason: &str) -> TestResponse {
     let status =
         json!({"kind": "Status", "status": "Failure", "reason": reason, "message": reason, "code": code});
     let mut refusal = answer("application/json", status.to_string());
@@ -115,7 +115,7 @@ fn refusal(code: u16, reason: &str) -> Answer {
     refusal
 }
 
-fn respond(state: &Arc<Mutex<State>>, events: &watch::Sender<u64>, asked: &Asked) -> Answer {
+fn respond(state: &Arc<Mutex<State>>, events: &watch::Sender<u64>, asked: &RecordedRequest) -> TestResponse {
     let (path, query) = asked.uri.split_once('?').unwrap_or((&asked.uri, ""));
     let query: BTreeMap<&str, String> = query
         .split('&')
@@ -176,7 +176,7 @@ fn watched(
     mut events: watch::Receiver<u64>,
     (kind, mut from, closed): (String, u64, u64),
     wanted: impl Fn(&Value) -> bool + Send + Sync + 'static,
-) -> Answer {
+) -> TestResponse {
     let (lines, mut written) = mpsc::channel::<Bytes>(16);
     events.mark_changed();
     // It ends with the server, with the watch, or when nobody listens any more.

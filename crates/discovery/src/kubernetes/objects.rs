@@ -74,12 +74,12 @@ macro_rules! objects {
     };
 }
 
-objects!(Bare Node Pod Service Ingress Endpoints EndpointSlice);
+objects!(MetadataOnly Node Pod Service Ingress Endpoints EndpointSlice);
 
 /// An object of which only the metadata matter: namespaces, replica sets, jobs.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub(crate) struct Bare {
+pub(crate) struct MetadataOnly {
     pub(crate) metadata: Metadata,
 }
 

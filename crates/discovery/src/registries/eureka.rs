@@ -6,7 +6,7 @@ use http_client::xml::{self, items};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 
 /// Where to ask.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,7 +35,7 @@ fn content(element: &Value) -> String {
 }
 
 fn target(instance: &Value, app: &str) -> TargetGroup {
-    let mut labels = Found::new("__meta_eureka_app_");
+    let mut labels = MetaLabels::new("__meta_eureka_app_");
     labels.set("name", app).read(
         instance,
         &[

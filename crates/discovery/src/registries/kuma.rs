@@ -5,7 +5,7 @@ use http_client::api::{Api, ApiError, Request, escape, text};
 use serde_json::{Value, json};
 
 use crate::config::TargetGroup;
-use crate::meta_labels::Found;
+use crate::meta_labels::MetaLabels;
 
 /// What is asked for.
 const ASSIGNMENT: &str = "type.googleapis.com/kuma.observability.v1.MonitoringAssignment";
@@ -41,7 +41,7 @@ impl Kuma {
 
 fn of_assignment(assignment: &Value) -> Vec<TargetGroup> {
     let target = |target: &Value| {
-        let mut labels = Found::new("__meta_kuma_");
+        let mut labels = MetaLabels::new("__meta_kuma_");
         labels
             .read_map("label_", &target["labels"])
             .read_map("label_", &assignment["labels"])

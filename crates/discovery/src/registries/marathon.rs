@@ -6,7 +6,7 @@ use http_client::auth::environment::read;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 
 /// Where to ask.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,7 +47,7 @@ fn list(value: &Value) -> &[Value] {
 }
 
 fn of_app(app: &Value) -> Vec<TargetGroup> {
-    let mut common = Found::new("__meta_marathon_");
+    let mut common = MetaLabels::new("__meta_marathon_");
     common
         .read(app, &[("app", "/id"), ("image", "/container/docker/image")])
         .read_map("app_label_", &app["labels"]);

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::super::hosting::set_list;
 use crate::config::TargetGroup;
-use crate::meta_labels::{Found, join_host_port, sanitized};
+use crate::meta_labels::{MetaLabels, join_host_port, sanitized};
 
 /// Where and what to ask.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,7 @@ impl PuppetDb {
     }
 
     fn target(&self, resource: &Value) -> TargetGroup {
-        let mut labels = Found::new("__meta_puppetdb_");
+        let mut labels = MetaLabels::new("__meta_puppetdb_");
         labels.set("query", &*self.query).read(
             resource,
             &[
@@ -52,7 +52,7 @@ impl PuppetDb {
     }
 }
 
-fn add(labels: &mut Found, front: &str, parameters: &Map<String, Value>) {
+fn add(labels: &mut MetaLabels, front: &str, parameters: &Map<String, Value>) {
     for (name, value) in parameters {
         let name = format!("{front}{}", sanitized(name));
         match value {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::super::hosting::set_list;
 use crate::config::TargetGroup;
-use crate::meta_labels::Found;
+use crate::meta_labels::MetaLabels;
 
 /// Where and what to ask.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Triton {
             false => ("containers", "vm_uuid", "/vm_alias"),
         };
         let target = |one: &Value| {
-            let mut labels = Found::new("__meta_triton_");
+            let mut labels = MetaLabels::new("__meta_triton_");
             labels.set("machine_id", text(&one[id])).read(one, &[("machine_alias", alias)]);
             if !self.compute_nodes {
                 let table = [

@@ -9,7 +9,7 @@ use http_client::xml::{self, escaped, items};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
-use crate::meta_labels::Found;
+use crate::meta_labels::MetaLabels;
 
 /// How long a session lasts, seconds.
 const SESSION: u32 = 600;
@@ -49,7 +49,7 @@ impl Uyuni {
             let groups = systems.get(&id).and_then(|system| system["system_groups"].as_array());
             let groups: Vec<String> =
                 groups.into_iter().flatten().map(|group| text(&group["name"])).collect();
-            let mut labels = Found::new("__meta_uyuni_");
+            let mut labels = MetaLabels::new("__meta_uyuni_");
             labels
                 .read(network, &[("minion_hostname", "/hostname"), ("primary_fqdn", "/primary_fqdn")])
                 .read(

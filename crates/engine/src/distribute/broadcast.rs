@@ -6,13 +6,13 @@ use std::sync::Arc;
 use model::{Code, Failure, METRIC_NAME, Matcher};
 use promql::ast::{Cardinality, Extended};
 
-use super::partial::Answered;
+use super::partial::PartResult;
 use super::splits::{is_split, reads_nothing};
 use super::table::{Rule, rule_of};
 use super::text::PartText;
 use super::{Part, PartKind, Partial, Plan};
-use crate::eval::{Found, FoundParts};
-use crate::plan::{Kind, Node, Select, Shift};
+use crate::eval::{RemoteResult, RemoteResults};
+use crate::plan::{Kind, Node, Select, TimeShift};
 use crate::{EvalContext, EvalError};
 
 /// Bytes of the inputs of a plan; a side that takes more is not small.
@@ -40,7 +40,7 @@ pub(super) fn cut(node: &mut Node) -> Option<(PartText, Node)> {
     let side = small_side(node)?;
     let matchers = vec![Matcher::equal(METRIC_NAME, "input")];
     let select =
-        Select { matchers, time: Shift { at: None, offset: 0 }, extended: Extended::None, stats: false };
+        Select { matchers, time: TimeShift { at: None, offset: 0 }, extended: Extended::None, stats: false };
     let stand_in = Node { kind: Kind::Select(select), span: side.span, once: false, remote: None };
     let taken = std::mem::replace(side, stand_in);
     let Some(text) = PartText::of(node) else {
@@ -56,7 +56,7 @@ pub(super) fn open(
     input: &[u8],
     node: &mut Node,
     ctx: &EvalContext,
-) -> Result<FoundParts, EvalError> {
+) -> Result<RemoteResults, EvalError> {
     let side =
         small_side(node).ok_or_else(|| Failure::new(Code::Invalid, "a part with an input is not a join"))?;
     side.remote = Some(0);
@@ -71,7 +71,7 @@ impl Plan {
     }
 
     /// Takes what all places gave for the first of [`Plan::inputs`], which then is none any more. False when that side is too large or
-    /// has an error of evaluation: the expression is to be planned again with [`super::Push::Everything`].
+    /// has an error of evaluation: the expression is to be planned again with [`super::Pushdown::Everything`].
     ///
     /// # Errors
     /// When the budget stops the evaluation.
@@ -85,7 +85,7 @@ impl Plan {
             Err(_) => return Ok(false),
         };
         let mut input = Partial::empty();
-        input.push(Answered::Found(Found::Columns(columns)), notes);
+        input.push(PartResult::Found(RemoteResult::Columns(columns)), notes);
         self.parts[at].input = Some(Arc::from(input.encode()));
         let bytes: usize = self.parts.iter().flat_map(|part| &part.input).map(|input| input.len()).sum();
         Ok(bytes <= MAX_INPUT_BYTES)

@@ -272,13 +272,13 @@ fn millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::distribute::{Push, plan};
+    use crate::distribute::{Pushdown, plan};
     use proptest::prelude::*;
 
     fn fragment(query: &str) -> Fragment {
         let expr = promql::parse(query, &promql::ParseOptions::ALL).unwrap();
         let ctx = EvalContext::range(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
-        let plan = plan(&expr, StepGrid::range(0, 600_000, 15_000), &ctx, Push::Everything).unwrap();
+        let plan = plan(&expr, StepGrid::range(0, 600_000, 15_000), &ctx, Pushdown::Everything).unwrap();
         Fragment {
             tenant: TenantId::anonymous(),
             shards: vec![ShardId(0), ShardId(3), ShardId(200)],

@@ -7,7 +7,7 @@
 //! are.
 //!
 //! If a node hits an evaluation error (such as duplicate series), its partial reports it, and the expression must be planned
-//! again with [`Push::Nothing`]: over raw series, the error text is exactly that of a local evaluation.
+//! again with [`Pushdown::Nothing`]: over raw series, the error text is exactly that of a local evaluation.
 //!
 //! Not here: the location of series and the transport (`query`).
 
@@ -35,16 +35,16 @@ use model::{Failure, StepGrid, TimeRange};
 use promql::ast::{AggregateOp, Expr};
 
 use crate::annotations::Annotations;
-use crate::eval::{Evaluator, FoundParts, Reading, Types};
+use crate::eval::{Evaluator, RemoteResults, SelectOptions, TypeLabels};
 use crate::lower::lower;
 use crate::plan::{Kind, Node};
-use crate::{Answer, EvalContext, EvalError};
+use crate::{EvalContext, EvalError, EvalResult};
 use text::PartText;
 
 /// How much is pushed to where the series are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Push {
-    /// As [`Push::Everything`], and aggregated many-to-one joins too, for one more round trip each: see [`Plan::inputs`].
+pub enum Pushdown {
+    /// As [`Pushdown::Everything`], and aggregated many-to-one joins too, for one more round trip each: see [`Plan::inputs`].
     Joins,
     /// All that the table allows. Each series must be in one place as a whole.
     Everything,
@@ -123,7 +123,7 @@ pub struct Plan {
 ///
 /// # Errors
 /// As [`crate::evaluate`], for what is wrong whatever the data.
-pub fn plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext, push: Push) -> Result<Plan, EvalError> {
+pub fn plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext, push: Pushdown) -> Result<Plan, EvalError> {
     walk::plan(lower(expr, grid, ctx)?, grid, ctx, push)
 }
 
@@ -147,12 +147,12 @@ impl Plan {
     ///
     /// # Errors
     /// As [`crate::evaluate`]. A partial that failed must not come here: see [`Partial::error`].
-    pub fn finish(self, all: Partial, ctx: &EvalContext) -> Result<Answer, EvalError> {
+    pub fn finish(self, all: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
         let (value, annotations) = self.evaluate(all, ctx, |eval, node| eval.answer(node))?;
-        Ok(Answer { value, annotations })
+        Ok(EvalResult { value, annotations })
     }
 
-    /// Of a plan made with [`Push::Nothing`]: the series of `all` as a source, in which the samples of equal series are merged.
+    /// Of a plan made with [`Pushdown::Nothing`]: the series of `all` as a source, in which the samples of equal series are merged.
     ///
     /// # Errors
     /// When `all` is of other parts.
@@ -168,7 +168,7 @@ impl Plan {
     ) -> Result<(T, Annotations), EvalError> {
         let (found, moved) = all.open(&self.parts)?;
         let notes = RefCell::new(Annotations::default());
-        let types = Cell::new(Types::Used);
+        let types = Cell::new(TypeLabels::Used);
         let evaluator = Evaluator {
             source: &moved as &dyn SeriesSource,
             ctx,
@@ -177,7 +177,7 @@ impl Plan {
             found: &found,
             is_part: false,
             types: &types,
-            reading: Reading::default(),
+            reading: SelectOptions::default(),
         };
         let value = how(&evaluator, &self.node)?;
         Ok((value, notes.into_inner()))
@@ -193,6 +193,6 @@ fn operator(node: &Node) -> Result<AggregateOp, Failure> {
 }
 
 /// Nothing was cut out.
-pub(crate) fn nothing_found() -> FoundParts {
+pub(crate) fn nothing_found() -> RemoteResults {
     RefCell::new(Vec::new())
 }

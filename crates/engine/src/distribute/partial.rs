@@ -19,31 +19,31 @@ use model::seam::{QueryBudget, SeriesData};
 use model::{Code, Failure, Labels};
 
 use super::fragment::CODING_VERSION;
-use super::source::Moved;
+use super::source::MovedSeries;
 use super::{Part, PartKind, operator};
 use crate::EvalError;
 use crate::annotations::Annotations;
 use crate::column::{Charge, Column, Columns, histogram_bytes};
 use crate::encoding::{Reader, Writer};
-use crate::eval::{Found, FoundParts};
+use crate::eval::{RemoteResult, RemoteResults};
 use crate::groups::{Accumulator, Groups, State};
 use crate::histogram::ExactHistogram;
 use crate::moments::Moments;
-use crate::sum::{Exact, ExactSums};
+use crate::sum::{ExactSum, ExactSums};
 
 /// What a place gives for one part.
 #[derive(Debug)]
-pub(super) enum Answered {
+pub(super) enum PartResult {
     /// Raw series, each with the order of the place that it came from.
     Series(Vec<(u32, SeriesData)>, Charge),
     /// What the evaluation at the root takes.
-    Found(Found),
+    Found(RemoteResult),
 }
 
 /// What one or several places give for the parts of a query.
 #[derive(Debug)]
 pub struct Partial {
-    answers: Vec<(Answered, Annotations)>,
+    answers: Vec<(PartResult, Annotations)>,
     error: Option<String>,
     samples: u64,
     peak_bytes: u64,
@@ -67,7 +67,7 @@ impl Partial {
         Self { answers: Vec::new(), error: None, samples: 0, peak_bytes: 0, steps: Vec::new(), moved: (0, 0) }
     }
 
-    pub(super) fn push(&mut self, answer: Answered, notes: Annotations) {
+    pub(super) fn push(&mut self, answer: PartResult, notes: Annotations) {
         self.answers.push((answer, notes));
     }
 
@@ -96,11 +96,13 @@ impl Partial {
         let mut partial = Self::empty();
         for part in parts {
             let answer = match part.kind {
-                PartKind::Series => Answered::Series(Vec::new(), Charge::new(budget)),
-                PartKind::Columns => Answered::Found(Found::Columns(Columns::new(budget))),
+                PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
+                PartKind::Columns => PartResult::Found(RemoteResult::Columns(Columns::new(budget))),
                 PartKind::Groups => match part.text.open().ok().as_ref().map(operator) {
-                    Some(Ok(op)) => Answered::Found(Found::Groups(Groups::new(op, part.grid.count, budget))),
-                    _ => Answered::Found(Found::Columns(Columns::new(budget))),
+                    Some(Ok(op)) => {
+                        PartResult::Found(RemoteResult::Groups(Groups::new(op, part.grid.count, budget)))
+                    }
+                    _ => PartResult::Found(RemoteResult::Columns(Columns::new(budget))),
                 },
             };
             partial.push(answer, Annotations::default());
@@ -108,7 +110,7 @@ impl Partial {
         partial
     }
 
-    /// An error of evaluation that a place found. The query is to be planned again with [`super::Push::Nothing`].
+    /// An error of evaluation that a place found. The query is to be planned again with [`super::Pushdown::Nothing`].
     pub fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }
@@ -131,7 +133,7 @@ impl Partial {
     /// Gives its raw series this order among those of other places: of two samples at one time, that of the lowest stays.
     pub fn rank(&mut self, order: u32) {
         for (answer, _) in &mut self.answers {
-            if let Answered::Series(series, _) = answer {
+            if let PartResult::Series(series, _) = answer {
                 series.iter_mut().for_each(|(of_series, _)| *of_series = order);
             }
         }
@@ -157,14 +159,20 @@ impl Partial {
         for ((answer, notes), (more, more_notes)) in self.answers.iter_mut().zip(other.answers) {
             notes.merge(more_notes);
             match (answer, more) {
-                (Answered::Series(all, charge), Answered::Series(mut series, more_charge)) => {
+                (PartResult::Series(all, charge), PartResult::Series(mut series, more_charge)) => {
                     all.append(&mut series);
                     charge.join(more_charge);
                 }
-                (Answered::Found(Found::Columns(all)), Answered::Found(Found::Columns(more))) => {
+                (
+                    PartResult::Found(RemoteResult::Columns(all)),
+                    PartResult::Found(RemoteResult::Columns(more)),
+                ) => {
                     all.append(more);
                 }
-                (Answered::Found(Found::Groups(all)), Answered::Found(Found::Groups(more))) => {
+                (
+                    PartResult::Found(RemoteResult::Groups(all)),
+                    PartResult::Found(RemoteResult::Groups(more)),
+                ) => {
                     if all.op != more.op || all.steps != more.steps {
                         return Err(mismatch());
                     }
@@ -177,19 +185,19 @@ impl Partial {
     }
 
     /// What the evaluation at the root takes: for each part what was found, and the moved series as a source.
-    pub(super) fn open(self, parts: &[Part]) -> Result<(FoundParts, Moved), EvalError> {
+    pub(super) fn open(self, parts: &[Part]) -> Result<(RemoteResults, MovedSeries), EvalError> {
         if self.error.is_some() || self.answers.len() != parts.len() {
             return Err(mismatch());
         }
-        let mut moved = Moved::default();
+        let mut moved = MovedSeries::default();
         let mut found = Vec::with_capacity(parts.len());
         for (part, (answer, notes)) in parts.iter().zip(self.answers) {
             found.push(match answer {
-                Answered::Series(series, charge) => {
+                PartResult::Series(series, charge) => {
                     moved.add(part, series, charge)?;
                     None
                 }
-                Answered::Found(found) => Some((found, notes)),
+                PartResult::Found(found) => Some((found, notes)),
             });
         }
         Ok((RefCell::new(found), moved))
@@ -212,9 +220,9 @@ impl Partial {
         }
         for (answer, notes) in &self.answers {
             match answer {
-                Answered::Series(series, _) => write_series(series, &mut to),
-                Answered::Found(Found::Columns(columns)) => write_columns(&columns.list, &mut to),
-                Answered::Found(Found::Groups(groups)) => write_groups(groups, &mut to),
+                PartResult::Series(series, _) => write_series(series, &mut to),
+                PartResult::Found(RemoteResult::Columns(columns)) => write_columns(&columns.list, &mut to),
+                PartResult::Found(RemoteResult::Groups(groups)) => write_groups(groups, &mut to),
             }
             notes.write(&mut to);
         }
@@ -251,15 +259,17 @@ impl Partial {
                         let (series, charge) = read_series(&mut from, budget)?;
                         partial.moved.0 += series.len() as u64;
                         partial.moved.1 += (before - from.left()) as u64;
-                        Answered::Series(series, charge)
+                        PartResult::Series(series, charge)
                     }
-                    PartKind::Columns => {
-                        Answered::Found(Found::Columns(read_columns(&mut from, part.grid.count, budget)?))
-                    }
+                    PartKind::Columns => PartResult::Found(RemoteResult::Columns(read_columns(
+                        &mut from,
+                        part.grid.count,
+                        budget,
+                    )?)),
                     PartKind::Groups => {
                         let node = part.text.open().map_err(|e| from.damaged(&e))?;
                         let groups = Groups::new(operator(&node)?, part.grid.count, budget);
-                        Answered::Found(Found::Groups(read_groups(&mut from, groups)?))
+                        PartResult::Found(RemoteResult::Groups(read_groups(&mut from, groups)?))
                     }
                 };
                 let notes = Annotations::read(&mut from)?;
@@ -523,7 +533,7 @@ fn write_sums(sums: &ExactSums, count: &[u32], to: &mut Writer) {
 
 fn read_sums(sums: &mut ExactSums, count: &[u32], from: &mut Reader<'_>) -> Result<(), Failure> {
     for step in (0..count.len()).filter(|step| count[*step] > 0) {
-        sums.absorb(step, &Exact::read(from)?);
+        sums.absorb(step, &ExactSum::read(from)?);
     }
     Ok(())
 }

@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use model::seam::{SelectRequest, SeriesData, SeriesSource};
 use model::{Code, Failure};
 
-use super::partial::{Answered, Partial};
+use super::partial::{PartResult, Partial};
 use super::{Part, PartKind, nothing_found};
 use crate::annotations::Annotations;
 use crate::column::Charge;
-use crate::eval::{Evaluator, Found, Reading, with_types};
+use crate::eval::{Evaluator, RemoteResult, SelectOptions, with_types};
 use crate::plan::Kind;
 use crate::steps::StepCounts;
 use crate::{EvalContext, EvalError};
@@ -51,7 +51,7 @@ fn one(
     ctx: &EvalContext,
     order: u32,
     notes: &RefCell<Annotations>,
-) -> Result<Answered, EvalError> {
+) -> Result<PartResult, EvalError> {
     let invalid = |what: String| {
         let text = format!("failed to parse a query part: {what}: {}", part.text.text);
         EvalError::Source(Failure::new(Code::Invalid, text))
@@ -65,16 +65,16 @@ fn one(
             Some(input) => super::broadcast::open(part, input, &mut node, ctx)?,
             None => nothing_found(),
         };
-        let reading = Reading::default();
+        let reading = SelectOptions::default();
         let evaluator =
             Evaluator { source, ctx, notes, grid: part.grid, found: &found, is_part: true, types, reading };
         if part.kind == PartKind::Columns {
-            return Ok(Answered::Found(Found::Columns(evaluator.vector(&node)?)));
+            return Ok(PartResult::Found(RemoteResult::Columns(evaluator.vector(&node)?)));
         }
         match &node.kind {
             Kind::Aggregate(group) => {
                 evaluator.admit()?;
-                Ok(Answered::Found(Found::Groups(evaluator.groups(group)?)))
+                Ok(PartResult::Found(RemoteResult::Groups(evaluator.groups(group)?)))
             }
             _ => Err(invalid("not an aggregation".into())),
         }
@@ -87,7 +87,7 @@ fn series(
     ctx: &EvalContext,
     order: u32,
     invalid: impl Fn(String) -> EvalError,
-) -> Result<Answered, EvalError> {
+) -> Result<PartResult, EvalError> {
     let matchers = promql::parse_selector(&part.text.text, &promql::ParseOptions::ALL)
         .map_err(|e| invalid(e.to_string()))?;
     let request =
@@ -103,5 +103,5 @@ fn series(
             all.push((order, std::mem::take(&mut data)));
         }
     }
-    Ok(Answered::Series(all, charge))
+    Ok(PartResult::Series(all, charge))
 }

@@ -18,11 +18,11 @@ struct Selected {
 
 /// Series that moved.
 #[derive(Debug, Default)]
-pub(super) struct Moved {
+pub(super) struct MovedSeries {
     all: Vec<Selected>,
 }
 
-impl Moved {
+impl MovedSeries {
     /// Adds the series of `part`, each with the order of the place that it came from.
     pub(super) fn add(
         &mut self,
@@ -83,7 +83,7 @@ impl SeriesIter for MovedIter<'_> {
     }
 }
 
-impl SeriesSource for Moved {
+impl SeriesSource for MovedSeries {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let selected = self.selected(request)?;
         Ok(Box::new(MovedIter { rest: selected.series.iter(), request: request.clone() }))

@@ -3,7 +3,7 @@
 use promql::ast::ValueType;
 
 use super::table::{Rule, construct, rule_of, rule_of_function};
-use crate::plan::{Call, Group, Kind, Node, Pair};
+use crate::plan::{BinaryNode, Call, Group, Kind, Node};
 
 /// Whether a scalar (or string) reads no series.
 pub(super) fn reads_nothing(node: &Node) -> bool {
@@ -76,7 +76,7 @@ pub(super) fn splits_group(group: &Group) -> bool {
 }
 
 /// Whether series that match have the same placement key: all labels that are in the key must be equal.
-fn keeps_key(pair: &Pair) -> bool {
+fn keeps_key(pair: &BinaryNode) -> bool {
     let Some(matching) = &pair.matching else { return true };
     let free =
         |label: &String| matches!(label.as_str(), "le" | "quantile" | "__name__" | "__type__" | "__unit__");

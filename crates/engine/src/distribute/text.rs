@@ -12,7 +12,7 @@ use promql::ast::{
 use promql::{ParseOptions, parse};
 
 use crate::lower::lower_part;
-use crate::plan::{Kind, Node, Select, Shift};
+use crate::plan::{Kind, Node, Select, TimeShift};
 
 /// A part of a query as it travels.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ fn selector_of(select: &Select) -> Selector {
     }
 }
 
-fn modifiers_of(time: Shift) -> Modifiers {
+fn modifiers_of(time: TimeShift) -> Modifiers {
     Modifiers { offset_ms: time.offset, offset_expr: None, at: time.at.map(At::Time) }
 }
 

@@ -9,20 +9,25 @@ use promql::functions::Action;
 use super::splits::{is_split, splits_group};
 use super::table::{Rule, rule_of};
 use super::text::{PartText, selector_text};
-use super::{Part, PartKind, Plan, Push, broadcast};
+use super::{Part, PartKind, Plan, Pushdown, broadcast};
 use crate::eval::{info_matchers, info_shift, subquery_grid};
 use crate::plan::{Kind, Node, Select};
 use crate::{EvalContext, EvalError};
 
 struct Walk<'c> {
     ctx: &'c EvalContext,
-    push: Push,
+    push: Pushdown,
     parts: Vec<Part>,
     inputs: VecDeque<(usize, Plan)>,
 }
 
 /// Marks in `node` what is evaluated elsewhere, and makes parts of that.
-pub(super) fn plan(mut node: Node, grid: StepGrid, ctx: &EvalContext, push: Push) -> Result<Plan, EvalError> {
+pub(super) fn plan(
+    mut node: Node,
+    grid: StepGrid,
+    ctx: &EvalContext,
+    push: Pushdown,
+) -> Result<Plan, EvalError> {
     let mut walk = Walk { ctx, push, parts: Vec::new(), inputs: VecDeque::new() };
     walk.place(&mut node, grid)?;
     Ok(Plan { node, grid, parts: walk.parts, inputs: walk.inputs })
@@ -31,7 +36,7 @@ pub(super) fn plan(mut node: Node, grid: StepGrid, ctx: &EvalContext, push: Push
 impl Walk<'_> {
     fn place(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
         let grid = if node.once && grid.count > 1 { StepGrid { count: 1, ..grid } } else { grid };
-        if self.push != Push::Nothing && node.value_type() == ValueType::Vector {
+        if self.push != Pushdown::Nothing && node.value_type() == ValueType::Vector {
             let kind = match &node.kind {
                 _ if is_split(node) => Some(PartKind::Columns),
                 Kind::Aggregate(group) if splits_group(group) => match rule_of(group.op.as_str()) {
@@ -43,10 +48,10 @@ impl Walk<'_> {
             };
             let mut pushed = kind.and_then(|kind| Some((kind, PartText::of(node)?)));
             if pushed.is_none()
-                && self.push == Push::Joins
+                && self.push == Pushdown::Joins
                 && let Some((text, side)) = broadcast::cut(node)
             {
-                self.inputs.push_back((self.parts.len(), plan(side, grid, self.ctx, Push::Everything)?));
+                self.inputs.push_back((self.parts.len(), plan(side, grid, self.ctx, Pushdown::Everything)?));
                 pushed = Some((PartKind::Groups, text));
             }
             if let Some((kind, text)) = pushed {

@@ -6,10 +6,10 @@ use promql::ast::{AggregateOp, Span};
 use promql::functions::Action;
 
 use super::merge::is_name;
-use super::{Evaluator, Reading, Sink};
+use super::{Evaluator, SelectOptions, Sink};
 use crate::EvalError;
 use crate::distribute::splits::is_split;
-use crate::groups::{Groups, Site};
+use crate::groups::{AggregationSite, Groups};
 use crate::label_set::raw_pairs;
 use crate::plan::{Group, Kind, Node};
 
@@ -78,7 +78,7 @@ impl Evaluator<'_> {
             || splits && group.op != AggregateOp::Quantile,
             |ctx| Groups::new(group.op, steps, &ctx.budget),
             |eval, groups| {
-                let reading = Reading { labels: labels.as_ref(), ..eval.reading };
+                let reading = SelectOptions { labels: labels.as_ref(), ..eval.reading };
                 Evaluator { reading, ..*eval }.add_to(group, groups)
             },
             Groups::absorb,
@@ -99,7 +99,7 @@ impl Evaluator<'_> {
 
     fn add_to(&self, group: &Group, groups: &mut Groups) -> Result<(), EvalError> {
         let grouping = Grouping::of(group);
-        let site = Site { span: group.inner.span };
+        let site = AggregationSite { span: group.inner.span };
         let mut key = Vec::new();
         self.stream(&group.inner, &mut |column| {
             let named = self.delayed() || !column.drop_name;
@@ -120,7 +120,7 @@ impl Evaluator<'_> {
             }
             _ => Vec::new(),
         };
-        let site = Site { span: group.inner.span };
+        let site = AggregationSite { span: group.inner.span };
         let columns = groups.finish(&quantiles, site, &mut self.notes.borrow_mut());
         for mut column in columns {
             if !column.is_empty() {

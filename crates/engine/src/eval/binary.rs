@@ -2,15 +2,15 @@
 
 use promql::ast::{BinaryOp, Span, ValueType, VectorMatching};
 
-use super::cells::{Keep, changes_metric, floats, is_comparison};
+use super::cells::{KeptValue, changes_metric, floats, is_comparison};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{Cell, Column};
-use crate::plan::{Node, Pair};
+use crate::plan::{BinaryNode, Node};
 
 impl Evaluator<'_> {
     /// The columns of a binary operation with at least one vector.
-    pub(super) fn binary(&self, pair: &Pair, span: Span, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn binary(&self, pair: &BinaryNode, span: Span, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         match (pair.lhs.value_type(), pair.rhs.value_type()) {
             (ValueType::Vector, ValueType::Vector) => {
                 let default = VectorMatching {
@@ -38,7 +38,7 @@ impl Evaluator<'_> {
     /// `vector op scalar`, or with `swapped` `scalar op vector`.
     fn with_scalar(
         &self,
-        pair: &Pair,
+        pair: &BinaryNode,
         vector: &Node,
         scalar: &Node,
         swapped: bool,
@@ -59,14 +59,14 @@ impl Evaluator<'_> {
 
     fn column_with_scalar(
         &self,
-        pair: &Pair,
+        pair: &BinaryNode,
         column: &mut Column,
         scalar: &[f64],
         swapped: bool,
         span: Span,
     ) {
         let op = pair.op;
-        let keep = if pair.return_bool { Keep::Truth } else { Keep::Matching };
+        let keep = if pair.return_bool { KeptValue::Truth } else { KeptValue::Matching };
         if column.histograms.is_empty() && (changes_metric(op) || is_comparison(op)) {
             if swapped {
                 let mut values = scalar.to_vec();

@@ -96,7 +96,7 @@ pub(super) fn scalars(op: BinaryOp, lhs: &mut [f64], rhs: &[f64]) -> Result<(), 
 
 /// What a comparison or arithmetic operation leaves of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Keep {
+pub(super) enum KeptValue {
     /// The values that satisfy a comparison.
     Matching,
     /// 1 or 0 (`bool`).
@@ -105,7 +105,7 @@ pub(super) enum Keep {
 
 /// `lhs op rhs` for columns of floats only, into `lhs`: absent where either is. With `right`, a comparison leaves the
 /// right value instead of the left.
-pub(super) fn floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: Keep, right: bool) {
+pub(super) fn floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: KeptValue, right: bool) {
     macro_rules! run {
         ($f:expr) => {{
             let f = $f;
@@ -123,10 +123,10 @@ pub(super) fn floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: Keep, rig
             }
             let holds = compares(op, *l, *r);
             *l = match keep {
-                Keep::Truth => f64::from(u8::from(holds)),
-                Keep::Matching if !holds => ABSENT,
-                Keep::Matching if right => *r,
-                Keep::Matching => *l,
+                KeptValue::Truth => f64::from(u8::from(holds)),
+                KeptValue::Matching if !holds => ABSENT,
+                KeptValue::Matching if right => *r,
+                KeptValue::Matching => *l,
             };
         }
     });
@@ -168,7 +168,7 @@ impl Evaluator<'_> {
                 }
                 let mut value = [*l];
                 if changes_metric(op) {
-                    floats(op, &mut value, &[*r], Keep::Matching, false);
+                    floats(op, &mut value, &[*r], KeptValue::Matching, false);
                     return some(Cell::Float(value[0]));
                 }
                 ("float", "float")

@@ -7,15 +7,15 @@ use promql::ast::Extended;
 use promql::functions::RangeFn;
 
 use super::meter::Meter;
-use super::split::Split;
+use super::split::SplitSamples;
 use crate::kahan;
-use crate::plan::Shift;
+use crate::plan::TimeShift;
 use crate::window::Extrapolation;
 
 /// How windows lie relative to the steps.
 #[derive(Clone, Copy)]
-pub(super) struct Slide {
-    pub(super) time: Shift,
+pub(super) struct WindowSlide {
+    pub(super) time: TimeShift,
     pub(super) range: i64,
     pub(super) extended: Extended,
     /// Samples before and after the range that the mode of the selector looks at, ms.
@@ -48,8 +48,8 @@ impl Frames {
     pub(super) fn fill(
         &mut self,
         func: RangeFn,
-        (grid, slide): (StepGrid, Slide),
-        series: &Split,
+        (grid, slide): (StepGrid, WindowSlide),
+        series: &SplitSamples,
         never_drops: bool,
         out: &mut [f64],
         mut meter: Meter<'_>,
@@ -90,7 +90,7 @@ impl Frames {
         Ok(true)
     }
 
-    fn lay_out(&mut self, func: RangeFn, grid: StepGrid, slide: Slide, stamps: &[i64]) {
+    fn lay_out(&mut self, func: RangeFn, grid: StepGrid, slide: WindowSlide, stamps: &[i64]) {
         stamps.clone_into(&mut self.stamps);
         self.windows.clear();
         self.extrapolations.clear();
@@ -181,10 +181,10 @@ mod tests {
                 1 => prop::sample::select(vec![0.1, 9e15, 1e300, f64::INFINITY]),
             ], 1..20),
         ) {
-            let series = Split { stamps: (0..).take(values.len()).collect(), values, ..Split::default() };
+            let series = SplitSamples { stamps: (0..).take(values.len()).collect(), values, ..SplitSamples::default() };
             let grid = StepGrid { start: 0, step: 1, count: series.values.len() };
-            let time = Shift { at: None, offset: 0 };
-            let slide = Slide { time, range: 5, extended: Extended::None, before: 0, after: 0 };
+            let time = TimeShift { at: None, offset: 0 };
+            let slide = WindowSlide { time, range: 5, extended: Extended::None, before: 0, after: 0 };
             let budget = QueryBudget::unlimited();
             for func in [RangeFn::SumOverTime, RangeFn::AvgOverTime] {
                 let slowly = if func == RangeFn::SumOverTime { kahan::sum } else { kahan::mean };

@@ -1,7 +1,7 @@
 //! Calls of functions of instant vectors and scalars: dispatch, and those that work value by value.
 
 use model::Labels;
-use model::time::Civil;
+use model::time::CivilTime;
 use promql::ast::Span;
 use promql::functions::{Action, DateFn, FloatFn, HistogramFn, ScalarFn};
 
@@ -45,7 +45,7 @@ fn of_float(function: FloatFn) -> fn(f64) -> f64 {
 }
 
 /// Functions of a date.
-fn of_date(function: DateFn) -> fn(Civil) -> i64 {
+fn of_date(function: DateFn) -> fn(CivilTime) -> i64 {
     match function {
         DateFn::DaysInMonth => |c| c.days_in_month().into(),
         DateFn::DayOfMonth => |c| c.day.into(),
@@ -219,12 +219,12 @@ impl Evaluator<'_> {
         })
     }
 
-    fn date(&self, call: &Call, f: fn(Civil) -> i64, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    fn date(&self, call: &Call, f: fn(CivilTime) -> i64, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let Some(from) = call.args.first() else {
-            let floats = times(self.grid).map(|t| f(Civil::from_ms(t)) as f64).collect();
+            let floats = times(self.grid).map(|t| f(CivilTime::from_ms(t)) as f64).collect();
             return sink(&mut Column { floats, ..Column::default() });
         };
-        self.map_floats(from, sink, |_, v| f(Civil::from_seconds(math::go_int64(v))) as f64)
+        self.map_floats(from, sink, |_, v| f(CivilTime::from_seconds(math::go_int64(v))) as f64)
     }
 
     fn absent(&self, arg: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {

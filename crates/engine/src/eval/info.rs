@@ -8,7 +8,7 @@ use super::{Evaluator, Sink, times};
 use crate::EvalError;
 use crate::column::{Column, Columns};
 use crate::label_set::labels_text;
-use crate::plan::{Call, Kind, Node, Reference, Shift};
+use crate::plan::{Call, Kind, Node, Reference, TimeShift};
 
 /// The labels that say which target a series belongs to.
 const IDENTIFYING: [&str; 2] = ["instance", "job"];
@@ -66,11 +66,11 @@ pub(crate) fn info_matchers(call: &Call) -> Result<Vec<Matcher>, EvalError> {
 }
 
 /// When the info series of a call of `info` are looked at.
-pub(crate) fn info_shift(call: &Call) -> Shift {
+pub(crate) fn info_shift(call: &Call) -> TimeShift {
     match call.args.first().map(Node::reference) {
-        Some(Reference::Fixed(time)) => Shift { at: Some(time), offset: 0 },
-        Some(Reference::Before(offset)) => Shift { at: None, offset },
-        _ => Shift { at: None, offset: 0 },
+        Some(Reference::Fixed(time)) => TimeShift { at: Some(time), offset: 0 },
+        Some(Reference::Before(offset)) => TimeShift { at: None, offset },
+        _ => TimeShift { at: None, offset: 0 },
     }
 }
 
@@ -120,7 +120,7 @@ impl Evaluator<'_> {
         targets: &[[String; 2]],
         named: &[Matcher],
         wanted: &Wanted,
-        shift: Shift,
+        shift: TimeShift,
     ) -> Result<Vec<Info>, EvalError> {
         if targets.iter().flatten().all(String::is_empty) {
             return Ok(Vec::new());

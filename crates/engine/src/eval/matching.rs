@@ -4,13 +4,13 @@ use hashbrown::HashMap;
 use model::Labels;
 use promql::ast::{BinaryOp, Cardinality, Span, VectorMatching};
 
-use super::cells::{Keep, changes_metric, floats, is_comparison};
+use super::cells::{KeptValue, changes_metric, floats, is_comparison};
 use super::merge::{is_name, without_name};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Cell, Column, Columns};
 use crate::label_set::{labels_text, raw_pairs};
-use crate::plan::Pair;
+use crate::plan::BinaryNode;
 
 /// The columns of both sides that share a signature, by their positions.
 #[derive(Debug, Default)]
@@ -67,7 +67,7 @@ impl Evaluator<'_> {
     /// `and`, `or`, `unless`.
     pub(super) fn set_operation(
         &self,
-        pair: &Pair,
+        pair: &BinaryNode,
         matching: &VectorMatching,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
@@ -116,7 +116,7 @@ impl Evaluator<'_> {
     /// Arithmetic, comparison and trimming between two vectors.
     pub(super) fn vector_operation(
         &self,
-        pair: &Pair,
+        pair: &BinaryNode,
         matching: &VectorMatching,
         span: Span,
         sink: &mut Sink<'_>,
@@ -139,7 +139,7 @@ impl Evaluator<'_> {
     /// The results of all pairs that match. With `all_errors`, of several errors the one with the least text.
     fn join(
         &self,
-        pair: &Pair,
+        pair: &BinaryNode,
         matching: &VectorMatching,
         span: Span,
         (lhs, rhs): (&Columns, &Columns),
@@ -190,7 +190,7 @@ impl Evaluator<'_> {
 /// A join in progress. `many` is the side of which several series may match one of the other.
 struct Join<'j, 'e> {
     eval: &'j Evaluator<'e>,
-    pair: &'j Pair,
+    pair: &'j BinaryNode,
     matching: &'j VectorMatching,
     span: Span,
     /// The left side is `one`.
@@ -329,7 +329,7 @@ impl Join<'_, '_> {
         let mut column = Column { labels, drop_name: self.pair.return_bool, ..Column::default() };
         let mut hits = Vec::new();
         if plain && (changes_metric(op) || is_comparison(op)) {
-            let keep = if self.pair.return_bool { Keep::Truth } else { Keep::Matching };
+            let keep = if self.pair.return_bool { KeptValue::Truth } else { KeptValue::Matching };
             column.floats.clone_from(&l.floats);
             floats(op, &mut column.floats, &r.floats, keep, false);
             if trace {

@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 use model::{Labels, METRIC_NAME};
 use promql::functions::{Action, RangeFn};
 
-use super::{Evaluator, Sink, Types};
+use super::{Evaluator, Sink, TypeLabels};
 use crate::EvalError;
 use crate::column::{Column, Columns};
 use crate::label_set::raw_pairs;
@@ -56,8 +56,8 @@ impl Evaluator<'_> {
         }
         if !self.may_collide(from) {
             return produce(&mut |column| {
-                if self.types.get() == Types::Unseen && has_type(&column.labels) {
-                    self.types.set(Types::Seen);
+                if self.types.get() == TypeLabels::Unseen && has_type(&column.labels) {
+                    self.types.set(TypeLabels::Seen);
                     return Err(EvalError::Invalid("series have types".into()));
                 }
                 sink(column)
@@ -76,7 +76,7 @@ impl Evaluator<'_> {
 
     /// Whether columns of `node` may have the same labels without their names.
     pub(super) fn may_collide(&self, node: &Node) -> bool {
-        let typed = self.ctx.features.type_and_unit_labels || self.types.get() == Types::Used;
+        let typed = self.ctx.features.type_and_unit_labels || self.types.get() == TypeLabels::Used;
         match &node.kind {
             Kind::Select(select) | Kind::Matrix(select, _) => {
                 let named = |m: &model::Matcher| m.name() == METRIC_NAME && m.op() == model::MatchOp::Equal;

@@ -26,8 +26,8 @@ mod split;
 
 pub(crate) use info::{info_matchers, info_shift};
 pub(crate) use ranges::subquery_grid;
-pub(crate) use remote_results::{Found, FoundParts};
-pub(crate) use select::Reading;
+pub(crate) use remote_results::{RemoteResult, RemoteResults};
+pub(crate) use select::SelectOptions;
 
 use std::cell::{Cell, RefCell};
 
@@ -51,7 +51,7 @@ pub(crate) type Sink<'s> = dyn FnMut(&mut Column) -> Result<(), EvalError> + 's;
 /// Whether series carry labels that are dropped with the metric's name beside the name itself. They rarely do, and only then
 /// can series of one name become the same; so an evaluation begins as if none did, and begins again when one does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Types {
+pub(crate) enum TypeLabels {
     /// None did so far; the evaluation stops at the first that does.
     Unseen,
     /// One did, and the evaluation stopped.
@@ -63,15 +63,15 @@ pub(crate) enum Types {
 /// Runs `evaluate`, and again when it stopped at a series with a type; its annotations go to `notes`.
 pub(crate) fn with_types<T>(
     notes: &RefCell<Annotations>,
-    evaluate: impl Fn(&Cell<Types>) -> Result<T, EvalError>,
+    evaluate: impl Fn(&Cell<TypeLabels>) -> Result<T, EvalError>,
 ) -> Result<T, EvalError> {
-    let types = Cell::new(Types::Unseen);
+    let types = Cell::new(TypeLabels::Unseen);
     let first = evaluate(&types);
-    if types.get() != Types::Seen {
+    if types.get() != TypeLabels::Seen {
         return first;
     }
     notes.take();
-    types.set(Types::Used);
+    types.set(TypeLabels::Used);
     evaluate(&types)
 }
 
@@ -83,13 +83,13 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) notes: &'a RefCell<Annotations>,
     pub(crate) grid: StepGrid,
     /// What was evaluated elsewhere.
-    pub(crate) found: &'a FoundParts,
+    pub(crate) found: &'a RemoteResults,
     /// Only some of the series are seen: what the others could make an error is one.
     pub(crate) is_part: bool,
     /// Whether series carry types.
-    pub(crate) types: &'a Cell<Types>,
+    pub(crate) types: &'a Cell<TypeLabels>,
     /// How series are read.
-    pub(crate) reading: Reading<'a>,
+    pub(crate) reading: SelectOptions<'a>,
 }
 
 /// The steps of `grid`, first to last.

@@ -4,16 +4,16 @@ use model::{Labels, StepGrid, TimeRange};
 use promql::ast::{Extended, Span};
 use promql::functions::RangeFn;
 
-use super::frames::{Frames, Slide};
+use super::frames::{Frames, WindowSlide};
 use super::meter::Meter;
 use super::select::weight;
-use super::split::Split;
+use super::split::SplitSamples;
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Charge, Column};
-use crate::plan::{Call, Kind, Node, Sub};
+use crate::plan::{Call, Kind, Node, SubqueryNode};
 use crate::steps::StepCounts;
-use crate::window::{Evaluate as _, Site, Window};
+use crate::window::{AnnotationSite, Evaluate as _, Window};
 
 /// The floats that a histogram in a window counts for; an estimate, which only spaces the checks of the budget.
 const HISTOGRAM_WORK: usize = 64;
@@ -23,10 +23,10 @@ struct Run<'r> {
     func: RangeFn,
     /// The other arguments, one value a step each.
     params: Vec<Vec<f64>>,
-    slide: Slide,
+    slide: WindowSlide,
     span: Span,
     all_args: Span,
-    split: Split,
+    split: SplitSamples,
     frames: Frames,
     scratch: Vec<f64>,
     now: Vec<f64>,
@@ -73,7 +73,7 @@ impl Evaluator<'_> {
             slide: self.slide(&call.args[at], call.function.name, func)?,
             span: call.args[0].span,
             all_args,
-            split: Split::default(),
+            split: SplitSamples::default(),
             frames: Frames::default(),
             scratch: Vec::new(),
             now: Vec::new(),
@@ -101,7 +101,7 @@ impl Evaluator<'_> {
         }
     }
 
-    fn slide(&self, arg: &Node, name: &str, func: RangeFn) -> Result<Slide, EvalError> {
+    fn slide(&self, arg: &Node, name: &str, func: RangeFn) -> Result<WindowSlide, EvalError> {
         let lookback = self.ctx.lookback_ms;
         let (time, range, extended) = match &arg.kind {
             Kind::Matrix(select, range) => (select.time, *range, select.extended),
@@ -119,11 +119,11 @@ impl Evaluator<'_> {
         }
         let before = if extended == Extended::None { 0 } else { lookback };
         let after = if extended == Extended::Smoothed { lookback } else { 0 };
-        Ok(Slide { time, range, extended, before, after })
+        Ok(WindowSlide { time, range, extended, before, after })
     }
 
     /// All timestamps that any window holds.
-    fn window_range(&self, slide: Slide) -> TimeRange {
+    fn window_range(&self, slide: WindowSlide) -> TimeRange {
         let first = slide.time.apply(self.grid.start);
         let last = slide.time.apply(self.grid.end());
         TimeRange {
@@ -133,7 +133,7 @@ impl Evaluator<'_> {
     }
 
     /// Counts what the window of each step holds.
-    fn count_windows(&self, counts: &StepCounts, slide: Slide, split: &Split) {
+    fn count_windows(&self, counts: &StepCounts, slide: WindowSlide, split: &SplitSamples) {
         let stamps = split.stamps.iter().map(|time| (*time, 1));
         let points = split.histograms.iter().map(|point| (point.time, weight(&point.value)));
         // How many samples there are up to each: of floats and histograms apart, since only each for itself ascends.
@@ -205,7 +205,8 @@ impl Evaluator<'_> {
             return sink(column);
         }
         let mut notes = self.notes.borrow_mut();
-        let mut site = Site { labels, span: *span, all_args: *all_args, notes: &mut notes, scratch };
+        let mut site =
+            AnnotationSite { labels, span: *span, all_args: *all_args, notes: &mut notes, scratch };
         let (stamps, points) = (split.stamps.as_slice(), split.histograms.as_slice());
         let (mut from, mut to, mut first_point, mut end_point) = (0, 0, 0, 0);
         let mut any_float = false;
@@ -294,7 +295,7 @@ impl Evaluator<'_> {
     }
 
     /// The steps at which a subquery's expression is evaluated; none when the range holds no multiple of its step.
-    pub(super) fn subquery_grid(&self, sub: &Sub) -> Option<StepGrid> {
+    pub(super) fn subquery_grid(&self, sub: &SubqueryNode) -> Option<StepGrid> {
         subquery_grid(sub, self.grid)
     }
 
@@ -302,7 +303,7 @@ impl Evaluator<'_> {
         let arg = &call.args[0];
         let mut missing = vec![1.0; self.steps()];
         let slide = self.slide(arg, call.function.name, RangeFn::PresentOverTime)?;
-        let mut mark = |split: &Split| {
+        let mut mark = |split: &SplitSamples| {
             if let Some(counts) = self.step_counts() {
                 self.count_windows(counts, slide, split);
             }
@@ -323,7 +324,7 @@ impl Evaluator<'_> {
                 }
             }
         };
-        let mut split = Split::default();
+        let mut split = SplitSamples::default();
         let labels = match &arg.kind {
             Kind::Matrix(select, _) => {
                 self.read(&select.matchers, self.window_range(slide), &mut |data| {
@@ -352,7 +353,7 @@ impl Evaluator<'_> {
 
 /// The steps at which the expression of a subquery over `grid` is evaluated; none when the range holds no multiple of
 /// its step.
-pub(crate) fn subquery_grid(sub: &Sub, grid: StepGrid) -> Option<StepGrid> {
+pub(crate) fn subquery_grid(sub: &SubqueryNode, grid: StepGrid) -> Option<StepGrid> {
     let first = sub.time.apply(grid.start);
     let end = sub.time.apply(grid.end());
     let after = first.saturating_sub(sub.range);

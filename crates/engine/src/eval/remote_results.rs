@@ -13,7 +13,7 @@ use crate::plan::{Kind, Node};
 
 /// What was found elsewhere for a part of the expression.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum RemoteResult {
     /// The columns of an expression; of an aggregation that picks series: the candidates.
     Columns(Columns),
     /// The accumulators of an aggregation.
@@ -21,7 +21,7 @@ pub(crate) enum Found {
 }
 
 /// What was found for each part, until it is taken, and what is to be said about it.
-pub(crate) type FoundParts = RefCell<Vec<Option<(Found, Annotations)>>>;
+pub(crate) type RemoteResults = RefCell<Vec<Option<(RemoteResult, Annotations)>>>;
 
 impl Evaluator<'_> {
     /// The columns of `node`, which is part `at`.
@@ -31,12 +31,14 @@ impl Evaluator<'_> {
         };
         self.note(|all| all.merge(notes));
         match (found, &node.kind) {
-            (Found::Groups(groups), Kind::Aggregate(group)) => self.finish(group, groups, sink),
-            (Found::Columns(columns), Kind::Aggregate(group)) if group.op != AggregateOp::LimitRatio => {
+            (RemoteResult::Groups(groups), Kind::Aggregate(group)) => self.finish(group, groups, sink),
+            (RemoteResult::Columns(columns), Kind::Aggregate(group))
+                if group.op != AggregateOp::LimitRatio =>
+            {
                 self.pick_among(group, node.span, sink, move || Ok(columns))
             }
-            (Found::Columns(mut columns), _) => columns.list.iter_mut().try_for_each(sink),
-            (Found::Groups(_), _) => {
+            (RemoteResult::Columns(mut columns), _) => columns.list.iter_mut().try_for_each(sink),
+            (RemoteResult::Groups(_), _) => {
                 Err(EvalError::Invalid(format!("part {at} of the query is not an aggregation")))
             }
         }

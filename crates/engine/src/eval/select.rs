@@ -33,7 +33,7 @@ const COUNTED_TOGETHER: u64 = 16_384;
 
 /// How an evaluator reads.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Reading<'a> {
+pub(crate) struct SelectOptions<'a> {
     /// The only labels that will be looked at.
     pub(super) labels: Option<&'a Arc<[String]>>,
     /// Is told of work that was done, in samples.

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use super::{Evaluator, Reading, Types};
+use super::{Evaluator, SelectOptions, TypeLabels};
 use crate::annotations::Annotations;
 use crate::{EvalContext, EvalError};
 
@@ -39,7 +39,7 @@ impl Evaluator<'_> {
         });
         let Some(mut all) = made.next() else {
             let mut all = new(self.ctx);
-            let reading = Reading { is_split: self.reading.is_split || splits, ..self.reading };
+            let reading = SelectOptions { is_split: self.reading.is_split || splits, ..self.reading };
             fill(&Evaluator { reading, ..*self }, &mut all)?;
             return Ok(all);
         };
@@ -73,10 +73,10 @@ impl Evaluator<'_> {
                 }
             };
             let (found, types, notes) = (&RefCell::default(), &Cell::new(types), &share.notes);
-            let reading = Reading { labels: None, progress: Some(&progress), is_split: true };
+            let reading = SelectOptions { labels: None, progress: Some(&progress), is_split: true };
             let eval = Evaluator { source, ctx, notes, grid, found, is_part: true, types, reading };
             share.error = share.error.or_else(|| fill(&eval, &mut share.made).err());
-            has_types.fetch_or(types.get() == Types::Seen, Ordering::Relaxed);
+            has_types.fetch_or(types.get() == TypeLabels::Seen, Ordering::Relaxed);
             let goes_on = share.error.is_none();
             idle().push(share);
             goes_on
@@ -85,7 +85,7 @@ impl Evaluator<'_> {
         match shares.iter_mut().find_map(|share| share.error.take()) {
             None => Ok(shares),
             Some(error) if has_types.into_inner() => {
-                self.types.set(Types::Seen);
+                self.types.set(TypeLabels::Seen);
                 Err(error)
             }
             // Each thread has its own groups and pages: one alone may get along.

@@ -12,7 +12,7 @@ use crate::window::HistogramAt;
 
 /// The samples of a series, floats and histograms apart, without staleness markers.
 #[derive(Default)]
-pub(super) struct Split {
+pub(super) struct SplitSamples {
     pub(super) stamps: Vec<i64>,
     pub(super) values: Vec<f64>,
     pub(super) starts: Vec<i64>,
@@ -20,7 +20,7 @@ pub(super) struct Split {
     pub(super) histogram_starts: Vec<i64>,
 }
 
-impl Split {
+impl SplitSamples {
     /// Takes over the samples of `data`, leaving its old buffers there for reuse.
     pub(super) fn take(&mut self, data: &mut SeriesData, with_starts: bool) {
         self.histograms.clear();

@@ -5,7 +5,7 @@ use model::histogram::{ResetHint, Span, exponential_bound};
 
 use super::bounds;
 use super::buckets::{Layout, entries, reduce};
-use super::sum::Terms;
+use super::sum::CompensationTerms;
 use super::zero::reconcile_zero;
 use crate::kahan::inc;
 
@@ -15,7 +15,7 @@ pub(crate) struct Incompatible;
 
 /// What there is to say about an addition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct AddOutcome {
     /// One side said that it begins after a counter reset, the other that there was none.
     pub(crate) resets_collide: bool,
     /// The custom bounds differed and were reduced to the common ones.
@@ -23,21 +23,21 @@ pub(crate) struct Outcome {
 }
 
 /// Adds `other` to `h`.
-pub(crate) fn add(h: &mut Histogram, other: &Histogram) -> Result<Outcome, Incompatible> {
+pub(crate) fn add(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
     combine(h, other, 1.0)
 }
 
 /// Subtracts `other` from `h`.
-pub(crate) fn sub(h: &mut Histogram, other: &Histogram) -> Result<Outcome, Incompatible> {
+pub(crate) fn sub(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
     combine(h, other, -1.0)
 }
 
-fn combine(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<Outcome, Incompatible> {
+fn combine(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddOutcome, Incompatible> {
     if h.has_custom_buckets() != other.has_custom_buckets() {
         return Err(Incompatible);
     }
     h.integer = false;
-    let mut outcome = Outcome { resets_collide: adjust_hint(h, other), reconciled: false };
+    let mut outcome = AddOutcome { resets_collide: adjust_hint(h, other), reconciled: false };
     if !h.has_custom_buckets() {
         let (zero, _) = reconcile_zero(h, other, &mut None);
         h.zero_count += sign * zero;
@@ -157,7 +157,12 @@ fn merge_side(
 }
 
 /// Adds `sign` times `other`, whose custom bounds differ, on the bounds that both have.
-pub(super) fn reconcile_custom(h: &mut Histogram, other: &Histogram, sign: f64, terms: &mut Option<Terms>) {
+pub(super) fn reconcile_custom(
+    h: &mut Histogram,
+    other: &Histogram,
+    sign: f64,
+    terms: &mut Option<CompensationTerms>,
+) {
     let common: Vec<f64> = intersect(bounds(h), bounds(other));
     let mut counts = vec![(0.0, 0.0); common.len() + 1];
     let mut spread = |spans: &[Span], buckets: &[f64], own: &[f64], sign: f64, terms: &[f64]| {

@@ -16,7 +16,7 @@ use model::{Failure, Histogram};
 use super::buckets::{Layout, entries, target_index};
 use super::{add, bounds};
 use crate::encoding::{MAX_BUCKETS, Reader, Writer};
-use crate::sum::Exact;
+use crate::sum::ExactSum;
 
 /// The sum of histograms.
 #[derive(Clone, Debug, Default)]
@@ -26,8 +26,8 @@ pub(crate) struct ExactHistogram {
     only: Option<Arc<Histogram>>,
     /// Which reset hints were seen: bit 1 << hint.
     hints: u8,
-    count: Exact,
-    sum: Exact,
+    count: ExactSum,
+    sum: ExactSum,
     layouts: Vec<LayoutSum>,
 }
 
@@ -37,7 +37,7 @@ struct LayoutSum {
     schema: i8,
     zero_threshold: f64,
     custom: Option<Arc<[f64]>>,
-    zero: Exact,
+    zero: ExactSum,
     positive: Side,
     negative: Side,
 }
@@ -46,7 +46,7 @@ struct LayoutSum {
 #[derive(Clone, Debug, Default)]
 struct Side {
     spans: Vec<Span>,
-    buckets: Vec<Exact>,
+    buckets: Vec<ExactSum>,
 }
 
 fn hint_bit(hint: ResetHint) -> u8 {
@@ -64,8 +64,8 @@ impl Side {
             self.buckets.iter_mut().zip(buckets).for_each(|(sum, b)| sum.add(*b));
             return;
         }
-        let other: Vec<(i32, Exact)> =
-            entries(spans, buckets).map(|(index, count)| (index, Exact::of(count))).collect();
+        let other: Vec<(i32, ExactSum)> =
+            entries(spans, buckets).map(|(index, count)| (index, ExactSum::of(count))).collect();
         self.join(other.iter().map(|(index, exact)| (*index, exact)));
     }
 
@@ -77,21 +77,21 @@ impl Side {
         self.join(other.entries());
     }
 
-    fn entries(&self) -> impl Iterator<Item = (i32, &Exact)> {
+    fn entries(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
         let places: Vec<f64> = vec![0.0; self.buckets.len()];
         let indices: Vec<i32> = entries(&self.spans, &places).map(|(index, _)| index).collect();
         indices.into_iter().zip(&self.buckets)
     }
 
-    fn join<'e>(&mut self, other: impl Iterator<Item = (i32, &'e Exact)>) {
-        let mut all: BTreeMap<i32, Exact> = self.entries().map(|(at, sum)| (at, sum.clone())).collect();
+    fn join<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
+        let mut all: BTreeMap<i32, ExactSum> = self.entries().map(|(at, sum)| (at, sum.clone())).collect();
         for (index, exact) in other {
             all.entry(index).or_default().absorb(exact);
         }
         *self = Self::of(all);
     }
 
-    fn of(all: BTreeMap<i32, Exact>) -> Self {
+    fn of(all: BTreeMap<i32, ExactSum>) -> Self {
         let mut layout = Layout::default();
         let mut buckets = Vec::with_capacity(all.len());
         for (index, exact) in all {
@@ -108,7 +108,7 @@ impl LayoutSum {
             schema: h.schema,
             zero_threshold: h.zero_threshold,
             custom: h.custom_values.clone(),
-            zero: Exact::default(),
+            zero: ExactSum::default(),
             positive: Side::default(),
             negative: Side::default(),
         }
@@ -230,7 +230,7 @@ impl ExactHistogram {
             return h;
         }
         let divisor = self.added as f64;
-        let round = |sum: &Exact| if mean { sum.mean(divisor) } else { sum.sum() };
+        let round = |sum: &ExactSum| if mean { sum.mean(divisor) } else { sum.sum() };
         let mut h = Histogram {
             reset_hint: match self.hints {
                 hints if hints & 8 != 0 => ResetHint::Gauge,
@@ -242,7 +242,7 @@ impl ExactHistogram {
             sum: round(&self.sum),
             ..Histogram::default()
         };
-        let mut zero = Exact::default();
+        let mut zero = ExactSum::default();
         let (positive, negative) = if self.layouts.iter().any(LayoutSum::is_custom) {
             h.schema = CUSTOM_BUCKETS_SCHEMA;
             self.with_common_bounds(&mut h)
@@ -269,7 +269,7 @@ impl ExactHistogram {
             common =
                 if at == 0 { layout.bounds().to_vec() } else { add::intersect(&common, layout.bounds()) };
         }
-        let mut all: BTreeMap<i32, Exact> = BTreeMap::new();
+        let mut all: BTreeMap<i32, ExactSum> = BTreeMap::new();
         for layout in &self.layouts {
             for (index, exact) in layout.positive.entries() {
                 let upper = usize::try_from(index).ok().and_then(|i| layout.bounds().get(i));
@@ -282,7 +282,7 @@ impl ExactHistogram {
     }
 
     /// Exponential buckets: the coarsest schema, and one zero bucket.
-    fn with_common_zero(&self, h: &mut Histogram, zero: &mut Exact) -> (Side, Side) {
+    fn with_common_zero(&self, h: &mut Histogram, zero: &mut ExactSum) -> (Side, Side) {
         h.schema = self.layouts.iter().map(|l| l.schema).min().unwrap_or(0);
         let thresholds = || self.layouts.iter().map(|l| l.zero_threshold);
         let mut threshold = thresholds().filter(|t| !t.is_nan()).fold(f64::NEG_INFINITY, f64::max);
@@ -320,7 +320,7 @@ impl ExactHistogram {
                         zero.absorb(exact);
                     } else {
                         let to = target_index(index, layout.schema, h.schema);
-                        all.entry(to).or_insert_with(Exact::default).absorb(exact);
+                        all.entry(to).or_insert_with(ExactSum::default).absorb(exact);
                     }
                 }
             }
@@ -337,7 +337,7 @@ impl ExactHistogram {
         (size_of::<Self>()
             + only
             + self.layouts.len() * size_of::<LayoutSum>()
-            + buckets * size_of::<Exact>()) as u64
+            + buckets * size_of::<ExactSum>()) as u64
     }
 
     /// Writes it; equal sums give equal bytes.
@@ -385,14 +385,14 @@ impl ExactHistogram {
             let only = Some(Arc::new(from.histogram()?));
             return Ok(Self { added, hints, only, ..Self::default() });
         }
-        let (count, sum) = (Exact::read(from)?, Exact::read(from)?);
+        let (count, sum) = (ExactSum::read(from)?, ExactSum::read(from)?);
         let n_layouts = from.count(13)?;
         let mut layouts: Vec<LayoutSum> = Vec::with_capacity(n_layouts);
         for _ in 0..n_layouts {
             let schema = from.u8()? as i8;
             let zero_threshold = from.float()?;
             let custom = if from.flag()? { Some(from.counted_floats(MAX_BUCKETS)?.into()) } else { None };
-            let zero = Exact::read(from)?;
+            let zero = ExactSum::read(from)?;
             let mut sides = [Side::default(), Side::default()];
             for side in &mut sides {
                 let n_buckets = from.count(2)?;
@@ -404,7 +404,7 @@ impl ExactHistogram {
                         return Err(from.damaged("a bucket's index beyond 32 bits"));
                     };
                     next = i64::from(index) + 1;
-                    all.insert(index, Exact::read(from)?);
+                    all.insert(index, ExactSum::read(from)?);
                 }
                 *side = Side::of(all);
             }

@@ -13,7 +13,7 @@ mod text;
 mod trim;
 mod zero;
 
-pub(crate) use add::{Incompatible, Outcome, add, sub};
+pub(crate) use add::{AddOutcome, Incompatible, add, sub};
 pub(crate) use buckets::{Bucket, all_buckets, compact, copy_to_schema, fraction_below};
 pub(crate) use exact::ExactHistogram;
 pub(crate) use reset::{equals, is_reset};

@@ -4,7 +4,7 @@
 use model::Histogram;
 use model::histogram::{Span, exponential_bound};
 
-use super::add::{Incompatible, Outcome, adjust_hint, reconcile_custom, same_bounds};
+use super::add::{AddOutcome, Incompatible, adjust_hint, reconcile_custom, same_bounds};
 use super::buckets::{Layout, entries, target_index};
 use super::zero::reconcile_zero;
 use super::{bounds, div, mul};
@@ -12,7 +12,7 @@ use crate::kahan::inc;
 
 /// Compensation terms of a histogram with the same layout.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Terms {
+pub(super) struct CompensationTerms {
     pub(super) zero: f64,
     pub(super) count: f64,
     pub(super) sum: f64,
@@ -24,7 +24,7 @@ pub(super) struct Terms {
 #[derive(Clone, Debug)]
 pub(crate) struct HistogramSum {
     sum: Histogram,
-    terms: Option<Terms>,
+    terms: Option<CompensationTerms>,
 }
 
 impl HistogramSum {
@@ -34,18 +34,18 @@ impl HistogramSum {
     }
 
     /// Adds `other`; after an error the sum has no meaning.
-    pub(crate) fn add(&mut self, other: &Histogram) -> Result<Outcome, Incompatible> {
+    pub(crate) fn add(&mut self, other: &Histogram) -> Result<AddOutcome, Incompatible> {
         if self.sum.has_custom_buckets() != other.has_custom_buckets() {
             return Err(Incompatible);
         }
         let h = &mut self.sum;
         h.integer = false;
-        let mut outcome = Outcome { resets_collide: adjust_hint(h, other), reconciled: false };
+        let mut outcome = AddOutcome { resets_collide: adjust_hint(h, other), reconciled: false };
         if self.terms.is_none() {
-            self.terms = Some(Terms {
+            self.terms = Some(CompensationTerms {
                 positive: vec![0.0; h.positive_buckets.len()],
                 negative: vec![0.0; h.negative_buckets.len()],
-                ..Terms::default()
+                ..CompensationTerms::default()
             });
         }
         let custom = h.has_custom_buckets();
@@ -194,7 +194,7 @@ impl HistogramMean {
     }
 
     /// Takes `other` into the mean; after an error it has no meaning.
-    pub(crate) fn add(&mut self, other: &Histogram) -> Result<Outcome, Incompatible> {
+    pub(crate) fn add(&mut self, other: &Histogram) -> Result<AddOutcome, Incompatible> {
         self.count += 1.0;
         if !self.incremental {
             if !(near_overflow(&self.state.sum) || near_overflow(other)) {

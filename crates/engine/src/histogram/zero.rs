@@ -4,12 +4,12 @@ use model::Histogram;
 use model::histogram::Span;
 
 use super::buckets::{Layout, compact, entries, negative_buckets, positive_buckets};
-use super::sum::Terms;
+use super::sum::CompensationTerms;
 use crate::kahan::inc;
 
 /// The zero count that `h` would have with the zero threshold `larger`; the threshold grows to the end of a
 /// populated bucket that it falls into. Returns (count, threshold, compensation).
-fn zero_count_for(h: &Histogram, larger: f64, terms: Option<&Terms>) -> (f64, f64, f64) {
+fn zero_count_for(h: &Histogram, larger: f64, terms: Option<&CompensationTerms>) -> (f64, f64, f64) {
     let start = terms.map_or(0.0, |t| t.zero);
     if larger <= h.zero_threshold {
         return (h.zero_count, h.zero_threshold, start);
@@ -61,7 +61,11 @@ pub(super) fn zero_count_at(h: &Histogram, threshold: f64) -> (f64, f64) {
 
 /// Widens the zero bucket of `h` until it covers that of `other` and ends at a bucket boundary of both. Returns the
 /// zero count that `other` has with that threshold, and its compensation.
-pub(super) fn reconcile_zero(h: &mut Histogram, other: &Histogram, terms: &mut Option<Terms>) -> (f64, f64) {
+pub(super) fn reconcile_zero(
+    h: &mut Histogram,
+    other: &Histogram,
+    terms: &mut Option<CompensationTerms>,
+) -> (f64, f64) {
     let (mut zero, mut threshold, mut c) = (other.zero_count, other.zero_threshold, 0.0);
     // NaN thresholds never become equal; each round otherwise widens one of the two.
     while threshold != h.zero_threshold && !threshold.is_nan() && !h.zero_threshold.is_nan() {
@@ -81,7 +85,7 @@ pub(super) fn reconcile_zero(h: &mut Histogram, other: &Histogram, terms: &mut O
 }
 
 /// Removes the buckets that lie within the zero bucket.
-fn clear_zero_area(h: &mut Histogram, terms: &mut Option<Terms>) {
+fn clear_zero_area(h: &mut Histogram, terms: &mut Option<CompensationTerms>) {
     let positive = positive_buckets(h).take_while(|b| b.lower < h.zero_threshold).count();
     let negative = negative_buckets(h).take_while(|b| b.upper > -h.zero_threshold).count();
     h.positive_buckets.iter_mut().take(positive).for_each(|b| *b = 0.0);

@@ -10,7 +10,7 @@ use model::histogram::ResetHint;
 use promql::ast::{Extended, Span};
 
 use super::rate::{add_noted, sub_noted};
-use super::{HistogramAt, Site, Window, starts};
+use super::{AnnotationSite, HistogramAt, Window, starts};
 use crate::annotations::{Annotations, Operation};
 use crate::column::Cell;
 use crate::histogram::{Incompatible, add, compact, div, is_reset, mul, sub};
@@ -130,7 +130,7 @@ pub(super) fn histogram_rate(
     w: &Window<'_>,
     counter: bool,
     per_second: bool,
-    site: &mut Site<'_>,
+    site: &mut AnnotationSite<'_>,
 ) -> Option<Cell> {
     let added;
     let mut points = w.histograms;
@@ -214,7 +214,7 @@ pub(super) fn histogram_rate(
     Some(Cell::Histogram(Arc::new(result)))
 }
 
-fn add_to(sum: &mut Option<Histogram>, h: &Histogram, site: &mut Site<'_>) -> bool {
+fn add_to(sum: &mut Option<Histogram>, h: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
     match sum {
         None => {
             *sum = Some(h.clone());

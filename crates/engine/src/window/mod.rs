@@ -64,7 +64,7 @@ impl Window<'_> {
 }
 
 /// Where annotations of a range function go, and what they are about.
-pub(crate) struct Site<'a> {
+pub(crate) struct AnnotationSite<'a> {
     /// The series, with its name.
     pub(crate) labels: &'a Labels,
     /// The first argument.
@@ -76,7 +76,7 @@ pub(crate) struct Site<'a> {
     pub(crate) scratch: &'a mut Vec<f64>,
 }
 
-impl Site<'_> {
+impl AnnotationSite<'_> {
     fn note_mixed(&mut self) {
         self.notes.mixed_floats_histograms(self.labels.metric_name(), self.span);
     }
@@ -95,7 +95,7 @@ pub(crate) trait Evaluate {
     fn uses_starts(self) -> bool;
 
     /// Its value over `w`, which is not empty; `params` are the other arguments at this step.
-    fn apply(self, w: &Window<'_>, params: &[f64], site: &mut Site<'_>) -> Option<Cell>;
+    fn apply(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell>;
 }
 
 impl Evaluate for RangeFn {
@@ -108,7 +108,7 @@ impl Evaluate for RangeFn {
     }
 
     #[inline]
-    fn apply(self, w: &Window<'_>, params: &[f64], site: &mut Site<'_>) -> Option<Cell> {
+    fn apply(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell> {
         let param = |at: usize| params.get(at).copied();
         match self {
             Self::Rate => rate::extrapolated(w, true, true, site),

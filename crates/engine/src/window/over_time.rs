@@ -5,14 +5,14 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::ResetHint;
 
-use super::{HistogramAt, Site, Window};
+use super::{AnnotationSite, HistogramAt, Window};
 use crate::annotations::Operation;
 use crate::column::Cell;
-use crate::histogram::{HistogramMean, HistogramSum, Incompatible, Outcome};
+use crate::histogram::{AddOutcome, HistogramMean, HistogramSum, Incompatible};
 use crate::{kahan, quantile as quantiles};
 
 #[inline]
-pub(super) fn sum(w: &Window<'_>, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn sum(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.histograms.is_empty() {
         return Some(Cell::Float(kahan::sum(w.values)));
     }
@@ -23,7 +23,7 @@ pub(super) fn sum(w: &Window<'_>, site: &mut Site<'_>) -> Option<Cell> {
 }
 
 #[inline]
-pub(super) fn avg(w: &Window<'_>, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn avg(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.histograms.is_empty() {
         return (!w.values.is_empty()).then(|| Cell::Float(kahan::mean(w.values)));
     }
@@ -34,7 +34,7 @@ pub(super) fn avg(w: &Window<'_>, site: &mut Site<'_>) -> Option<Cell> {
 }
 
 /// The first histogram, unless there are floats too.
-fn histograms_only<'a>(w: &Window<'a>, site: &mut Site<'_>) -> Option<&'a Histogram> {
+fn histograms_only<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
     if !w.values.is_empty() {
         site.note_mixed();
         return None;
@@ -45,8 +45,8 @@ fn histograms_only<'a>(w: &Window<'a>, site: &mut Site<'_>) -> Option<&'a Histog
 /// Takes all histograms but the first into a sum or mean; nothing (and a warning) when kinds are mixed.
 fn fold(
     points: &[HistogramAt],
-    site: &mut Site<'_>,
-    mut take: impl FnMut(&Histogram) -> Result<Outcome, Incompatible>,
+    site: &mut AnnotationSite<'_>,
+    mut take: impl FnMut(&Histogram) -> Result<AddOutcome, Incompatible>,
 ) -> Option<()> {
     let mut reconciled = false;
     for HistogramAt { value, .. } in &points[1..] {
@@ -69,7 +69,7 @@ fn fold(
 }
 
 /// The floats; nothing when there are none, an info when histograms are ignored beside them.
-fn floats<'a>(w: &Window<'a>, site: &mut Site<'_>) -> Option<&'a [f64]> {
+fn floats<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a [f64]> {
     if w.values.is_empty() {
         return None;
     }
@@ -84,7 +84,7 @@ fn floats<'a>(w: &Window<'a>, site: &mut Site<'_>) -> Option<&'a [f64]> {
 pub(super) fn extreme(
     w: &Window<'_>,
     time: bool,
-    site: &mut Site<'_>,
+    site: &mut AnnotationSite<'_>,
     better: impl Fn(f64, f64) -> bool,
 ) -> Option<Cell> {
     let values = floats(w, site)?;
@@ -124,7 +124,7 @@ pub(super) fn last_time(w: &Window<'_>) -> Option<Cell> {
     times.max().map(|t| Cell::Float(t as f64 / 1000.0))
 }
 
-pub(super) fn mad(w: &Window<'_>, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn mad(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     let values = floats(w, site)?;
     if values.iter().any(|v| v.is_nan()) {
         return Some(Cell::Float(f64::NAN));
@@ -137,7 +137,7 @@ pub(super) fn mad(w: &Window<'_>, site: &mut Site<'_>) -> Option<Cell> {
     Some(Cell::Float(quantiles::of_values(0.5, scratch)))
 }
 
-pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.values.is_empty() {
         return None;
     }
@@ -150,7 +150,7 @@ pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut Site<'_>) -> Option<Ce
     Some(Cell::Float(quantiles::of_values(q, site.scratch)))
 }
 
-pub(super) fn variance(w: &Window<'_>, site: &mut Site<'_>) -> Option<f64> {
+pub(super) fn variance(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<f64> {
     let values = floats(w, site)?;
     let mut count = 0.0;
     let (mut mean, mut mean_c, mut aux, mut aux_c) = (0.0, 0.0, 0.0, 0.0);

@@ -6,7 +6,7 @@ use model::Histogram;
 use model::histogram::ResetHint;
 use promql::ast::Extended;
 
-use super::{HistogramAt, Site, Window, extended, starts};
+use super::{AnnotationSite, HistogramAt, Window, extended, starts};
 use crate::annotations::Operation;
 use crate::column::Cell;
 use crate::histogram::{add, compact, copy_to_schema, div, is_reset, mul, sub};
@@ -17,7 +17,7 @@ pub(super) fn extrapolated(
     w: &Window<'_>,
     counter: bool,
     per_second: bool,
-    site: &mut Site<'_>,
+    site: &mut AnnotationSite<'_>,
 ) -> Option<Cell> {
     if w.is_mixed() {
         site.note_mixed();
@@ -108,7 +108,7 @@ impl Extrapolation {
 
 /// Adds the value before each reset to `difference`.
 #[inline]
-fn undo_resets(w: &Window<'_>, mut difference: f64, site: &mut Site<'_>) -> f64 {
+fn undo_resets(w: &Window<'_>, mut difference: f64, site: &mut AnnotationSite<'_>) -> f64 {
     if w.starts.is_empty() {
         if !w.never_drops {
             for pair in w.values.windows(2) {
@@ -184,7 +184,7 @@ fn extrapolated_histogram(
     w: &Window<'_>,
     counter: bool,
     per_second: bool,
-    site: &mut Site<'_>,
+    site: &mut AnnotationSite<'_>,
 ) -> Option<Cell> {
     let first = w.histograms.first()?;
     let last = w.histograms.last()?;
@@ -208,7 +208,7 @@ fn extrapolated_histogram(
 }
 
 /// The last histogram less the first, with resets undone. Nothing (and a warning) when their kinds do not fit.
-fn histogram_difference(w: &Window<'_>, counter: bool, site: &mut Site<'_>) -> Option<Histogram> {
+fn histogram_difference(w: &Window<'_>, counter: bool, site: &mut AnnotationSite<'_>) -> Option<Histogram> {
     let points = w.histograms;
     let (mut previous, last) = (&points[0].value, &points[points.len() - 1].value);
     let sts = w.histogram_starts;
@@ -273,21 +273,21 @@ fn histogram_difference(w: &Window<'_>, counter: bool, site: &mut Site<'_>) -> O
 }
 
 /// Adds `other` to `h`; false, with a warning, when their kinds do not fit.
-pub(super) fn add_noted(h: &mut Histogram, other: &Histogram, site: &mut Site<'_>) -> bool {
+pub(super) fn add_noted(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
     let outcome = add(h, other);
     noted(outcome, Operation::Addition, site)
 }
 
 /// Subtracts `other` from `h`; as [`add_noted`].
-pub(super) fn sub_noted(h: &mut Histogram, other: &Histogram, site: &mut Site<'_>) -> bool {
+pub(super) fn sub_noted(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
     let outcome = sub(h, other);
     noted(outcome, Operation::Subtraction, site)
 }
 
 fn noted(
-    outcome: Result<crate::histogram::Outcome, crate::histogram::Incompatible>,
+    outcome: Result<crate::histogram::AddOutcome, crate::histogram::Incompatible>,
     operation: Operation,
-    site: &mut Site<'_>,
+    site: &mut AnnotationSite<'_>,
 ) -> bool {
     match outcome {
         Ok(outcome) => {
@@ -313,7 +313,7 @@ struct Recent<'a> {
 }
 
 /// The difference of the last two samples; per second and with a reset undone when `rate`.
-pub(super) fn of_last_two(w: &Window<'_>, rate: bool, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn of_last_two(w: &Window<'_>, rate: bool, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.values.len() + w.histograms.len() < 2 {
         return None;
     }

@@ -1,11 +1,11 @@
 //! Slopes and areas: `deriv`, `predict_linear`, `double_exponential_smoothing`, `integral`.
 
-use super::{Site, Window};
+use super::{AnnotationSite, Window};
 use crate::column::Cell;
 use crate::kahan::inc;
 
 /// Whether there are enough floats; says so when histograms were ignored.
-fn enough(w: &Window<'_>, site: &mut Site<'_>) -> bool {
+fn enough(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> bool {
     if !w.values.is_empty() && !w.histograms.is_empty() {
         site.note_ignored();
     }
@@ -35,11 +35,11 @@ fn regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
     (slope, y / n - slope * x / n)
 }
 
-pub(super) fn deriv(w: &Window<'_>, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn deriv(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     enough(w, site).then(|| Cell::Float(regression(w, w.stamps[0]).0))
 }
 
-pub(super) fn predict_linear(w: &Window<'_>, seconds: f64, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn predict_linear(w: &Window<'_>, seconds: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if !enough(w, site) {
         return None;
     }
@@ -48,7 +48,12 @@ pub(super) fn predict_linear(w: &Window<'_>, seconds: f64, site: &mut Site<'_>) 
 }
 
 /// Factors are checked by the caller.
-pub(super) fn smoothing(w: &Window<'_>, smoothing: f64, trend: f64, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn smoothing(
+    w: &Window<'_>,
+    smoothing: f64,
+    trend: f64,
+    site: &mut AnnotationSite<'_>,
+) -> Option<Cell> {
     if !enough(w, site) {
         return None;
     }
@@ -65,7 +70,7 @@ pub(super) fn smoothing(w: &Window<'_>, smoothing: f64, trend: f64, site: &mut S
 
 /// The area under the samples: each interval weighed with its left value (method 0), right value (1), or their mean
 /// (2, also when no method or another is given). NaN counts as zero.
-pub(super) fn integral(w: &Window<'_>, method: Option<f64>, site: &mut Site<'_>) -> Option<Cell> {
+pub(super) fn integral(w: &Window<'_>, method: Option<f64>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.values.is_empty() {
         return None;
     }

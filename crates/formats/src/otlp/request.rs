@@ -14,7 +14,7 @@ use super::labels::{LabelSet, Resource, Scope, of_point, push_canonical};
 use super::names::{NamedKind, metric_name, unit_name};
 use super::point::{Point, Shape, Side};
 use super::value::Attributes;
-use super::{Context, Settings, Translated};
+use super::{Context, Settings, TranslatedRequest};
 use crate::DecodeError;
 use crate::buckets::{MAX_SCHEMA, MIN_SCHEMA, layout};
 use crate::limits::DecodedSize;
@@ -34,12 +34,12 @@ pub(super) fn translate(
     body: &[u8],
     context: &Context,
     settings: &Settings,
-) -> Result<Translated, DecodeError> {
+) -> Result<TranslatedRequest, DecodeError> {
     let batch = WriteBatch::new(context.tenant.clone());
     let mut walk = Walk {
         settings,
         context,
-        out: Translated {
+        out: TranslatedRequest {
             batch,
             points: 0,
             rejected: 0,
@@ -64,7 +64,7 @@ pub(super) fn translate(
             (_, kind) => wire.skip(kind)?,
         }
     }
-    let mut out = Translated { bytes: walk.size.bytes, ..walk.out };
+    let mut out = TranslatedRequest { bytes: walk.size.bytes, ..walk.out };
     if out.batch.starts.iter().all(|start| *start == 0) {
         out.batch.starts = Vec::new();
     }
@@ -77,7 +77,7 @@ pub(super) fn translate(
 struct Walk<'a> {
     settings: &'a Settings,
     context: &'a Context,
-    out: Translated,
+    out: TranslatedRequest,
     point: Point<'a>,
     families: HashSet<u128>,
     /// Samples of `target_info` that are there: (hash of the labels, timestamp).

@@ -1,7 +1,7 @@
 //! OTLP responses, in the encoding of the request: `ExportMetricsServiceResponse` for a request that was accepted wholly or
 //! in part, and `google.rpc.Status` otherwise.
 
-use super::Coding;
+use super::OtlpEncoding;
 use crate::wire::{put_text, put_varint_field};
 
 /// The numbers of `google.rpc.Code` that answers use.
@@ -18,7 +18,7 @@ pub enum StatusCode {
     Unavailable = 14,
 }
 
-impl Coding {
+impl OtlpEncoding {
     /// The media type of that coding.
     pub fn media_type(self) -> &'static str {
         match self {
@@ -29,10 +29,10 @@ impl Coding {
 }
 
 /// The body of the answer to a request of which `rejected` points were not stored; `message` says why, or warns.
-pub fn partial_success(coding: Coding, rejected: u64, message: &str) -> Vec<u8> {
+pub fn partial_success(coding: OtlpEncoding, rejected: u64, message: &str) -> Vec<u8> {
     let told = rejected > 0 || !message.is_empty();
     match coding {
-        Coding::Protobuf => {
+        OtlpEncoding::Protobuf => {
             let mut inner = Vec::new();
             put_varint_field(&mut inner, 1, rejected);
             put_text(&mut inner, 2, message);
@@ -42,8 +42,8 @@ pub fn partial_success(coding: Coding, rejected: u64, message: &str) -> Vec<u8> 
             }
             out
         }
-        Coding::Json if !told => b"{}".to_vec(),
-        Coding::Json => {
+        OtlpEncoding::Json if !told => b"{}".to_vec(),
+        OtlpEncoding::Json => {
             // 64-bit numbers are texts in protobuf's JSON.
             let inner = serde_json::json!({
                 "rejectedDataPoints": rejected.to_string(),
@@ -55,15 +55,15 @@ pub fn partial_success(coding: Coding, rejected: u64, message: &str) -> Vec<u8> 
 }
 
 /// The body of the answer to a request that failed.
-pub fn status(coding: Coding, code: StatusCode, message: &str) -> Vec<u8> {
+pub fn status(coding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
     match coding {
-        Coding::Protobuf => {
+        OtlpEncoding::Protobuf => {
             let mut out = Vec::new();
             put_varint_field(&mut out, 1, code as u64);
             put_text(&mut out, 2, message);
             out
         }
-        Coding::Json => {
+        OtlpEncoding::Json => {
             serde_json::json!({ "code": code as u8, "message": message }).to_string().into_bytes()
         }
     }

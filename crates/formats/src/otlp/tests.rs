@@ -70,8 +70,8 @@ fn lines(batch: &WriteBatch) -> Vec<String> {
 /// The lines of a request, and then what was rejected.
 fn run(json: &str, settings: &Settings) -> Vec<String> {
     let both = [
-        translate(json.as_bytes(), Coding::Json, &context(), settings),
-        translate(&json::to_protobuf(json.as_bytes()).unwrap(), Coding::Protobuf, &context(), settings),
+        translate(json.as_bytes(), OtlpEncoding::Json, &context(), settings),
+        translate(&json::to_protobuf(json.as_bytes()).unwrap(), OtlpEncoding::Protobuf, &context(), settings),
     ];
     let shown = both.map(|translated| {
         let translated = translated.unwrap();
@@ -143,7 +143,7 @@ fn gauges_and_sums() {
             "__name__=level_bytes -3@1000",
         ]
     );
-    let translated = translate(json.as_bytes(), Coding::Json, &context(), &settings).unwrap();
+    let translated = translate(json.as_bytes(), OtlpEncoding::Json, &context(), &settings).unwrap();
     let metadata: Vec<String> = translated
         .batch
         .metadata
@@ -375,7 +375,7 @@ fn long_exemplars_lose_their_attributes() {
     assert_eq!(run(&json, &Settings::default()), ["__name__=s 1@0 #{trace_id=01} 1@0"]);
 }
 
-fn fails(body: &[u8], coding: Coding) -> String {
+fn fails(body: &[u8], coding: OtlpEncoding) -> String {
     translate(body, coding, &context(), &Settings::default()).unwrap_err().to_string()
 }
 
@@ -397,13 +397,13 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
         ),
         (r#"{"resourceMetrics":[]} x"#, "json: trailing characters"),
     ] {
-        let got = fails(body.as_bytes(), Coding::Json);
+        let got = fails(body.as_bytes(), OtlpEncoding::Json);
         assert!(got.starts_with(want), "{body}: {got}");
     }
-    let got = fails(&field(1, &field(2, &field(2, &field(1, b"\xff")))), Coding::Protobuf);
+    let got = fails(&field(1, &field(2, &field(2, &field(1, b"\xff")))), OtlpEncoding::Protobuf);
     assert!(got.contains("text that is not UTF-8 in metric"), "{got}");
-    assert!(fails(&[0x0a, 0x7f], Coding::Protobuf).contains("length beyond the end"));
-    assert!(fails(&[0x08, 1], Coding::Protobuf).contains("wrong wire type"));
+    assert!(fails(&[0x0a, 0x7f], OtlpEncoding::Protobuf).contains("length beyond the end"));
+    assert!(fails(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
 
     // A list in a list, ten thousand times: neither coding may exhaust the stack.
     let mut value = field(1, b"x");
@@ -412,20 +412,20 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
     }
     let attribute = [field(1, b"k"), field(2, &value)].concat();
     let nested = field(1, &field(1, &field(1, &attribute)));
-    assert!(fails(&nested, Coding::Protobuf).contains("more than 64 levels"));
+    assert!(fails(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
     let json = r#"{"arrayValue":{"values":["#.repeat(10_000);
     let json = format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
-    assert!(fails(json.as_bytes(), Coding::Json).contains("recursion limit exceeded"));
+    assert!(fails(json.as_bytes(), OtlpEncoding::Json).contains("recursion limit exceeded"));
 
     let many_points =
         field(1, &field(2, &field(2, &[field(1, b"m"), field(5, &field(1, b"").repeat(100_001))].concat())));
     assert_eq!(
-        translate(&many_points, Coding::Protobuf, &context(), &Settings::default()).unwrap().points,
+        translate(&many_points, OtlpEncoding::Protobuf, &context(), &Settings::default()).unwrap().points,
         100_001
     );
     let many_attributes = field(1, &field(1, &field(1, b"").repeat(5000)));
     assert_eq!(
-        fails(&many_attributes, Coding::Protobuf),
+        fails(&many_attributes, OtlpEncoding::Protobuf),
         "attributes of one list: 4097 is over the limit of 4096"
     );
     // A small body that wants to become a large one: a long attribute on each of very many series.
@@ -438,17 +438,20 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
     let histogram = [field(1, &point), vec![0x10, 2]].concat();
     let fan_out = field(1, &field(2, &field(2, &[field(1, b"m"), field(9, &histogram)].concat())));
     let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..context() };
-    let error = translate(&fan_out, Coding::Protobuf, &small, &Settings::default()).unwrap_err();
+    let error = translate(&fan_out, OtlpEncoding::Protobuf, &small, &Settings::default()).unwrap_err();
     assert_eq!(error, DecodeError::Expansion { limit: 16 << 20 });
     let buckets = [field(8, &field(2, &vec![1; 70_000]))].concat();
     let exponential = [field(1, &buckets), vec![0x10, 2]].concat();
     let wide = field(1, &field(2, &field(2, &[field(1, b"m"), field(10, &exponential)].concat())));
-    assert_eq!(fails(&wide, Coding::Protobuf), "buckets of a data point: 65537 is over the limit of 65536");
+    assert_eq!(
+        fails(&wide, OtlpEncoding::Protobuf),
+        "buckets of a data point: 65537 is over the limit of 65536"
+    );
     let zeros = format!(
         r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"histogram":{{"dataPoints":[{{"bucketCounts":[0{}]}}]}}}}]}}]}}]}}"#,
         ",0".repeat(1 << 20)
     );
-    assert!(fails(zeros.as_bytes(), Coding::Json).starts_with("buckets of a data point: "));
+    assert!(fails(zeros.as_bytes(), OtlpEncoding::Json).starts_with("buckets of a data point: "));
 }
 
 #[test]
@@ -456,16 +459,16 @@ fn answers() {
     let text = |coding, rejected, message| {
         String::from_utf8_lossy(&response::partial_success(coding, rejected, message)).into_owned()
     };
-    assert_eq!(text(Coding::Protobuf, 0, ""), "");
-    assert_eq!(text(Coding::Json, 0, ""), "{}");
+    assert_eq!(text(OtlpEncoding::Protobuf, 0, ""), "");
+    assert_eq!(text(OtlpEncoding::Json, 0, ""), "{}");
     assert_eq!(
-        text(Coding::Json, 3, "why"),
+        text(OtlpEncoding::Json, 3, "why"),
         r#"{"partialSuccess":{"errorMessage":"why","rejectedDataPoints":"3"}}"#
     );
-    assert_eq!(response::partial_success(Coding::Protobuf, 3, "why"), b"\x0a\x07\x08\x03\x12\x03why");
+    assert_eq!(response::partial_success(OtlpEncoding::Protobuf, 3, "why"), b"\x0a\x07\x08\x03\x12\x03why");
     let status = |coding| response::status(coding, response::StatusCode::InvalidArgument, "no");
-    assert_eq!(status(Coding::Protobuf), b"\x08\x03\x12\x02no");
-    assert_eq!(status(Coding::Json), br#"{"code":3,"message":"no"}"#);
+    assert_eq!(status(OtlpEncoding::Protobuf), b"\x08\x03\x12\x02no");
+    assert_eq!(status(OtlpEncoding::Json), br#"{"code":3,"message":"no"}"#);
 }
 
 #[test]
@@ -476,7 +479,7 @@ fn a_missing_value_is_never_stored_as_zero() {
         {"name":"d","sum":{"aggregationTemporality":1,"dataPoints":[{"asInt":1}]}},
         {"name":"s","summary":{"dataPoints":[{"count":2,"sum":null,"quantileValues":[{"quantile":0.5,"value":null}]}]}}
     ]}]}]}"#;
-    let out = translate(body.as_bytes(), Coding::Json, &context(), &Settings::default()).unwrap();
+    let out = translate(body.as_bytes(), OtlpEncoding::Json, &context(), &Settings::default()).unwrap();
     let values: Vec<u64> = out.batch.samples.iter().map(|sample| sample.value.to_bits()).collect();
     assert_eq!(values, [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits));
     let left_out: Vec<_> = out.left_out.iter().map(|(reason, (count, _))| (*reason, *count)).collect();

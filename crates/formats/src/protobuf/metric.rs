@@ -7,9 +7,9 @@ use model::Labels;
 use model::histogram::{ResetHint, Span};
 use model::text::shortened;
 
-use super::{Family, FamilyKind, Found, FoundExemplar, Histograms, Value};
+use super::{Family, FamilyKind, Histograms, ParsedExemplar, ParsedSample, Value};
 use crate::DecodeError;
-use crate::buckets::{Classic, MAX_SCHEMA, MIN_SCHEMA, indexed, layout, reduce_resolution};
+use crate::buckets::{ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, indexed, layout, reduce_resolution};
 use crate::float::format_boundary;
 use crate::series_text::push_series;
 use crate::wire::{Kind, Wire, zigzag};
@@ -134,7 +134,7 @@ fn label<'a>(mut wire: Wire<'a>) -> Result<(&'a str, &'a str), DecodeError> {
 }
 
 /// An exemplar; `None` when its labels form no set.
-fn exemplar(mut wire: Wire<'_>) -> Result<Option<FoundExemplar>, DecodeError> {
+fn exemplar(mut wire: Wire<'_>) -> Result<Option<ParsedExemplar>, DecodeError> {
     let (mut labels, mut length) = (Vec::new(), 0);
     let (mut value, mut timestamp) = (0.0, None);
     while !wire.is_done() {
@@ -151,7 +151,7 @@ fn exemplar(mut wire: Wire<'_>) -> Result<Option<FoundExemplar>, DecodeError> {
         }
     }
     let labels = Labels::from_pairs(labels).ok();
-    Ok(labels.map(|labels| FoundExemplar { labels, value, timestamp }))
+    Ok(labels.map(|labels| ParsedExemplar { labels, value, timestamp }))
 }
 
 impl<'a> Metric<'a> {
@@ -177,7 +177,7 @@ impl<'a> Metric<'a> {
         family: &Family<'_>,
         histograms: Histograms,
         scratch: &mut Scratch,
-        each: &mut dyn FnMut(Found<'_>) -> Result<(), E>,
+        each: &mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let Self { labels, timestamp, simple, summary, histogram } = self;
         // Nobody can tell 0 from "not stated" in this format.
@@ -228,7 +228,7 @@ struct Out<'a, 'b, E> {
     labels: &'b [(&'a str, &'a str)],
     timestamp: Option<i64>,
     scratch: &'b mut Scratch,
-    each: &'b mut dyn FnMut(Found<'_>) -> Result<(), E>,
+    each: &'b mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
 }
 
 impl<E: From<DecodeError>> Out<'_, '_, E> {
@@ -238,7 +238,7 @@ impl<E: From<DecodeError>> Out<'_, '_, E> {
         extra: Option<&(&str, String)>,
         value: Value,
         start: i64,
-        exemplars: Vec<FoundExemplar>,
+        exemplars: Vec<ParsedExemplar>,
     ) -> Result<(), E> {
         let Scratch { name, series } = &mut *self.scratch;
         name.clear();
@@ -247,7 +247,7 @@ impl<E: From<DecodeError>> Out<'_, '_, E> {
         series.clear();
         let extra = extra.into_iter().map(|(name, value)| (*name, value.as_str()));
         push_series(series, name, self.labels.iter().copied().chain(extra));
-        (self.each)(Found { series, value, timestamp: self.timestamp, start, exemplars })
+        (self.each)(ParsedSample { series, value, timestamp: self.timestamp, start, exemplars })
     }
 
     fn float(
@@ -256,7 +256,7 @@ impl<E: From<DecodeError>> Out<'_, '_, E> {
         extra: Option<&(&str, String)>,
         value: f64,
         start: i64,
-        exemplar: Option<FoundExemplar>,
+        exemplar: Option<ParsedExemplar>,
     ) -> Result<(), E> {
         self.found(suffix, extra, Value::Float(value), start, exemplar.into_iter().collect())
     }
@@ -265,7 +265,7 @@ impl<E: From<DecodeError>> Out<'_, '_, E> {
         &mut self,
         histogram: Histogram,
         start: i64,
-        exemplars: Vec<FoundExemplar>,
+        exemplars: Vec<ParsedExemplar>,
     ) -> Result<(), E> {
         self.found("", None, Value::Histogram(Arc::new(histogram)), start, exemplars)
     }
@@ -345,7 +345,7 @@ impl RawHistogram<'_> {
     }
 
     fn custom(&self, family: &str, gauge: bool) -> Result<Histogram, DecodeError> {
-        let mut classic = Classic::default();
+        let mut classic = ClassicBuckets::default();
         classic.count(self.any_count());
         classic.sum(self.sum);
         for bucket in &self.buckets {
@@ -363,7 +363,7 @@ impl RawHistogram<'_> {
 
     /// The exemplars of a native histogram, or else of its buckets; those without a timestamp are left out, since they
     /// could not be told from repeated ones.
-    fn timed_exemplars(&self) -> Result<Vec<FoundExemplar>, DecodeError> {
+    fn timed_exemplars(&self) -> Result<Vec<ParsedExemplar>, DecodeError> {
         let own = self.exemplars.iter().copied();
         let all: Vec<Wire<'_>> = match self.exemplars.is_empty() {
             true => self.buckets.iter().filter_map(|bucket| bucket.exemplar).collect(),

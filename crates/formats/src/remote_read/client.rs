@@ -2,7 +2,7 @@
 
 use model::{MatchOp, Matcher, TenantId, TimeRange};
 
-use crate::remote_write::{Decoded, decode_v1_limited};
+use crate::remote_write::{DecodedRequest, decode_v1_limited};
 use crate::wire::{Kind, Wire};
 use crate::wire_write::WireWriter;
 use crate::{DecodeError, RequestLimits, snappy};
@@ -37,7 +37,7 @@ pub fn request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, Decode
 ///
 /// # Errors
 /// It is no such answer, or too large.
-pub fn series(body: &[u8], limit: usize) -> Result<Decoded, DecodeError> {
+pub fn series(body: &[u8], limit: usize) -> Result<DecodedRequest, DecodeError> {
     let body = snappy::decompress(body, limit)?;
     let mut wire = Wire::new(&body, "read response");
     let mut result: &[u8] = &[];

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use model::labels::push_pair;
-use model::seam::Spelling;
+use model::seam::LabelResolver;
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
 /// Bytes of a digest.
@@ -119,7 +119,7 @@ impl Symbols {
     }
 }
 
-impl Spelling for Symbols {
+impl LabelResolver for Symbols {
     /// Canonical bytes. A repeated name stays repeated, so that decoding fails.
     fn spell(&self, region: &Range<u32>) -> Vec<u8> {
         let series = region.start as usize / DIGEST;

@@ -74,7 +74,7 @@ fn v2(request: Message) -> Result<WriteBatch, DecodeError> {
     decoded_v2(&body).map(|decoded| decoded.batch)
 }
 
-fn decoded_v2(body: &[u8]) -> Result<Decoded, DecodeError> {
+fn decoded_v2(body: &[u8]) -> Result<DecodedRequest, DecodeError> {
     decode_v2(body, TenantId::anonymous(), &RequestLimits::default(), false)
 }
 
@@ -365,12 +365,12 @@ fn v2_leaves_out_what_has_wrong_references() {
     let good = || msg().packed(1, &[1, 2]).message(2, sample(1, 1.0));
     let check = |series: Message, samples: u64, exemplars: u64, problem: &str| {
         let request = base().message(5, good()).message(5, series).message(5, good());
-        let Decoded { batch, left_out, .. } = decoded_v2(&request.0).unwrap();
+        let DecodedRequest { batch, left_out, .. } = decoded_v2(&request.0).unwrap();
         let kept = if samples > 0 { 2 } else { 3 };
         assert_eq!(batch.series.len(), kept, "{problem}");
         assert_eq!((batch.samples.len(), batch.exemplars.len()), (kept, 0), "{problem}");
         let first = vec![format!("series 1 of the request: {problem}")];
-        assert_eq!(left_out, LeftOut { samples, exemplars, first });
+        assert_eq!(left_out, SkippedItems { samples, exemplars, first });
     };
     let two = || msg().message(2, sample(1, 1.0).varint(3, 5)).message(3, msg().varint(1, 4));
     check(two().packed(1, &[1]), 2, 0, "odd number of label references");

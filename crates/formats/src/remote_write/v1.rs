@@ -8,7 +8,7 @@ use std::sync::Arc;
 use model::seam::{BatchSeries, WriteBatch};
 use model::{Exemplar, LabelError, Labels, LabelsBuilder, MetricKind, MetricMetadata, Sample, TenantId};
 
-use super::{Decoded, LeftOut, histogram};
+use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
 use crate::wire::{Kind, Wire, short_varint};
 use crate::{DecodeError, RequestLimits, check_limit};
@@ -25,7 +25,7 @@ pub(super) fn decode(
     mut body: Vec<u8>,
     tenant: TenantId,
     limits: &RequestLimits,
-) -> Result<Decoded, DecodeError> {
+) -> Result<DecodedRequest, DecodeError> {
     // Regions are u32, and scattered labels may double the buffer.
     check_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let mut decoder = Decoder {
@@ -34,13 +34,13 @@ pub(super) fn decode(
         base: body.len(),
         batch: empty_batch(tenant),
         series: Vec::new(),
-        left_out: LeftOut::default(),
+        left_out: SkippedItems::default(),
     };
     decoder.request(&body)?;
     let Decoder { spill, mut batch, series, left_out, size, .. } = decoder;
     body.extend_from_slice(&spill);
     (batch.buffer, batch.series) = (body.into(), series.into());
-    Ok(Decoded { batch, left_out, bytes: size.bytes })
+    Ok(DecodedRequest { batch, left_out, bytes: size.bytes })
 }
 
 fn empty_batch(tenant: TenantId) -> WriteBatch {
@@ -87,7 +87,7 @@ struct Decoder {
     base: usize,
     batch: WriteBatch,
     series: Vec<BatchSeries>,
-    left_out: LeftOut,
+    left_out: SkippedItems,
 }
 
 impl Decoder {

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use model::seam::{BatchSeries, Spelling as _, WriteBatch};
+use model::seam::{BatchSeries, LabelResolver as _, WriteBatch};
 use model::{
     Exemplar, Labels, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL, TenantId, UNIT_LABEL,
 };
 
 use super::symbols::{DIGEST, Pair, Symbols};
 use super::v1::{MAX_EXEMPLAR_LABELS, NO_LABEL_SET, TOO_LONG, fast_sample};
-use super::{Decoded, LeftOut, histogram};
+use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
 use crate::wire::{Kind, Wire, short_varint};
 use crate::{DecodeError, RequestLimits, check_limit};
@@ -21,7 +21,7 @@ pub(super) fn decode(
     tenant: TenantId,
     limits: &RequestLimits,
     typed: bool,
-) -> Result<Decoded, DecodeError> {
+) -> Result<DecodedRequest, DecodeError> {
     check_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let mut decoder = Decoder {
         size: DecodedSize::new(limits),
@@ -35,7 +35,7 @@ pub(super) fn decode(
         families: HashSet::new(),
         refs: Vec::new(),
         last_family: None,
-        left_out: LeftOut::default(),
+        left_out: SkippedItems::default(),
     };
     // Symbols may stand behind the series that use them.
     let mut series = Vec::new();
@@ -100,7 +100,7 @@ struct Decoder {
     families: HashSet<Family>,
     last_family: Option<Family>,
     refs: Vec<u32>,
-    left_out: LeftOut,
+    left_out: SkippedItems,
 }
 
 impl Decoder {
@@ -278,7 +278,7 @@ impl Decoder {
         }
     }
 
-    fn finish(mut self) -> Decoded {
+    fn finish(mut self) -> DecodedRequest {
         if !self.has_starts {
             self.batch.starts = Vec::new();
         }
@@ -287,7 +287,7 @@ impl Decoder {
         }
         (self.batch.buffer, self.batch.series) = (self.buffer.into(), self.all.into());
         self.batch.spelling = Some(Arc::new(self.symbols));
-        Decoded { batch: self.batch, left_out: self.left_out, bytes: self.size.bytes }
+        DecodedRequest { batch: self.batch, left_out: self.left_out, bytes: self.size.bytes }
     }
 }
 

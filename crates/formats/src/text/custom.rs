@@ -9,12 +9,12 @@ use model::{Histogram, LabelsBuilder, METRIC_NAME, MetricKind};
 
 use super::{Entry, ExemplarEntry, Parser, SeriesEntry, series_labels};
 use crate::DecodeError;
-use crate::buckets::Classic;
+use crate::buckets::ClassicBuckets;
 use crate::series_text::push_series;
 
 /// What a [`CustomBuckets`] gives.
 #[derive(Debug)]
-pub enum Converted<'a> {
+pub enum ConvertedEntry<'a> {
     /// An entry of the text.
     Entry(Entry<'a>),
     /// A histogram that was made of several entries.
@@ -48,7 +48,7 @@ pub struct CustomBuckets<'a> {
 #[derive(Debug)]
 struct Group<'a> {
     series: String,
-    classic: Classic,
+    classic: ClassicBuckets,
     timestamp: Option<i64>,
     exemplars: Vec<ExemplarEntry<'a>>,
 }
@@ -76,7 +76,7 @@ impl<'a> CustomBuckets<'a> {
 
     /// The next piece, or `None` at the end. Fails where the parser does.
     #[allow(clippy::should_implement_trait, reason = "a fallible pull, not an iterator")]
-    pub fn next(&mut self) -> Result<Option<Converted<'a>>, DecodeError> {
+    pub fn next(&mut self) -> Result<Option<ConvertedEntry<'a>>, DecodeError> {
         loop {
             let entry = match self.held.take() {
                 Some(entry) => entry,
@@ -98,7 +98,7 @@ impl<'a> CustomBuckets<'a> {
                     self.family = family.text().into_owned();
                     self.kind = kind;
                 }
-                return Ok(Some(Converted::Entry(entry)));
+                return Ok(Some(ConvertedEntry::Entry(entry)));
             };
             if self.group.as_ref().is_some_and(|group| group.series != key)
                 && let Some(converted) = self.close()
@@ -110,23 +110,23 @@ impl<'a> CustomBuckets<'a> {
                 self.gather(key, &part, &series);
             }
             if self.keep_classic {
-                return Ok(Some(Converted::Entry(entry)));
+                return Ok(Some(ConvertedEntry::Entry(entry)));
             }
         }
     }
 
     /// Ends the group, which may give a histogram.
-    fn close(&mut self) -> Option<Converted<'a>> {
+    fn close(&mut self) -> Option<ConvertedEntry<'a>> {
         let Group { series, classic, timestamp, exemplars } = self.group.take()?;
         let mut histogram = classic.convert()?;
         histogram.reset_hint = ResetHint::Unknown;
-        Some(Converted::Histogram { series, histogram, timestamp, exemplars })
+        Some(ConvertedEntry::Histogram { series, histogram, timestamp, exemplars })
     }
 
     fn gather(&mut self, series: String, part: &Part, entry: &SeriesEntry<'a>) {
         let group = self.group.get_or_insert_with(|| Group {
             series,
-            classic: Classic::default(),
+            classic: ClassicBuckets::default(),
             timestamp: None,
             exemplars: Vec::new(),
         });
@@ -175,9 +175,9 @@ mod tests {
         let mut got = Vec::new();
         while let Some(converted) = parser.next().unwrap() {
             got.push(match converted {
-                Converted::Entry(Entry::Series(series)) => format!("{} {}", series.series, series.value),
-                Converted::Entry(_) => continue,
-                Converted::Histogram { series, histogram, timestamp, exemplars } => format!(
+                ConvertedEntry::Entry(Entry::Series(series)) => format!("{} {}", series.series, series.value),
+                ConvertedEntry::Entry(_) => continue,
+                ConvertedEntry::Histogram { series, histogram, timestamp, exemplars } => format!(
                     "{series} {}/{} {:?} {:?} {timestamp:?} +{}",
                     histogram.count,
                     histogram.sum,

@@ -31,7 +31,7 @@ const URL_ATTRIBUTES: [&str; 14] = [
 const RAW_ELEMENTS: [&str; 4] = ["script", "style", "textarea", "title"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Place {
+enum HtmlState {
     #[default]
     Text,
     /// Inside a raw element.
@@ -52,7 +52,7 @@ enum Place {
 /// Where in a page the output has got to.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Context {
-    place: Place,
+    place: HtmlState,
     /// Of the element, in lower case; with `/` when it closes.
     tag: String,
     attribute: String,
@@ -66,11 +66,11 @@ impl Context {
     /// Writes text of the template, but not its comments.
     pub(super) fn literal(&mut self, text: &str, out: &mut String) {
         for (at, c) in text.char_indices() {
-            if self.place == Place::Text && text[at..].starts_with("<!--") {
-                self.place = Place::Comment;
+            if self.place == HtmlState::Text && text[at..].starts_with("<!--") {
+                self.place = HtmlState::Comment;
                 self.tail.clear();
             }
-            if self.place != Place::Comment {
+            if self.place != HtmlState::Comment {
                 out.push(c);
             }
             self.step(c);
@@ -79,46 +79,46 @@ impl Context {
 
     fn step(&mut self, c: char) {
         match self.place {
-            Place::Text if c == '<' => {
-                self.place = Place::TagName;
+            HtmlState::Text if c == '<' => {
+                self.place = HtmlState::TagName;
                 self.tag.clear();
             }
-            Place::Text => {}
-            Place::Comment => {
+            HtmlState::Text => {}
+            HtmlState::Comment => {
                 self.remember(c, 3);
                 if self.tail == "-->" {
-                    self.place = Place::Text;
+                    self.place = HtmlState::Text;
                 }
             }
-            Place::Raw(name) => {
+            HtmlState::Raw(name) => {
                 self.remember(c, name.len() + 2);
                 if self.tail.strip_prefix("</").is_some_and(|end| end.eq_ignore_ascii_case(name)) {
-                    self.place = Place::Tag;
+                    self.place = HtmlState::Tag;
                     self.tag = format!("/{name}");
                 }
             }
-            Place::TagName => match c {
+            HtmlState::TagName => match c {
                 '>' => self.close(),
-                _ if c.is_whitespace() && self.tag.is_empty() => self.place = Place::Text,
-                _ if c.is_whitespace() => self.place = Place::Tag,
+                _ if c.is_whitespace() && self.tag.is_empty() => self.place = HtmlState::Text,
+                _ if c.is_whitespace() => self.place = HtmlState::Tag,
                 _ => self.tag.push(c.to_ascii_lowercase()),
             },
-            Place::Tag | Place::AfterName => match c {
+            HtmlState::Tag | HtmlState::AfterName => match c {
                 '>' => self.close(),
-                '=' if self.place == Place::AfterName => self.place = Place::BeforeValue,
+                '=' if self.place == HtmlState::AfterName => self.place = HtmlState::BeforeValue,
                 _ if c.is_whitespace() || c == '/' => {}
                 _ => {
-                    self.place = Place::AttributeName;
+                    self.place = HtmlState::AttributeName;
                     self.attribute = c.to_ascii_lowercase().to_string();
                 }
             },
-            Place::AttributeName => match c {
+            HtmlState::AttributeName => match c {
                 '>' => self.close(),
-                '=' => self.place = Place::BeforeValue,
-                _ if c.is_whitespace() => self.place = Place::AfterName,
+                '=' => self.place = HtmlState::BeforeValue,
+                _ if c.is_whitespace() => self.place = HtmlState::AfterName,
                 _ => self.attribute.push(c.to_ascii_lowercase()),
             },
-            Place::BeforeValue => match c {
+            HtmlState::BeforeValue => match c {
                 '>' => self.close(),
                 '"' | '\'' => self.begin_value(Some(c)),
                 _ if c.is_whitespace() => {}
@@ -127,10 +127,10 @@ impl Context {
                     self.value.push(c);
                 }
             },
-            Place::Value(Some(quote)) if c == quote => self.place = Place::Tag,
-            Place::Value(None) if c == '>' => self.close(),
-            Place::Value(None) if c.is_whitespace() => self.place = Place::Tag,
-            Place::Value(_) => self.value.push(c),
+            HtmlState::Value(Some(quote)) if c == quote => self.place = HtmlState::Tag,
+            HtmlState::Value(None) if c == '>' => self.close(),
+            HtmlState::Value(None) if c.is_whitespace() => self.place = HtmlState::Tag,
+            HtmlState::Value(_) => self.value.push(c),
         }
     }
 
@@ -142,14 +142,14 @@ impl Context {
     }
 
     fn begin_value(&mut self, quote: Option<char>) {
-        self.place = Place::Value(quote);
+        self.place = HtmlState::Value(quote);
         self.value.clear();
     }
 
     /// Behind the `>` of a tag.
     fn close(&mut self) {
         let raw = RAW_ELEMENTS.into_iter().find(|name| *name == self.tag);
-        self.place = raw.map_or(Place::Text, Place::Raw);
+        self.place = raw.map_or(HtmlState::Text, HtmlState::Raw);
         self.tail.clear();
     }
 
@@ -162,13 +162,13 @@ impl Context {
         };
         let is_html = escaped || matches!(value, Value::Markup(Markup::Html, _));
         match self.place {
-            Place::Text if is_html => out.push_str(&text),
-            Place::Text | Place::Raw("title" | "textarea") => out.push_str(&escape_all(&text)),
-            Place::Raw("style") => out.push_str(css(&text)),
-            Place::Raw(_) => return Err("values inside a script are not supported".into()),
-            Place::Comment => {}
-            Place::BeforeValue | Place::Value(_) => self.attribute_value(value, &text, out)?,
-            Place::TagName | Place::Tag | Place::AttributeName | Place::AfterName => {
+            HtmlState::Text if is_html => out.push_str(&text),
+            HtmlState::Text | HtmlState::Raw("title" | "textarea") => out.push_str(&escape_all(&text)),
+            HtmlState::Raw("style") => out.push_str(css(&text)),
+            HtmlState::Raw(_) => return Err("values inside a script are not supported".into()),
+            HtmlState::Comment => {}
+            HtmlState::BeforeValue | HtmlState::Value(_) => self.attribute_value(value, &text, out)?,
+            HtmlState::TagName | HtmlState::Tag | HtmlState::AttributeName | HtmlState::AfterName => {
                 // A name could be an event's, or one that holds a URL.
                 let harmless = text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
                     && !text.to_lowercase().starts_with("on");
@@ -180,7 +180,7 @@ impl Context {
     }
 
     fn attribute_value(&mut self, value: &Value, text: &str, out: &mut String) -> Result<(), String> {
-        if self.place == Place::BeforeValue {
+        if self.place == HtmlState::BeforeValue {
             self.begin_value(None);
         }
         let name = self.attribute.as_str();
@@ -200,7 +200,7 @@ impl Context {
         };
         let escaped = escape_all(&text);
         match self.place {
-            Place::Value(None) => {
+            HtmlState::Value(None) => {
                 for c in escaped.chars() {
                     match c {
                         ' ' | '\t' | '\n' | '\r' | '\x0c' | '=' | '`' => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::environment::{Environment, read};
-use super::sigv4::{Signed, sign};
+use super::sigv4::{SigningInput, sign};
 use crate::api::{Api, ApiError, Request, escape, query, text};
 use crate::secret::Secret;
 use crate::xml;
@@ -226,7 +226,7 @@ impl Account {
         let mut request = Request::post(&url, content_type, body.clone());
         if let Some(keys) = keys {
             let headers = [("content-type", content_type)];
-            let signed = Signed { method: "POST", url: &url, headers: &headers, body: body.as_bytes() };
+            let signed = SigningInput { method: "POST", url: &url, headers: &headers, body: body.as_bytes() };
             for (name, value) in sign(&signed, keys, (region, "sts"), api.now_ms()) {
                 request = request.header(name, &value)?;
             }

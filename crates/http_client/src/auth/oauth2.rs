@@ -13,7 +13,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use crate::common::{Common, load};
+use crate::common::{ConnectionContext, load};
 use crate::config::{HttpConfig, OAuth2};
 use crate::error::ClientError;
 use crate::secret::Secret;
@@ -32,7 +32,7 @@ pub(crate) struct TokenSource {
     config: OAuth2,
     url: Url,
     transport: Transport,
-    common: Common,
+    common: ConnectionContext,
     /// Held while a token is asked for, so that all scrapes of a job wait for one answer.
     token: Mutex<Option<Token>>,
 }
@@ -60,7 +60,7 @@ struct Answer {
 
 impl TokenSource {
     /// A source without a token yet; reads the files that TLS needs.
-    pub(crate) fn new(config: &OAuth2, common: &Common) -> Result<Self, ClientError> {
+    pub(crate) fn new(config: &OAuth2, common: &ConnectionContext) -> Result<Self, ClientError> {
         let url = Url::parse(config.token_url.expose()).map_err(|e| error(format!("token_url: {e}")))?;
         let http =
             HttpConfig { tls: config.tls.clone(), proxy: config.proxy.clone(), ..HttpConfig::default() };

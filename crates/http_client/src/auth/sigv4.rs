@@ -29,14 +29,14 @@ impl Sigv4 {
         now_ms: i64,
     ) -> Vec<(&'static str, Secret)> {
         let keys = Keys { id: self.access_key.clone(), secret: self.secret_key.clone(), token: None };
-        let request = Signed { method: "POST", url, headers: &[("content-type", content_type)], body };
+        let request = SigningInput { method: "POST", url, headers: &[("content-type", content_type)], body };
         let headers = sign(&request, &keys, (&self.region, &self.service), now_ms);
         headers.into_iter().map(|(name, value)| (name, Secret::new(value))).collect()
     }
 }
 
 /// What is signed.
-pub struct Signed<'a> {
+pub struct SigningInput<'a> {
     /// The HTTP method.
     pub method: &'a str,
     /// The URL, without credentials.
@@ -49,7 +49,7 @@ pub struct Signed<'a> {
 
 /// The headers that prove who asks, at `now` (ms since the epoch).
 pub fn sign(
-    request: &Signed<'_>,
+    request: &SigningInput<'_>,
     keys: &Keys,
     (region, service): (&str, &str),
     now: i64,
@@ -124,7 +124,7 @@ mod tests {
             secret: Secret::new("wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"),
             token: None,
         };
-        let request = Signed {
+        let request = SigningInput {
             method: "GET",
             url: "https://iam.amazonaws.com/?Version=2010-05-08&Action=ListUsers",
             headers: &[("content-type", "application/x-www-form-urlencoded; charset=utf-8")],

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::tests::{client, config};
 use super::*;
 use crate::config::Auth;
-use crate::request_client::{Call, Caller};
+use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
 use crate::test_server::{Server, listen, stuck, text};
 
@@ -55,8 +55,15 @@ fn http2() -> HttpConfig {
     config(|c| (c.enable_http2, c.tls.insecure_skip_verify) = (true, true))
 }
 
-fn post(url: &Secret, timeout: Duration) -> Call<'_> {
-    Call { method: Method::POST, url, headers: Vec::new(), body: "{}".into(), answer_limit: 100, timeout }
+fn post(url: &Secret, timeout: Duration) -> OutboundRequest<'_> {
+    OutboundRequest {
+        method: Method::POST,
+        url,
+        headers: Vec::new(),
+        body: "{}".into(),
+        answer_limit: 100,
+        timeout,
+    }
 }
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -65,7 +72,7 @@ const LONG: Duration = Duration::from_secs(3600);
 async fn pings_close_a_silent_http2_connection() {
     let (server, client) = (hanging().await, client(&http2()));
     let url = Url::parse(&server.url).unwrap();
-    let fetch = Fetch { url: &url, headers: &[], body_limit: 100, paced: false, timeout: LONG };
+    let fetch = FetchRequest { url: &url, headers: &[], body_limit: 100, paced: false, timeout: LONG };
     assert_eq!(client.fetch(&fetch).await.unwrap().body, b"ok");
     server.hang.send_replace(());
     tokio::time::pause();
@@ -80,7 +87,7 @@ async fn pings_close_a_silent_http2_connection() {
 async fn a_connection_on_which_a_call_timed_out_is_not_reused() {
     let server = hanging().await;
     let (caller, url) =
-        (Caller::new(&http2(), "test", Arc::new(ManualClock::new(0))), Secret::new(&server.url));
+        (RequestClient::new(&http2(), "test", Arc::new(ManualClock::new(0))), Secret::new(&server.url));
     assert_eq!(caller.call(post(&url, LONG)).await.unwrap().status, 200);
     server.hang.send_replace(());
     assert!(caller.call(post(&url, Duration::from_millis(100))).await.unwrap_err().sent);
@@ -93,7 +100,7 @@ async fn a_status_counts_as_delivery_though_the_body_stalls() {
     let server = Server::start(|_| stuck()).await;
     let credentials = Source::Inline(Secret::new("t"));
     let config = config(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
-    let caller = Caller::new(&config, "test", Arc::new(ManualClock::new(0)));
+    let caller = RequestClient::new(&config, "test", Arc::new(ManualClock::new(0)));
     let (reply, sent) = caller.deliver(post(&Secret::new(server.url("/")), LONG)).await.unwrap();
     assert_eq!((reply.status, sent), (200, vec![Secret::new("Bearer t")]));
 }

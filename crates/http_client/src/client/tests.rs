@@ -10,13 +10,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
-use crate::request_client::{Call, Caller};
+use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
 use crate::test_server::{Server, gzip, listen, redirect, text};
 
-fn shared(clock: &Arc<ManualClock>) -> Shared {
-    Shared {
-        common: Common { user_agent: HeaderValue::from_static("test"), clock: clock.clone() },
+fn shared(clock: &Arc<ManualClock>) -> ClientContext {
+    ClientContext {
+        common: ConnectionContext { user_agent: HeaderValue::from_static("test"), clock: clock.clone() },
         budget: Arc::new(BodyBudget::new(1 << 20)),
     }
 }
@@ -33,7 +33,7 @@ pub(super) fn client(config: &HttpConfig) -> HttpClient {
 
 async fn get(client: &HttpClient, url: &str) -> Result<String, String> {
     let url = Url::parse(url)?;
-    let fetch = Fetch {
+    let fetch = FetchRequest {
         url: &url,
         headers: &[],
         body_limit: 1 << 20,
@@ -417,9 +417,9 @@ async fn calls_for_others_send_bodies_and_give_any_answer() {
         }
     })
     .await;
-    let caller = Caller::new(&HttpConfig::default(), "me", Arc::new(ManualClock::new(0)));
+    let caller = RequestClient::new(&HttpConfig::default(), "me", Arc::new(ManualClock::new(0)));
     let call = async |url: &str| {
-        let call = Call {
+        let call = OutboundRequest {
             method: Method::POST,
             url: &Secret::new(url),
             headers: vec![(CONTENT_TYPE, HeaderValue::from_static("application/json"))],
@@ -486,7 +486,7 @@ fn oauth2(url: &str) -> OAuth2 {
     }
 }
 
-fn json(status: u16, body: &str) -> crate::test_server::Answer {
+fn json(status: u16, body: &str) -> crate::test_server::TestResponse {
     let mut answer = crate::test_server::answer("application/json", body.to_owned());
     *answer.status_mut() = StatusCode::from_u16(status).unwrap();
     answer

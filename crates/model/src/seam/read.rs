@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::{BoxFuture, QueryBudget};
 use crate::digest::Digest;
 use crate::{
-    Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId,
-    TextSet, Texts, TimeRange,
+    Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId, StringList,
+    StringSet, TenantId, TimeRange,
 };
 
 /// Which samples a selector wants.
@@ -48,11 +48,11 @@ impl Terms<'_> {
         source: &dyn SeriesSource,
         request: &SelectRequest,
         limit: usize,
-    ) -> Result<Texts, Failure> {
+    ) -> Result<StringList, Failure> {
         if request.budget.is_in_place() {
             source.announce_terms(request, self)?;
         }
-        let mut found = TextSet::default();
+        let mut found = StringSet::default();
         source.add_terms(request, self, limit, &mut found)?;
         Ok(found.into_sorted(limit))
     }
@@ -187,7 +187,7 @@ pub trait SeriesSource: Send + Sync {
         request: &SelectRequest,
         terms: Terms<'_>,
         limit: usize,
-        found: &mut TextSet,
+        found: &mut StringSet,
     ) -> Result<(), Failure> {
         found.extend(match terms {
             Terms::Names => self.label_names(request, limit)?,

@@ -9,22 +9,22 @@ pub struct Shared<T>(Arc<Vec<T>>);
 
 /// Recognises a list that was met before, without keeping it.
 #[derive(Debug)]
-pub(super) struct Met<T>(Weak<Vec<T>>);
+pub(super) struct WeakListRef<T>(Weak<Vec<T>>);
 
 impl<T> Shared<T> {
     /// For recognising this list.
-    pub(super) fn met(&self) -> Met<T> {
-        Met(Arc::downgrade(&self.0))
+    pub(super) fn met(&self) -> WeakListRef<T> {
+        WeakListRef(Arc::downgrade(&self.0))
     }
 
     /// Whether it is the list that was met, and has not changed since.
-    pub(super) fn is(&self, met: &Met<T>) -> bool {
+    pub(super) fn is(&self, met: &WeakListRef<T>) -> bool {
         // As long as something recognises it, its memory is given to no other, and whoever changes it moves it.
         std::ptr::eq(Arc::as_ptr(&self.0), met.0.as_ptr())
     }
 }
 
-impl<T> Met<T> {
+impl<T> WeakListRef<T> {
     /// Whether nobody has the list any more.
     pub(super) fn is_gone(&self) -> bool {
         self.0.strong_count() == 0

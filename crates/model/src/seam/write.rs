@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::shared::{Met, Shared};
+use super::shared::{Shared, WeakListRef};
 use super::{BoxFuture, FencingToken};
 use crate::{
     Epoch, Exemplar, Failure, Histogram, LabelError, Labels, LabelsBuilder, MetricMetadata, NodeId, Sample,
@@ -20,7 +20,7 @@ pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 pub type DecodeLabels = fn(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError>;
 
 /// The labels of a batch whose regions hold only digests of them: few of its series are new to whoever asks.
-pub trait Spelling: std::fmt::Debug + Send + Sync {
+pub trait LabelResolver: std::fmt::Debug + Send + Sync {
     /// The label bytes that `region` stands for.
     fn spell(&self, region: &Range<u32>) -> Vec<u8>;
 
@@ -54,7 +54,7 @@ pub struct WriteBatch {
     /// Decodes a label region; its address also tells label codings apart in caches.
     pub decode_labels: DecodeLabels,
     /// Set where regions are digests: gives what `decode_labels` takes.
-    pub spelling: Option<Arc<dyn Spelling>>,
+    pub spelling: Option<Arc<dyn LabelResolver>>,
     /// The series. The same series may appear more than once. A scrape that finds the series of the one before has the same
     /// list and buffer.
     pub series: Shared<BatchSeries>,
@@ -120,12 +120,12 @@ impl WriteBatch {
     }
 
     /// For recognising the series of this batch.
-    pub fn met_series(&self) -> MetSeries {
-        MetSeries { buffer: self.buffer.met(), series: self.series.met() }
+    pub fn met_series(&self) -> WeakSeriesRef {
+        WeakSeriesRef { buffer: self.buffer.met(), series: self.series.met() }
     }
 
     /// Whether its series are those, with their ranges and labels: then it shares them with the batch that was met.
-    pub fn has_series(&self, met: &MetSeries) -> bool {
+    pub fn has_series(&self, met: &WeakSeriesRef) -> bool {
         self.series.is(&met.series) && self.buffer.is(&met.buffer)
     }
 
@@ -151,12 +151,12 @@ impl WriteBatch {
 
 /// Recognises the series of a batch when others have them too; keeps none of them.
 #[derive(Debug)]
-pub struct MetSeries {
-    buffer: Met<u8>,
-    series: Met<BatchSeries>,
+pub struct WeakSeriesRef {
+    buffer: WeakListRef<u8>,
+    series: WeakListRef<BatchSeries>,
 }
 
-impl MetSeries {
+impl WeakSeriesRef {
     /// Whether no batch can have them any more.
     pub fn are_gone(&self) -> bool {
         self.series.is_gone()

@@ -5,7 +5,7 @@
 //! expression that goes on over arithmetic operators.
 
 use super::expr::precedence;
-use super::{Context, Parsed, Parser};
+use super::{Context, ParseResult, Parser};
 use crate::ast::{BinaryOp, DurationExpr, DurationKind, DurationOp, Span};
 use crate::token::{Kind, Word};
 
@@ -14,7 +14,7 @@ const POWER: u8 = 6;
 
 impl Parser<'_> {
     /// The duration after `offset`.
-    pub(super) fn offset_duration(&mut self, context: Context) -> Parsed<DurationExpr> {
+    pub(super) fn offset_duration(&mut self, context: Context) -> ParseResult<DurationExpr> {
         let Some(minus) = self.sign() else {
             if self.token.kind != Kind::LeftParen {
                 return self.duration_primary(context);
@@ -53,12 +53,12 @@ impl Parser<'_> {
 
     /// Where an operator could have followed: the text that is none of PromQL's is reported before what is wrong
     /// with the offset.
-    fn after_operators(&mut self, duration: DurationExpr) -> Parsed<DurationExpr> {
+    fn after_operators(&mut self, duration: DurationExpr) -> ParseResult<DurationExpr> {
         if self.token.kind == Kind::Error { self.unexpected(None) } else { Ok(duration) }
     }
 
     /// A number or duration of any size.
-    fn duration_literal(&mut self) -> Parsed<DurationExpr> {
+    fn duration_literal(&mut self) -> ParseResult<DurationExpr> {
         let token = self.token;
         let (seconds, is_duration) = self.number_value(token);
         self.advance()?;
@@ -66,7 +66,7 @@ impl Parser<'_> {
     }
 
     /// A duration expression whose operators outside of parentheses bind at least as tightly as `min`.
-    pub(super) fn duration(&mut self, min: u8, context: Context) -> Parsed<DurationExpr> {
+    pub(super) fn duration(&mut self, min: u8, context: Context) -> ParseResult<DurationExpr> {
         let first = match self.sign() {
             None => self.duration_primary(context)?,
             Some(minus) => {
@@ -84,7 +84,7 @@ impl Parser<'_> {
         mut lhs: DurationExpr,
         min: u8,
         context: Context,
-    ) -> Parsed<DurationExpr> {
+    ) -> ParseResult<DurationExpr> {
         while let Kind::Operator(op) = self.token.kind {
             let duration_op = match op {
                 BinaryOp::Add => DurationOp::Add,
@@ -128,7 +128,7 @@ impl Parser<'_> {
         Ok(lhs)
     }
 
-    fn duration_primary(&mut self, context: Context) -> Parsed<DurationExpr> {
+    fn duration_primary(&mut self, context: Context) -> ParseResult<DurationExpr> {
         let first = self.token;
         match first.kind {
             Kind::Number | Kind::Duration => {

@@ -1,6 +1,6 @@
 //! Operators, literals, parentheses, calls and aggregations.
 
-use super::{Context, Parsed, Parser};
+use super::{Context, ParseResult, Parser};
 use crate::ast::{
     Aggregate, AggregateOp, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Span, VectorMatching,
 };
@@ -32,7 +32,7 @@ pub(super) fn precedence(op: BinaryOp) -> u8 {
 
 impl Parser<'_> {
     /// An expression whose operators outside of parentheses bind at least as tightly as `min`.
-    pub(super) fn expr(&mut self, min: u8) -> Parsed<Expr> {
+    pub(super) fn expr(&mut self, min: u8) -> ParseResult<Expr> {
         let mut lhs = self.unary()?;
         while let Kind::Operator(op) = self.token.kind {
             let level = precedence(op);
@@ -55,7 +55,7 @@ impl Parser<'_> {
         Ok(lhs)
     }
 
-    fn unary(&mut self) -> Parsed<Expr> {
+    fn unary(&mut self) -> ParseResult<Expr> {
         let minus = match self.token.kind {
             Kind::Operator(BinaryOp::Sub) => true,
             Kind::Operator(BinaryOp::Add) => false,
@@ -77,7 +77,7 @@ impl Parser<'_> {
     }
 
     /// What may stand between an operator and its right side.
-    fn matching(&mut self) -> Parsed<(VectorMatching, bool)> {
+    fn matching(&mut self) -> ParseResult<(VectorMatching, bool)> {
         let mut matching = VectorMatching {
             cardinality: Cardinality::OneToOne,
             labels: Vec::new(),
@@ -129,7 +129,7 @@ impl Parser<'_> {
         Ok((matching, return_bool))
     }
 
-    fn fill_value(&mut self) -> Parsed<f64> {
+    fn fill_value(&mut self) -> ParseResult<f64> {
         self.advance()?;
         self.expect(Kind::LeftParen, None)?;
         let value = self.signed_number(None)?;
@@ -138,7 +138,7 @@ impl Parser<'_> {
     }
 
     /// A number or duration with at most one sign.
-    pub(super) fn signed_number(&mut self, context: Option<Context>) -> Parsed<f64> {
+    pub(super) fn signed_number(&mut self, context: Option<Context>) -> ParseResult<f64> {
         let minus = match self.token.kind {
             Kind::Operator(BinaryOp::Sub) => true,
             Kind::Operator(BinaryOp::Add) => false,
@@ -149,7 +149,7 @@ impl Parser<'_> {
         Ok(if minus { -value } else { value })
     }
 
-    fn unsigned_number(&mut self, context: Option<Context>) -> Parsed<f64> {
+    fn unsigned_number(&mut self, context: Option<Context>) -> ParseResult<f64> {
         match self.token.kind {
             Kind::Number | Kind::Duration => {
                 let token = self.token;
@@ -161,7 +161,7 @@ impl Parser<'_> {
         }
     }
 
-    fn primary(&mut self) -> Parsed<Expr> {
+    fn primary(&mut self) -> ParseResult<Expr> {
         let first = self.token;
         match first.kind {
             Kind::Number | Kind::Duration => {
@@ -202,7 +202,7 @@ impl Parser<'_> {
     }
 
     /// `name` has been read, a parenthesis follows.
-    fn call(&mut self, name: Token) -> Parsed<Expr> {
+    fn call(&mut self, name: Token) -> ParseResult<Expr> {
         let args = self.arguments()?;
         let span = Span { start: name.span.start, end: self.last_end };
         let text = self.slice(name.span);
@@ -218,7 +218,7 @@ impl Parser<'_> {
     }
 
     /// Arguments with their parentheses.
-    fn arguments(&mut self) -> Parsed<Vec<Expr>> {
+    fn arguments(&mut self) -> ParseResult<Vec<Expr>> {
         self.expect(Kind::LeftParen, None)?;
         let mut args = Vec::new();
         if self.accept(Kind::RightParen)? {
@@ -241,7 +241,7 @@ impl Parser<'_> {
     }
 
     /// The operator has been read; parentheses, `by` or `without` follow.
-    fn aggregate(&mut self, op: AggregateOp, first: Token) -> Parsed<Expr> {
+    fn aggregate(&mut self, op: AggregateOp, first: Token) -> ParseResult<Expr> {
         self.open_aggregations += 1;
         let mut grouping = self.grouping()?;
         let args = self.arguments()?;
@@ -281,7 +281,7 @@ impl Parser<'_> {
     }
 
     /// `by (…)` or `without (…)`, the flag says which.
-    fn grouping(&mut self) -> Parsed<Option<(Vec<String>, bool)>> {
+    fn grouping(&mut self) -> ParseResult<Option<(Vec<String>, bool)>> {
         let Kind::Keyword(keyword @ (Keyword::By | Keyword::Without)) = self.token.kind else {
             return Ok(None);
         };
@@ -290,7 +290,7 @@ impl Parser<'_> {
     }
 
     /// `word()` has its word read; takes the parentheses.
-    pub(super) fn empty_parens(&mut self, context: Context) -> Parsed<()> {
+    pub(super) fn empty_parens(&mut self, context: Context) -> ParseResult<()> {
         self.expect(Kind::LeftParen, Some(context))?;
         self.expect(Kind::RightParen, Some(context))?;
         Ok(())

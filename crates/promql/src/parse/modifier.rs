@@ -1,6 +1,6 @@
 //! What may follow an expression: `[range]`, `[range:step]`, `offset`, `@`, `anchored`, `smoothed`.
 
-use super::{Context, Parsed, Parser};
+use super::{Context, ParseResult, Parser};
 use crate::ast::{
     At, DurationExpr, DurationKind, Expr, ExprKind, Extended, MatrixSelector, Modifiers, Span, Subquery,
 };
@@ -15,7 +15,7 @@ const AT: Context = Context::new("@", "timestamp");
 
 impl Parser<'_> {
     /// `expr` with all modifiers that follow it.
-    pub(super) fn modifiers(&mut self, mut expr: Expr) -> Parsed<Expr> {
+    pub(super) fn modifiers(&mut self, mut expr: Expr) -> ParseResult<Expr> {
         loop {
             match self.token.kind {
                 Kind::LeftBracket => expr = self.range(expr)?,
@@ -41,7 +41,7 @@ impl Parser<'_> {
         }
     }
 
-    fn range(&mut self, base: Expr) -> Parsed<Expr> {
+    fn range(&mut self, base: Expr) -> ParseResult<Expr> {
         let open = self.advance()?;
         let range = self.duration(0, RANGE)?;
         self.check_positive(&range)?;
@@ -67,7 +67,7 @@ impl Parser<'_> {
     }
 
     /// The colon has been read.
-    fn subquery(&mut self, expr: Expr, range: DurationExpr) -> Parsed<Expr> {
+    fn subquery(&mut self, expr: Expr, range: DurationExpr) -> ParseResult<Expr> {
         self.count_operator(self.token.span)?;
         let step = if self.token.kind == Kind::RightBracket {
             None
@@ -85,7 +85,7 @@ impl Parser<'_> {
         Ok(Expr { kind: ExprKind::Subquery(Box::new(subquery)), span })
     }
 
-    fn check_positive(&mut self, duration: &DurationExpr) -> Parsed<()> {
+    fn check_positive(&mut self, duration: &DurationExpr) -> ParseResult<()> {
         if self.token.kind == Kind::Error {
             return self.unexpected(None);
         }
@@ -113,7 +113,7 @@ impl Parser<'_> {
     }
 
     /// The `@` has been read.
-    fn at(&mut self, expr: &mut Expr) -> Parsed<()> {
+    fn at(&mut self, expr: &mut Expr) -> ParseResult<()> {
         let at = match self.next_word() {
             Some(word @ (Word::Start | Word::End)) => {
                 self.advance()?;

@@ -2,7 +2,7 @@
 
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 
-use super::{Context, Parsed, Parser};
+use super::{Context, ParseResult, Parser};
 use crate::ast::{BinaryOp, Expr, ExprKind, Extended, Modifiers, Selector, Span};
 use crate::quote::quote;
 use crate::token::{Kind, Token};
@@ -13,7 +13,7 @@ const LABEL_SET: &str = "label set";
 
 impl Parser<'_> {
     /// An instant vector selector, and where it stands.
-    pub(super) fn vector_selector(&mut self) -> Parsed<(Selector, Span)> {
+    pub(super) fn vector_selector(&mut self) -> ParseResult<(Selector, Span)> {
         let name = match self.token.kind {
             Kind::LeftBrace => None,
             kind if kind.is_metric_name() => Some(self.advance()?),
@@ -23,12 +23,12 @@ impl Parser<'_> {
     }
 
     /// A selector whose name has been read.
-    pub(super) fn selector_after(&mut self, name: Option<Token>) -> Parsed<Expr> {
+    pub(super) fn selector_after(&mut self, name: Option<Token>) -> ParseResult<Expr> {
         let (selector, span) = self.selector(name)?;
         Ok(Expr { kind: ExprKind::Selector(Box::new(selector)), span })
     }
 
-    fn selector(&mut self, name: Option<Token>) -> Parsed<(Selector, Span)> {
+    fn selector(&mut self, name: Option<Token>) -> ParseResult<(Selector, Span)> {
         let start = name.map_or(self.token.span.start, |n| n.span.start);
         let mut matchers = Vec::new();
         if self.accept(Kind::LeftBrace)? {
@@ -43,7 +43,7 @@ impl Parser<'_> {
     }
 
     /// Matchers up to the closing brace; the opening one has been read.
-    fn matchers(&mut self, matchers: &mut Vec<Matcher>) -> Parsed<()> {
+    fn matchers(&mut self, matchers: &mut Vec<Matcher>) -> ParseResult<()> {
         while !self.accept(Kind::RightBrace)? {
             self.matcher(matchers)?;
             if !self.accept(Kind::Comma)? && self.token.kind != Kind::RightBrace {
@@ -53,7 +53,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn matcher(&mut self, matchers: &mut Vec<Matcher>) -> Parsed<()> {
+    fn matcher(&mut self, matchers: &mut Vec<Matcher>) -> ParseResult<()> {
         let name = self.token;
         if !matches!(name.kind, Kind::Identifier | Kind::String) {
             return self.unexpected(Some(Context::new(MATCHING, "identifier or \"}\"")));
@@ -97,7 +97,7 @@ impl Parser<'_> {
     }
 
     /// Label names in parentheses.
-    pub(super) fn grouping_labels(&mut self) -> Parsed<Vec<String>> {
+    pub(super) fn grouping_labels(&mut self) -> ParseResult<Vec<String>> {
         self.expect(Kind::LeftParen, Some(Context::new(GROUPING, "\"(\"")))?;
         let mut labels = Vec::new();
         if self.accept(Kind::RightParen)? {
@@ -114,7 +114,7 @@ impl Parser<'_> {
         }
     }
 
-    fn grouping_label(&mut self) -> Parsed<String> {
+    fn grouping_label(&mut self) -> ParseResult<String> {
         let token = self.token;
         let (label, valid) = if token.kind == Kind::String {
             let label = self.string_value(token);
@@ -135,7 +135,7 @@ impl Parser<'_> {
     }
 
     /// A metric: a name, a label set, or both.
-    pub(crate) fn metric(&mut self) -> Parsed<Labels> {
+    pub(crate) fn metric(&mut self) -> ParseResult<Labels> {
         let mut builder = LabelsBuilder::new();
         let start = self.token.span.start;
         let name = if self.token.kind.is_metric_name() { Some(self.advance()?) } else { None };
@@ -155,7 +155,7 @@ impl Parser<'_> {
     }
 
     /// Labels up to the closing brace; the opening one has been read.
-    fn label_set(&mut self, builder: &mut LabelsBuilder) -> Parsed<()> {
+    fn label_set(&mut self, builder: &mut LabelsBuilder) -> ParseResult<()> {
         while !self.accept(Kind::RightBrace)? {
             let name = self.token;
             if !matches!(name.kind, Kind::Identifier | Kind::String) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use super::values::{Failed, Values};
+use super::values::{ValueError, Values};
 use crate::quote::quote;
 
 const PLACE: &str = "histogram description";
@@ -21,7 +21,7 @@ struct Parts {
 }
 
 /// The histogram at the reader's place, and whether it says a counter-reset hint.
-pub(super) fn read(values: &mut Values<'_>) -> Result<(Histogram, bool), Failed> {
+pub(super) fn read(values: &mut Values<'_>) -> Result<(Histogram, bool), ValueError> {
     if !(values.accept(b'{') && values.accept(b'{')) {
         return Err(values.unexpected("series values", None));
     }
@@ -53,7 +53,7 @@ pub(super) fn read(values: &mut Values<'_>) -> Result<(Histogram, bool), Failed>
 }
 
 impl Parts {
-    fn read(&mut self, values: &mut Values<'_>, key: &str, start: usize) -> Result<(), Failed> {
+    fn read(&mut self, values: &mut Values<'_>, key: &str, start: usize) -> Result<(), ValueError> {
         let h = &mut self.histogram;
         match key.to_ascii_lowercase().as_str() {
             "schema" => {
@@ -99,7 +99,7 @@ impl Parts {
     }
 }
 
-fn integer(values: &mut Values<'_>) -> Result<i32, Failed> {
+fn integer(values: &mut Values<'_>) -> Result<i32, ValueError> {
     let start = values.at;
     values.accept(b'-');
     values.at += values.text[values.at..].bytes().take_while(u8::is_ascii_digit).count();
@@ -108,7 +108,7 @@ fn integer(values: &mut Values<'_>) -> Result<i32, Failed> {
 }
 
 /// `[1 2 3]`
-fn numbers(values: &mut Values<'_>) -> Result<Vec<f64>, Failed> {
+fn numbers(values: &mut Values<'_>) -> Result<Vec<f64>, ValueError> {
     if !values.accept(b'[') {
         return Err(values.unexpected(PLACE, Some("\"[\"")));
     }

@@ -7,7 +7,7 @@ use crate::parse::parse_number;
 use crate::quote::quote;
 
 /// Where something is wrong, and what.
-pub(super) type Failed = (usize, String);
+pub(super) type ValueError = (usize, String);
 
 /// Reads values from one text.
 pub(super) struct Values<'a> {
@@ -23,7 +23,7 @@ impl<'a> Values<'a> {
     }
 
     /// All values up to the end.
-    pub(super) fn read(&mut self) -> Result<Vec<SeriesItem>, Failed> {
+    pub(super) fn read(&mut self) -> Result<Vec<SeriesItem>, ValueError> {
         let mut items = Vec::new();
         loop {
             let spaced = self.skip_spaces();
@@ -37,7 +37,7 @@ impl<'a> Values<'a> {
         }
     }
 
-    fn item(&mut self) -> Result<SeriesItem, Failed> {
+    fn item(&mut self) -> Result<SeriesItem, ValueError> {
         let (first, change, implied) = match self.peek() {
             Some(b'_') => {
                 self.at += 1;
@@ -84,7 +84,7 @@ impl<'a> Values<'a> {
     }
 
     /// A number, `stale`, `inf` or `nan`.
-    fn value(&mut self) -> Result<f64, Failed> {
+    fn value(&mut self) -> Result<f64, ValueError> {
         let start = self.at;
         let word = self.word();
         if word.is_empty() {
@@ -104,7 +104,7 @@ impl<'a> Values<'a> {
         }
     }
 
-    pub(super) fn signed_number(&mut self) -> Result<f64, Failed> {
+    pub(super) fn signed_number(&mut self) -> Result<f64, ValueError> {
         let minus = self.peek() == Some(b'-');
         if minus || self.peek() == Some(b'+') {
             self.at += 1;
@@ -113,7 +113,7 @@ impl<'a> Values<'a> {
         Ok(if minus { -value } else { value })
     }
 
-    pub(super) fn unsigned_number(&mut self) -> Result<f64, Failed> {
+    pub(super) fn unsigned_number(&mut self) -> Result<f64, ValueError> {
         let start = self.at;
         let word = self.word();
         match word {
@@ -147,7 +147,7 @@ impl<'a> Values<'a> {
         })
     }
 
-    fn repetition(&mut self) -> Result<u64, Failed> {
+    fn repetition(&mut self) -> Result<u64, ValueError> {
         let start = self.at;
         let digits = self.text[start..].bytes().take_while(u8::is_ascii_digit).count();
         self.at += digits;
@@ -195,7 +195,7 @@ impl<'a> Values<'a> {
         self.at > start
     }
 
-    pub(super) fn unexpected(&self, place: &str, expected: Option<&str>) -> Failed {
+    pub(super) fn unexpected(&self, place: &str, expected: Option<&str>) -> ValueError {
         let found = match self.text[self.at..].chars().next() {
             Some(c) => quote(c.encode_utf8(&mut [0; 4])),
             None => "end of input".to_owned(),

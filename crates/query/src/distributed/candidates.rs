@@ -17,7 +17,7 @@ struct Window {
 
 /// What one selector reads.
 #[derive(Debug)]
-pub(crate) struct Need<'a> {
+pub(crate) struct SelectorNeeds<'a> {
     pub(crate) matchers: &'a [Matcher],
     pub(crate) range: TimeRange,
 }
@@ -27,7 +27,7 @@ struct Walk<'a> {
     end_ms: i64,
     lookback_ms: i64,
     subquery_step_ms: i64,
-    needs: Vec<Need<'a>>,
+    needs: Vec<SelectorNeeds<'a>>,
 }
 
 /// What the selectors of `expr` read.
@@ -37,14 +37,18 @@ pub(crate) fn needs(
     end_ms: i64,
     lookback_ms: i64,
     subquery_step_ms: i64,
-) -> Vec<Need<'_>> {
+) -> Vec<SelectorNeeds<'_>> {
     let mut walk = Walk { grid, end_ms, lookback_ms, subquery_step_ms, needs: Vec::new() };
     walk.expr(expr, Some(Window { start: grid.start, end: end_ms.max(grid.end()) }));
     walk.needs
 }
 
 /// The shards that hold any of `needs`, ascending, each once.
-pub(crate) fn shards(reader: &dyn ShardReader, tenant: &TenantId, needs: &[Need<'_>]) -> Vec<ShardId> {
+pub(crate) fn shards(
+    reader: &dyn ShardReader,
+    tenant: &TenantId,
+    needs: &[SelectorNeeds<'_>],
+) -> Vec<ShardId> {
     let mut all: Vec<ShardId> =
         needs.iter().flat_map(|need| reader.shards(tenant, need.matchers, need.range)).collect();
     all.sort_unstable();
@@ -53,7 +57,7 @@ pub(crate) fn shards(reader: &dyn ShardReader, tenant: &TenantId, needs: &[Need<
 }
 
 /// The smallest range that holds the ranges of all `needs`.
-pub(crate) fn hull(needs: &[Need<'_>]) -> TimeRange {
+pub(crate) fn hull(needs: &[SelectorNeeds<'_>]) -> TimeRange {
     let after = needs.iter().map(|n| n.range.after).min().unwrap_or(0);
     let until = needs.iter().map(|n| n.range.until).max().unwrap_or(0);
     TimeRange { after, until }
@@ -84,7 +88,7 @@ impl<'a> Walk<'a> {
                 }
                 if call.function.action == Action::Info {
                     // Reads series that no selector of the text names.
-                    self.needs.push(Need { matchers: &[], range: TimeRange::ALL });
+                    self.needs.push(SelectorNeeds { matchers: &[], range: TimeRange::ALL });
                 }
             }
             ExprKind::Aggregate(aggregate) => {
@@ -113,7 +117,7 @@ impl<'a> Walk<'a> {
             }
             _ => TimeRange::ALL,
         };
-        self.needs.push(Need { matchers: &selector.matchers, range });
+        self.needs.push(SelectorNeeds { matchers: &selector.matchers, range });
     }
 
     fn moved(&self, window: Option<Window>, modifiers: &Modifiers) -> Option<Window> {

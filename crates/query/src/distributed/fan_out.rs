@@ -10,8 +10,8 @@ mod rounds;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::distribute::{Fragment, Part, Partial, Push, run};
-use engine::{Answer, EvalContext, StepCounts};
+use engine::distribute::{Fragment, Part, Partial, Pushdown, run};
+use engine::{EvalContext, EvalResult, StepCounts};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, ShardReader};
@@ -24,11 +24,11 @@ use super::lookup::{Lookup, LookupRequest, LookupResponse};
 use super::snapshot;
 use super::union::Union;
 use crate::error::QueryError;
-use crate::federation::missing_regions::{Lacks, Warnings};
-use crate::federation::region_label::Labelled;
+use crate::federation::missing_regions::{MissingRegions, Warnings};
+use crate::federation::region_label::RegionLabelledSource;
 use crate::metrics::Metrics;
-use crate::scheduler::pool::{Place, Pool};
-use crate::stats::Between;
+use crate::scheduler::pool::{Permit, PermitPool};
+use crate::stats::NetworkStats;
 
 /// A node (`None` = this one) and the shards that it answers for.
 pub(crate) type Group = (Option<NodeId>, Vec<ShardId>);
@@ -37,9 +37,9 @@ pub(crate) type Group = (Option<NodeId>, Vec<ShardId>);
 pub(crate) struct FanOut<'f> {
     pub(crate) reader: &'f dyn ShardReader,
     /// Places for the part of this node.
-    pub(crate) leaves: &'f Pool,
+    pub(crate) leaves: &'f PermitPool,
     /// Places for the root.
-    pub(crate) roots: &'f Pool,
+    pub(crate) roots: &'f PermitPool,
     pub(crate) metrics: &'f Metrics,
     pub(crate) tenant: &'f TenantId,
     /// The version of the shard map by which the shards were chosen.
@@ -52,7 +52,7 @@ pub(crate) struct FanOut<'f> {
     /// A label that each series gets when it is read, and its value.
     pub(crate) label: Option<(String, String)>,
     /// Who is told what an answer lacks, where it may lack something.
-    pub(crate) lacks: Option<&'f Lacks>,
+    pub(crate) lacks: Option<&'f MissingRegions>,
     /// Who is told what regions warn of.
     pub(crate) warnings: Option<&'f Warnings>,
 }
@@ -81,25 +81,25 @@ pub(crate) fn region_of(reader: &dyn ShardReader, shards: &[ShardId]) -> Option<
 }
 
 /// How much is pushed to `groups` at the first attempt.
-pub(crate) fn push_for(reader: &dyn ShardReader, groups: &[Group], overlapping: bool) -> Push {
+pub(crate) fn push_for(reader: &dyn ShardReader, groups: &[Group], overlapping: bool) -> Pushdown {
     // Between regions bytes are dear enough for a round trip more.
     let is_region = |group: &Group| region_of(reader, &group.1).is_some() && !has_copies(reader, group);
     match (overlapping, groups.iter().all(is_region)) {
-        (true, _) => Push::Nothing,
-        (false, true) => Push::Joins,
-        (false, false) => Push::Everything,
+        (true, _) => Pushdown::Nothing,
+        (false, true) => Pushdown::Joins,
+        (false, false) => Pushdown::Everything,
     }
 }
 
 /// What is asked of each place.
 #[derive(Clone)]
-pub(crate) enum Question {
+pub(crate) enum FanOutRequest {
     Parts { parts: Arc<[Part]>, context: EvalContext },
     Lookup { ask: LookupRequest, selectors: Vec<Vec<Matcher>>, range: TimeRange, limit: usize },
 }
 
 /// What one place gave.
-pub(crate) enum Given {
+pub(crate) enum FanOutResponse {
     /// Another node, in bytes; and the first of its shards.
     Bytes(Vec<u8>, ShardId),
     /// This one.
@@ -109,7 +109,7 @@ pub(crate) enum Given {
 
 /// What became of asking one place.
 enum Outcome {
-    Given(Given),
+    Given(FanOutResponse),
     /// To be asked again, by a fresh placement.
     Again {
         shards: Vec<ShardId>,
@@ -118,9 +118,9 @@ enum Outcome {
 }
 
 /// What a query over several nodes gave, and what went between them.
-pub(crate) struct Spread {
-    pub(crate) answer: Answer,
-    pub(crate) between: Between,
+pub(crate) struct FanOutResult {
+    pub(crate) answer: EvalResult,
+    pub(crate) between: NetworkStats,
 }
 
 impl FanOut<'_> {
@@ -133,10 +133,10 @@ impl FanOut<'_> {
         context: &EvalContext,
         groups: Vec<Group>,
         overlapping: bool,
-        place: Place,
-    ) -> Result<Option<Spread>, QueryError> {
+        place: Permit,
+    ) -> Result<Option<FanOutResult>, QueryError> {
         let mut push = push_for(self.reader, &groups, overlapping);
-        let between = Between { nodes: groups.len() as u64, ..Between::default() };
+        let between = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
         let groups = if overlapping { each_alone(&groups) } else { groups };
         let (copies, groups) = groups.into_iter().partition(|group| has_copies(self.reader, group));
         let mut rounds =
@@ -144,11 +144,11 @@ impl FanOut<'_> {
         loop {
             match (rounds.attempt(push).await?, push) {
                 (None, _) => return Ok(None),
-                (Some(Ok(answer)), _) => return Ok(Some(Spread { answer, between: rounds.between })),
-                (Some(Err(_)), Push::Joins) => push = Push::Everything,
+                (Some(Ok(answer)), _) => return Ok(Some(FanOutResult { answer, between: rounds.between })),
+                (Some(Err(_)), Pushdown::Joins) => push = Pushdown::Everything,
                 // The error that counts is that of an evaluation over all series.
-                (Some(Err(_)), Push::Everything) => push = Push::Nothing,
-                (Some(Err(error)), Push::Nothing) => return Err(QueryError::Execution(error)),
+                (Some(Err(_)), Pushdown::Everything) => push = Pushdown::Nothing,
+                (Some(Err(error)), Pushdown::Nothing) => return Err(QueryError::Execution(error)),
             }
             rounds.between.again = true;
         }
@@ -164,14 +164,14 @@ impl FanOut<'_> {
         groups: Vec<Group>,
     ) -> Result<Option<LookupResponse>, QueryError> {
         let mut told = ask.nothing();
-        let question = Question::Lookup { ask, selectors, range, limit };
-        let mut between = Between::default();
+        let question = FanOutRequest::Lookup { ask, selectors, range, limit };
+        let mut between = NetworkStats::default();
         let Some(all) = self.gather(&question, groups, &mut between).await? else { return Ok(None) };
         for given in all {
             let one = match given {
-                Given::Bytes(bytes, _) => LookupResponse::decode(&bytes)?,
-                Given::Response(told) => told,
-                Given::Partial(_) => continue,
+                FanOutResponse::Bytes(bytes, _) => LookupResponse::decode(&bytes)?,
+                FanOutResponse::Response(told) => told,
+                FanOutResponse::Partial(_) => continue,
             };
             told = told.join(one, limit);
         }
@@ -181,14 +181,14 @@ impl FanOut<'_> {
     /// What each of the groups gives, all asked at once.
     pub(crate) async fn gather(
         &self,
-        question: &Question,
+        question: &FanOutRequest,
         groups: Vec<Group>,
-        between: &mut Between,
-    ) -> Result<Option<Vec<Given>>, QueryError> {
+        between: &mut NetworkStats,
+    ) -> Result<Option<Vec<FanOutResponse>>, QueryError> {
         let patience = self.deadline.min(Instant::now() + self.reader.patience());
         let mut pause = Duration::from_millis(20);
         // A region that this answer lacks is not waited for a second time.
-        let lacking = self.lacks.map(Lacks::regions).unwrap_or_default();
+        let lacking = self.lacks.map(MissingRegions::regions).unwrap_or_default();
         let is_there =
             |group: &Group| region_of(self.reader, &group.1).is_none_or(|name| !lacking.contains(&name));
         let mut asked: FuturesUnordered<_> = groups
@@ -202,7 +202,7 @@ impl FanOut<'_> {
             between.fragment_bytes += sent;
             match outcome? {
                 Outcome::Given(given) => {
-                    if let Given::Bytes(bytes, shard) = &given {
+                    if let FanOutResponse::Bytes(bytes, shard) = &given {
                         between.partial_bytes += bytes.len() as u64;
                         if let Some(region) = self.reader.region(*shard) {
                             let cost = between.regions.entry(region).or_default();
@@ -239,7 +239,7 @@ impl FanOut<'_> {
     /// Asks one group after `pause`; also the bytes sent to another node.
     async fn ask(
         &self,
-        question: &Question,
+        question: &FanOutRequest,
         (node, shards): Group,
         pause: Duration,
     ) -> (u64, Result<Outcome, QueryError>) {
@@ -260,7 +260,10 @@ impl FanOut<'_> {
                 {
                     lines.lines().for_each(|line| warnings.add(&format!("region {region}: {line}")));
                 }
-                Ok(Outcome::Given(Given::Bytes(bytes, shards.first().copied().unwrap_or(ShardId(0)))))
+                Ok(Outcome::Given(FanOutResponse::Bytes(
+                    bytes,
+                    shards.first().copied().unwrap_or(ShardId(0)),
+                )))
             }
             Ok(Err(failure)) if snapshot::is_passing(&failure) => {
                 let why = match region_of(self.reader, &shards) {
@@ -282,10 +285,15 @@ impl FanOut<'_> {
         (sent, outcome)
     }
 
-    fn bytes(&self, question: &Question, shards: &[ShardId], deadline: Duration) -> Result<Vec<u8>, Failure> {
+    fn bytes(
+        &self,
+        question: &FanOutRequest,
+        shards: &[ShardId],
+        deadline: Duration,
+    ) -> Result<Vec<u8>, Failure> {
         let (tenant, shards, epoch) = (self.tenant.clone(), shards.to_vec(), self.epoch);
         match question {
-            Question::Parts { parts, context } => Ok(Fragment {
+            FanOutRequest::Parts { parts, context } => Ok(Fragment {
                 tenant,
                 shards,
                 epoch,
@@ -299,7 +307,7 @@ impl FanOut<'_> {
                 label: self.label.clone(),
             }
             .encode()),
-            Question::Lookup { ask, selectors, range, limit } => Lookup {
+            FanOutRequest::Lookup { ask, selectors, range, limit } => Lookup {
                 ask: ask.clone(),
                 tenant,
                 shards,
@@ -315,7 +323,7 @@ impl FanOut<'_> {
         }
     }
 
-    async fn ask_here(&self, question: &Question, shards: &[ShardId]) -> Result<Outcome, QueryError> {
+    async fn ask_here(&self, question: &FanOutRequest, shards: &[ShardId]) -> Result<Outcome, QueryError> {
         let place = self.leaves.place(self.deadline).await?;
         let taken = match snapshot::once(self.reader, shards, self.level, self.deadline).await {
             Ok(taken) => taken,
@@ -324,12 +332,14 @@ impl FanOut<'_> {
             }
             Err(failure) => return Err(failure.into()),
         };
-        let source = Labelled::new(Box::new(Union::new(taken, false)), self.label.clone());
+        let source = RegionLabelledSource::new(Box::new(Union::new(taken, false)), self.label.clone());
         let order = shards.first().map_or(0, |shard| shard.0);
         let (question, tenant, budget) = (question.clone(), self.tenant.clone(), Arc::clone(self.budget));
         let work = move || match question {
-            Question::Parts { parts, context } => Ok(Given::Partial(run(&parts, &source, &context, order)?)),
-            Question::Lookup { ask, selectors, range, limit } => {
+            FanOutRequest::Parts { parts, context } => {
+                Ok(FanOutResponse::Partial(run(&parts, &source, &context, order)?))
+            }
+            FanOutRequest::Lookup { ask, selectors, range, limit } => {
                 let request = |matchers| SelectRequest {
                     tenant: tenant.clone(),
                     matchers,
@@ -337,7 +347,7 @@ impl FanOut<'_> {
                     budget: Arc::clone(&budget),
                 };
                 let requests: Vec<SelectRequest> = selectors.into_iter().map(request).collect();
-                Ok(Given::Response(ask.of(&source, &requests, limit)?))
+                Ok(FanOutResponse::Response(ask.of(&source, &requests, limit)?))
             }
         };
         let given = self.leaves.run(place, self.deadline, self.budget, work).await;
@@ -356,14 +366,14 @@ fn each_alone(groups: &[Group]) -> Vec<Group> {
 /// What all places gave for `parts`, as one; their samples by step are added to those of `context`.
 pub(crate) fn joined(
     parts: &[Part],
-    given: Vec<Given>,
+    given: Vec<FanOutResponse>,
     context: &EvalContext,
     budget: &Arc<QueryBudget>,
 ) -> Result<Partial, QueryError> {
     let mut all = Partial::nothing(parts, budget);
     for given in given {
         let partial = match given {
-            Given::Bytes(bytes, shard) => {
+            FanOutResponse::Bytes(bytes, shard) => {
                 let partial = Partial::decode(&bytes, parts, budget);
                 budget.release(bytes.len() as u64);
                 let mut partial = partial?;
@@ -375,8 +385,8 @@ pub(crate) fn joined(
                 }
                 partial
             }
-            Given::Partial(partial) => partial,
-            Given::Response(_) => continue,
+            FanOutResponse::Partial(partial) => partial,
+            FanOutResponse::Response(_) => continue,
         };
         all.absorb(partial).map_err(Failure::from)?;
     }

@@ -4,7 +4,8 @@
 use model::digest::{Digest, Values};
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, SeriesSource, Terms};
 use model::{
-    Code, Epoch, Failure, Labels, Matcher, MetricKind, MetricMetadata, ShardId, TenantId, Texts, TimeRange,
+    Code, Epoch, Failure, Labels, Matcher, MetricKind, MetricMetadata, ShardId, StringList, TenantId,
+    TimeRange,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,7 +34,7 @@ pub(crate) enum LookupRequest {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LookupResponse {
     Series(Vec<Labels>),
-    Strings(Texts),
+    Strings(StringList),
     Metadata(Vec<MetricMetadata>),
     Digest(Digest),
 }
@@ -71,7 +72,7 @@ impl LookupRequest {
     pub(crate) fn nothing(&self) -> LookupResponse {
         match self {
             Self::Series => LookupResponse::Series(Vec::new()),
-            Self::Names | Self::Values(_) => LookupResponse::Strings(Texts::default()),
+            Self::Names | Self::Values(_) => LookupResponse::Strings(StringList::default()),
             Self::Digest(_) => LookupResponse::Digest(Digest::default()),
             Self::Metadata(_) => LookupResponse::Metadata(Vec::new()),
         }
@@ -292,7 +293,7 @@ mod tests {
                 Labels::from_pairs([("a", "é"), ("b", "\n")]).unwrap(),
                 Labels::empty(),
             ]),
-            LookupResponse::Strings(Texts::from_iter(["x"])),
+            LookupResponse::Strings(StringList::from_iter(["x"])),
             LookupResponse::Metadata(vec![MetricMetadata {
                 family: "f".into(),
                 kind: MetricKind::Summary,

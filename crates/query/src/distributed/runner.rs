@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::lookup::{LOOKUP, Lookup};
 use super::snapshot;
 use super::union::Union;
-use crate::federation::region_label::Labelled;
+use crate::federation::region_label::RegionLabelledSource;
 use crate::frontend::Frontend;
 
 /// Runs fragments for other nodes. Cloning shares it with the frontend that it came from.
@@ -55,7 +55,7 @@ impl Leaf {
         let work = async {
             let place = inner.leaves.place(deadline).await?;
             let source = self.source(&fragment.shards, fragment.read_level, deadline).await?;
-            let source = Labelled::new(Box::new(source), fragment.label);
+            let source = RegionLabelledSource::new(Box::new(source), fragment.label);
             let parts = fragment.parts;
             let compute = move || Ok(run(&parts, &source, &context, order)?.encode());
             inner.leaves.run(place, deadline, &budget, compute).await
@@ -70,7 +70,7 @@ impl Leaf {
         let budget = crate::scheduler::threads::budget(inner.config.max_memory_bytes);
         let place = inner.leaves.place(deadline).await.map_err(Failure::from)?;
         let source = self.source(&lookup.shards, lookup.read_level, deadline).await?;
-        let source = Labelled::new(Box::new(source), lookup.label.clone());
+        let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
         let requests = lookup.requests(&budget);
         let work = move || Ok(lookup.ask.of(&source, &requests, lookup.limit)?.encode()?);
         inner.leaves.run(place, deadline, &budget, work).await.map_err(Failure::from)

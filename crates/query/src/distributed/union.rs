@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use model::seam::{
     Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork, Terms,
 };
-use model::{Exemplar, Failure, Labels, MetricMetadata, TenantId, TextSet};
+use model::{Exemplar, Failure, Labels, MetricMetadata, StringSet, TenantId};
 
 /// Label sets that take several times as long as it takes to start a thread.
 const WORTH_THREADS: usize = 512;
@@ -130,7 +130,7 @@ impl SeriesSource for Union {
         request: &SelectRequest,
         terms: Terms<'_>,
         limit: usize,
-        found: &mut TextSet,
+        found: &mut StringSet,
     ) -> Result<(), Failure> {
         self.shards.iter().try_for_each(|shard| shard.add_terms(request, terms, limit, found))
     }

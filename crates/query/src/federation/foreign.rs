@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::config::StoreKind;
 use super::external::{ExternalLabels, matches};
-use super::link::{Link, Question};
+use super::link::{Link, RegionRequest};
 use crate::{Frontend, RegionTransport, Warnings};
 
 /// The form that all stores take.
@@ -33,12 +33,12 @@ const EXTERNAL_LABELS_AGE: Duration = Duration::from_secs(10);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A region whose series are evaluated here.
-pub(super) struct Foreign {
+pub(super) struct ForeignRegion {
     pub(super) frontend: Frontend,
     pub(super) store: Arc<Store>,
 }
 
-impl RegionTransport for Foreign {
+impl RegionTransport for ForeignRegion {
     fn ask<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -110,11 +110,11 @@ struct Configuration {
 
 #[derive(Deserialize)]
 struct Matrix {
-    result: Vec<Found>,
+    result: Vec<ResultSeries>,
 }
 
 #[derive(Deserialize)]
-struct Found {
+struct ResultSeries {
     metric: BTreeMap<String, String>,
     #[serde(default)]
     values: Vec<(f64, String)>,
@@ -193,7 +193,8 @@ impl Store {
         {
             return Ok(known);
         }
-        let question = Question { path: "/api/v1/status/config", optional: true, ..Question::default() };
+        let question =
+            RegionRequest { path: "/api/v1/status/config", optional: true, ..RegionRequest::default() };
         let labels = match self.ask(tenant, &question) {
             Ok(body) => serde_json::from_slice::<Answer<Configuration>>(&body)
                 .map_or(ExternalLabels(None), |answer| ExternalLabels::of_config(&answer.data.yaml)),
@@ -219,7 +220,7 @@ impl Store {
         }
     }
 
-    fn ask(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+    fn ask(&self, tenant: &TenantId, question: &RegionRequest<'_>) -> Result<Vec<u8>, Failure> {
         self.runtime.block_on(self.link.ask(tenant, question))
     }
 
@@ -243,7 +244,7 @@ impl Store {
         };
         let answer = self.ask(
             tenant,
-            &Question { method, path: &path, headers, body: body.into(), ..Question::default() },
+            &RegionRequest { method, path: &path, headers, body: body.into(), ..RegionRequest::default() },
         )?;
         let answer: Answer<T> = serde_json::from_slice(&answer).map_err(broken)?;
         if answer.is_partial {
@@ -287,8 +288,13 @@ impl Store {
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
         ];
         let path = "/api/v1/read";
-        let question =
-            Question { method: Method::POST, path, headers, body: body.into(), ..Question::default() };
+        let question = RegionRequest {
+            method: Method::POST,
+            path,
+            headers,
+            body: body.into(),
+            ..RegionRequest::default()
+        };
         let answer = self.ask(&request.tenant, &question)?;
         let batch = formats::remote_read::series(&answer, self.link.common.max_answer).map_err(broken)?.batch;
         let mut builder = LabelsBuilder::new();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, Method};
-use http_client::{Call, Caller, Redactor, Reply, Secret};
+use http_client::{OutboundRequest, OutboundResponse, Redactor, RequestClient, Secret};
 use model::seam::{BoxFuture, Clock};
 use model::{Code, Failure, TenantId};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{RegionConfig, StoreKind};
 use super::identity::{Identities, Identity};
-use super::metrics::Figures;
+use super::metrics::RegionCounters;
 use super::tenancy::Tenancy;
 use crate::{LinkStatus, LocalCluster, RegionLink, RegionTransport, Warnings, headers};
 
@@ -34,7 +34,7 @@ const IDENTIFY_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Durati
 
 /// What the links of a frontend share.
 #[derive(Clone)]
-pub(super) struct Common {
+pub(super) struct LinkContext {
     pub(super) local: LocalCluster,
     pub(super) tenancy: Tenancy,
     pub(super) identities: Identities,
@@ -46,13 +46,13 @@ pub(super) struct Common {
 pub(super) struct Link {
     this: Weak<Self>,
     config: RegionConfig,
-    caller: Caller,
-    pub(super) common: Common,
+    caller: RequestClient,
+    pub(super) common: LinkContext,
     pub(super) redactor: Redactor,
     identity: Arc<Identity>,
     /// Set once the first request has checked the endpoints that were still unknown.
     identified: OnceCell<()>,
-    figures: Figures,
+    figures: RegionCounters,
     /// Which endpoint answered last.
     last: AtomicUsize,
     /// Whether a task probes the endpoints until one answers.
@@ -63,7 +63,7 @@ pub(super) struct Link {
 
 /// A question, for whichever endpoint answers.
 #[derive(Default)]
-pub(super) struct Question<'a> {
+pub(super) struct RegionRequest<'a> {
     pub(super) method: Method,
     /// After the endpoint's own path.
     pub(super) path: &'a str,
@@ -88,8 +88,8 @@ fn silent_for(time: Duration) -> String {
 
 impl Link {
     /// Must be called inside a runtime.
-    pub(super) fn new(config: &RegionConfig, common: &Common, figures: Figures) -> Arc<Self> {
-        let caller = Caller::new(&config.http, http_client::USER_AGENT, Arc::clone(&common.clock));
+    pub(super) fn new(config: &RegionConfig, common: &LinkContext, figures: RegionCounters) -> Arc<Self> {
+        let caller = RequestClient::new(&config.http, http_client::USER_AGENT, Arc::clone(&common.clock));
         if let Err(error) = caller.check() {
             tracing::error!(region = %config.name, %error, "this region cannot be queried until this is fixed");
         }
@@ -117,7 +117,7 @@ impl Link {
     }
 
     /// What an answer that is no success says.
-    fn refusal(&self, Reply { status, body, .. }: &Reply) -> Failure {
+    fn refusal(&self, OutboundResponse { status, body, .. }: &OutboundResponse) -> Failure {
         let text = String::from_utf8_lossy(body);
         let text = self.redactor.redact(model::text::beginning(text.trim(), 500));
         match status {
@@ -152,7 +152,7 @@ impl Link {
     }
 
     /// The response of [`Link::hedged`], if the endpoints are what the configuration says.
-    async fn checked(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+    async fn checked(&self, tenant: &TenantId, question: &RegionRequest<'_>) -> Result<Vec<u8>, Failure> {
         let first = self.identified.get_or_init(async || {
             if self.config.kind.is_isobar() && self.config.endpoints.len() > 1 {
                 // A slower endpoint is checked when it responds.
@@ -166,7 +166,11 @@ impl Link {
     }
 
     /// The first answer of any endpoint, within the region's timeout.
-    pub(super) async fn ask(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+    pub(super) async fn ask(
+        &self,
+        tenant: &TenantId,
+        question: &RegionRequest<'_>,
+    ) -> Result<Vec<u8>, Failure> {
         let limit = self.config.timeout;
         self.common.tenancy.check(&self.config, tenant).map_err(unavailable)?;
         self.figures.requests.inc();
@@ -185,7 +189,7 @@ impl Link {
     }
 
     /// Asks the endpoint that answered last, and the next one whenever one fails or the newest is silent.
-    async fn hedged(&self, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+    async fn hedged(&self, tenant: &TenantId, question: &RegionRequest<'_>) -> Result<Vec<u8>, Failure> {
         let (first, count) = (self.last.load(Ordering::Relaxed), self.config.endpoints.len());
         let mut unasked = (0..count).map(|turn| (first + turn) % count);
         let (mut calls, mut why) = (FuturesUnordered::new(), Vec::new());
@@ -247,19 +251,24 @@ impl Link {
     /// Whether an endpoint answers at all: what it refuses to one tenant it may give to another.
     async fn lives(&self, at: usize) -> Result<(), Failure> {
         match self.probe(at, &self.common.tenancy.default).await? {
-            reply @ Reply { status: 502..=504, .. } => Err(self.refusal(&reply)),
+            reply @ OutboundResponse { status: 502..=504, .. } => Err(self.refusal(&reply)),
             _ => Ok(()),
         }
     }
 
-    async fn probe(&self, at: usize, tenant: &TenantId) -> Result<Reply, Failure> {
+    async fn probe(&self, at: usize, tenant: &TenantId) -> Result<OutboundResponse, Failure> {
         let path = if self.config.kind.is_isobar() { PATH } else { "/api/v1/status/buildinfo" };
         let (question, limit) =
-            (Question { path, ..Question::default() }, self.config.timeout.min(PROBE_TIMEOUT));
+            (RegionRequest { path, ..RegionRequest::default() }, self.config.timeout.min(PROBE_TIMEOUT));
         timeout(limit, self.send(at, tenant, &question)).await.map_err(|_| unavailable(silent_for(limit)))?
     }
 
-    async fn call(&self, at: usize, tenant: &TenantId, question: &Question<'_>) -> Result<Vec<u8>, Failure> {
+    async fn call(
+        &self,
+        at: usize,
+        tenant: &TenantId,
+        question: &RegionRequest<'_>,
+    ) -> Result<Vec<u8>, Failure> {
         self.figures.sent.inc_by(question.body.len() as u64);
         let reply = self.send(at, tenant, question).await?;
         let most = self.common.max_answer;
@@ -281,7 +290,12 @@ impl Link {
         }
     }
 
-    async fn send(&self, at: usize, tenant: &TenantId, question: &Question<'_>) -> Result<Reply, Failure> {
+    async fn send(
+        &self,
+        at: usize,
+        tenant: &TenantId,
+        question: &RegionRequest<'_>,
+    ) -> Result<OutboundResponse, Failure> {
         let mut headers = question.headers.clone();
         headers.extend(self.common.tenancy.headers(&self.config, tenant));
         headers
@@ -297,7 +311,7 @@ impl Link {
         let query: Vec<&str> =
             [configured, asked, &scope].into_iter().filter(|part| !part.is_empty()).collect();
         let mark = if query.is_empty() { "" } else { "?" };
-        let call = Call {
+        let call = OutboundRequest {
             method: question.method.clone(),
             url: &Secret::new(format!("{}{path}{mark}{}", base.trim_end_matches('/'), query.join("&"))),
             headers,
@@ -323,7 +337,8 @@ impl RegionTransport for Link {
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         let (body, warnings) = (request.into(), Some(warnings));
-        let question = Question { method: Method::POST, path: PATH, body, warnings, ..Question::default() };
+        let question =
+            RegionRequest { method: Method::POST, path: PATH, body, warnings, ..RegionRequest::default() };
         Box::pin(async move { self.ask(tenant, &question).await })
     }
 }
@@ -336,7 +351,7 @@ impl RegionLink for Link {
     ) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>> {
         Box::pin(async move {
             let optional = !self.config.kind.is_isobar();
-            match self.ask(tenant, &Question { path, optional, ..Question::default() }).await {
+            match self.ask(tenant, &RegionRequest { path, optional, ..RegionRequest::default() }).await {
                 Err(failure) if failure.code == Code::NotFound => Ok(None),
                 // VictoriaMetrics's word for 404.
                 Err(failure) if optional && failure.message.contains("unsupported path requested") => {
@@ -355,7 +370,7 @@ impl RegionLink for Link {
         let one = move |at: usize| async move {
             let began = Instant::now();
             let outcome = match self.probe(at, tenant).await {
-                Ok(Reply { status: 200, .. }) => Ok(began.elapsed()),
+                Ok(OutboundResponse { status: 200, .. }) => Ok(began.elapsed()),
                 Ok(reply) => Err(self.refusal(&reply).message),
                 Err(failure) => Err(failure.message),
             };

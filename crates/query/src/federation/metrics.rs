@@ -18,7 +18,7 @@ const COUNTERS: [(&str, &str); 5] = [
 ];
 
 /// The counters of one region.
-pub(super) struct Figures {
+pub(super) struct RegionCounters {
     pub(super) requests: Counter,
     pub(super) failures: Counter,
     pub(super) hedges: Counter,
@@ -42,10 +42,10 @@ impl Metrics {
         }))
     }
 
-    pub(super) fn of(&self, region: &str) -> Figures {
+    pub(super) fn of(&self, region: &str) -> RegionCounters {
         let [requests, failures, hedges, sent, received] =
             self.0.each_ref().map(|family| family.get_or_create(&label(region)).clone());
-        Figures { requests, failures, hedges, sent, received }
+        RegionCounters { requests, failures, hedges, sent, received }
     }
 
     pub(super) fn forget(&self, region: &str) {

@@ -45,14 +45,14 @@ impl Warnings {
 
 /// What an answer lacks. Whoever gives it along with a question takes answers without places that need not be there.
 #[derive(Clone, Debug, Default)]
-pub struct Lacks {
+pub struct MissingRegions {
     asked: bool,
     /// Why, by region.
     noted: Arc<Mutex<BTreeMap<String, String>>>,
     pub(crate) warnings: Warnings,
 }
 
-impl Lacks {
+impl MissingRegions {
     /// Nothing so far. `asked`: the answer may lack any place, also one that is required.
     pub fn new(asked: bool) -> Self {
         Self { asked, ..Self::default() }

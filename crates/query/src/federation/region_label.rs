@@ -8,13 +8,13 @@ use model::seam::{
 use model::{Failure, Labels, MatchOp, Matcher, MetricMetadata, TenantId};
 
 /// A source whose series all have one label more; `S` points to the one without it.
-pub(crate) struct Labelled<S> {
+pub(crate) struct RegionLabelledSource<S> {
     source: S,
     /// Name and value. Without it the source is as it is.
     label: Option<(String, String)>,
 }
 
-impl<S> Labelled<S> {
+impl<S> RegionLabelledSource<S> {
     pub(crate) fn new(source: S, label: Option<(String, String)>) -> Self {
         Self { source, label }
     }
@@ -40,7 +40,7 @@ impl<S> Labelled<S> {
 }
 
 struct LabelledIter<'a, S> {
-    of: &'a Labelled<S>,
+    of: &'a RegionLabelledSource<S>,
     /// Nothing where the label rules out every series.
     series: Option<Box<dyn SeriesIter + 'a>>,
 }
@@ -59,14 +59,15 @@ impl<S> SeriesIter for LabelledIter<'_, S> {
     }
 }
 
-impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for Labelled<S> {
+impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabelledSource<S> {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         self.select_projected(request, &Projection::default())
     }
 
     fn each_shard(&self, work: &ShardWork<'_>) -> bool {
-        self.source
-            .each_shard(&|shard, more_threads| work(&Labelled::new(shard, self.label.clone()), more_threads))
+        self.source.each_shard(&|shard, more_threads| {
+            work(&RegionLabelledSource::new(shard, self.label.clone()), more_threads)
+        })
     }
 
     fn select_projected<'a>(
@@ -149,7 +150,7 @@ mod tests {
         for job in ["a", "b"] {
             memory.push(&Labels::from_pairs([("__name__", "x"), ("job", job)]).unwrap(), 5, 1.0);
         }
-        let source = Labelled::new(&memory, Some(("__region__".into(), "eu".into())));
+        let source = RegionLabelledSource::new(&memory, Some(("__region__".into(), "eu".into())));
         let check = |selector: &[(&str, MatchOp, &str)], jobs: &[&str]| {
             let matchers = selector.iter().map(|(name, op, value)| Matcher::new(*name, *op, *value).unwrap());
             let request = SelectRequest {

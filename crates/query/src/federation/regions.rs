@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 
 use super::config::{RegionConfig, StoreKind};
-use super::foreign::{Foreign, Store};
+use super::foreign::{ForeignRegion, Store};
 use super::identity::{Identities, Identity};
-use super::link::{Common, Link};
+use super::link::{Link, LinkContext};
 use super::metrics::Metrics;
 use super::tenancy::Tenancy;
 use crate::{Digests, Federation, Frontend, LocalCluster, Region, RegionTransport};
@@ -22,7 +22,7 @@ pub struct Regions {
     reader: Arc<Federation>,
     /// With what they were made from: a reload that changes nothing keeps connections.
     made: Mutex<Vec<(RegionConfig, Region)>>,
-    common: Common,
+    common: LinkContext,
     /// How series of other stores are evaluated here.
     queries: crate::Config,
     metrics: Metrics,
@@ -43,7 +43,7 @@ impl Regions {
         Self {
             reader: Arc::new(Federation::of(own, local.clone())),
             made: Mutex::default(),
-            common: Common {
+            common: LinkContext {
                 local,
                 tenancy,
                 identities: Identities::default(),
@@ -104,11 +104,11 @@ impl Regions {
         }
     }
 
-    fn foreign(&self, store: Arc<Store>) -> Foreign {
+    fn foreign(&self, store: Arc<Store>) -> ForeignRegion {
         let reader = Arc::new(super::foreign::Reader { store: Arc::clone(&store) });
         // The figures of the asking frontend count the query.
         let clock = Arc::clone(&self.common.clock);
-        Foreign {
+        ForeignRegion {
             frontend: Frontend::new(reader, self.queries.clone(), clock, &mut Registry::default()),
             store,
         }

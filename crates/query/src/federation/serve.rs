@@ -9,10 +9,10 @@ use engine::distribute::Fragment;
 use model::{Failure, TenantId, TimeRange};
 
 use super::missing_regions::Warnings;
-use crate::distributed::fan_out::{FanOut, Group, Question, joined};
+use crate::distributed::fan_out::{FanOut, FanOutRequest, Group, joined};
 use crate::distributed::lookup::{LOOKUP, Lookup, LookupRequest, LookupResponse};
 use crate::error::QueryError;
-use crate::frontend::{Call, Frontend, Options, until_stopped};
+use crate::frontend::{CallContext, Frontend, Options, until_stopped};
 
 impl Frontend {
     /// Answers the encoded `request` of a frontend over several regions for `tenant`, whoever the request names.
@@ -52,7 +52,7 @@ impl Frontend {
         let Fragment { parts, label, .. } = fragment;
         let parts: Arc<[_]> = parts.into();
         let run = async {
-            let question = Question::Parts { parts: Arc::clone(&parts), context: context.clone() };
+            let question = FanOutRequest::Parts { parts: Arc::clone(&parts), context: context.clone() };
             let given = loop {
                 let (groups, fan) = self.everywhere(&call, &label, warnings)?;
                 if let Some(given) = fan.gather(&question, groups, &mut Default::default()).await? {
@@ -101,7 +101,7 @@ impl Frontend {
     /// All shards by who answers for them, and how they are asked.
     fn everywhere<'f>(
         &'f self,
-        call: &'f Call,
+        call: &'f CallContext,
         label: &Option<(String, String)>,
         warnings: &'f Warnings,
     ) -> Result<(Vec<Group>, FanOut<'f>), QueryError> {

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::seam::{SelectRequest, SeriesExemplars, SeriesSource};
-use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, Texts, TimeRange};
+use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, TimeRange};
 
-use super::{Call, Frontend, Options, selectors_text, until_stopped};
-use crate::distributed::candidates::Need;
+use super::{CallContext, Frontend, Options, selectors_text, until_stopped};
+use crate::distributed::candidates::SelectorNeeds;
 use crate::distributed::fan_out::{has_left, is_here};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::error::QueryError;
-use crate::scheduler::pool::Pool;
+use crate::scheduler::pool::PermitPool;
 
 impl Frontend {
     /// The label sets of series that match any of `selectors` (sets of matchers) and may have samples in `range`,
@@ -39,7 +39,7 @@ impl Frontend {
         range: TimeRange,
         limit: usize,
         options: &Options,
-    ) -> Result<Texts, QueryError> {
+    ) -> Result<StringList, QueryError> {
         let run = self.strings("labels", LookupRequest::Names, selectors, range, limit, options);
         self.counted("labels", run).await
     }
@@ -53,7 +53,7 @@ impl Frontend {
         range: TimeRange,
         limit: usize,
         options: &Options,
-    ) -> Result<Texts, QueryError> {
+    ) -> Result<StringList, QueryError> {
         let ask = LookupRequest::Values(name.to_owned());
         let run = self.strings("label_values", ask, selectors, range, limit, options);
         self.counted("label_values", run).await
@@ -99,7 +99,7 @@ impl Frontend {
         range: TimeRange,
         limit: usize,
         options: &Options,
-    ) -> Result<Texts, QueryError> {
+    ) -> Result<StringList, QueryError> {
         match self.lookup(kind, ask, selectors, range, limit, options).await? {
             LookupResponse::Strings(strings) => Ok(strings),
             _ => Err(unexpected()),
@@ -125,7 +125,7 @@ impl Frontend {
 
     async fn run_lookup(
         &self,
-        call: &Call,
+        call: &CallContext,
         ask: LookupRequest,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
@@ -135,7 +135,8 @@ impl Frontend {
         loop {
             let place = inner.lookups.place(call.deadline).await?;
             let epoch = self.reader.epoch();
-            let needs: Vec<Need<'_>> = selectors.iter().map(|matchers| Need { matchers, range }).collect();
+            let needs: Vec<SelectorNeeds<'_>> =
+                selectors.iter().map(|matchers| SelectorNeeds { matchers, range }).collect();
             let (groups, overlapping) = self.placed(self.reader(), &call.tenant, &needs);
             if is_here(&groups) {
                 let here: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
@@ -172,13 +173,14 @@ impl Frontend {
 
     async fn run_exemplars(
         &self,
-        call: &Call,
-        pool: &Pool,
+        call: &CallContext,
+        pool: &PermitPool,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
         let place = pool.place(call.deadline).await?;
-        let needs: Vec<Need<'_>> = selectors.iter().map(|matchers| Need { matchers, range }).collect();
+        let needs: Vec<SelectorNeeds<'_>> =
+            selectors.iter().map(|matchers| SelectorNeeds { matchers, range }).collect();
         let source = self.anywhere(&needs, call).await?;
         let (tenant, budget) = (call.tenant.clone(), Arc::clone(&call.budget));
         let work = move || {

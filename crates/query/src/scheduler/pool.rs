@@ -1,4 +1,4 @@
-//! The boundary between async code and computation: [`Pool::run`] is the only place where evaluation leaves the runtime's
+//! The boundary between async code and computation: [`PermitPool::run`] is the only place where evaluation leaves the runtime's
 //! threads.
 //!
 //! A permit is taken before the work starts and released when the work really ends, even if its caller has left. Deadlines
@@ -19,7 +19,7 @@ use crate::metrics::Metrics;
 
 /// A bounded number of places for computing, with a bounded queue before it.
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub(crate) struct PermitPool {
     places: Arc<Semaphore>,
     waiting: AtomicUsize,
     max_waiting: usize,
@@ -29,13 +29,13 @@ pub(crate) struct Pool {
 
 /// A taken place.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Permit {
     _permit: tokio::sync::OwnedSemaphorePermit,
     /// How long the wait was.
     pub(crate) waited: Duration,
 }
 
-struct Waiting<'a>(&'a Pool);
+struct Waiting<'a>(&'a PermitPool);
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
@@ -44,7 +44,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Pool {
+impl PermitPool {
     /// A pool with `places` (at least 1) and a queue of `max_waiting`.
     pub(crate) fn new(places: usize, max_waiting: usize, priority: Priority, metrics: Metrics) -> Self {
         let places = Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)));
@@ -52,13 +52,13 @@ impl Pool {
     }
 
     /// Waits for a place until `deadline`.
-    pub(crate) async fn place(&self, deadline: Instant) -> Result<Place, QueryError> {
+    pub(crate) async fn place(&self, deadline: Instant) -> Result<Permit, QueryError> {
         let started = Instant::now();
         if started >= deadline {
             return Err(QueryError::Timeout("query timed out in query queue".into()));
         }
         if let Ok(permit) = Arc::clone(&self.places).try_acquire_owned() {
-            return Ok(Place { _permit: permit, waited: Duration::ZERO });
+            return Ok(Permit { _permit: permit, waited: Duration::ZERO });
         }
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= self.max_waiting {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -68,7 +68,7 @@ impl Pool {
         self.metrics.waiting.inc();
         let _waiting = Waiting(self);
         match tokio::time::timeout_at(deadline, Arc::clone(&self.places).acquire_owned()).await {
-            Ok(Ok(permit)) => Ok(Place { _permit: permit, waited: started.elapsed() }),
+            Ok(Ok(permit)) => Ok(Permit { _permit: permit, waited: started.elapsed() }),
             Ok(Err(_)) => Err(QueryError::Cancelled("query was canceled in query queue".into())),
             Err(_) => Err(QueryError::Timeout("query timed out in query queue".into())),
         }
@@ -78,7 +78,7 @@ impl Pool {
     /// a timeout; the work ends at its next check.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
-        place: Place,
+        place: Permit,
         deadline: Instant,
         budget: &Arc<QueryBudget>,
         work: impl FnOnce() -> Result<T, QueryError> + Send + 'static,
@@ -127,8 +127,8 @@ mod tests {
     use super::*;
     use prometheus_client::registry::Registry;
 
-    fn pool(places: usize, waiting: usize) -> Pool {
-        Pool::new(places, waiting, Priority::Low, Metrics::register(&mut Registry::default(), places))
+    fn pool(places: usize, waiting: usize) -> PermitPool {
+        PermitPool::new(places, waiting, Priority::Low, Metrics::register(&mut Registry::default(), places))
     }
 
     fn soon() -> Instant {

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Queue, Stopped};
 use crate::checkpoint;
-use crate::cursor::Mark;
-use crate::lookahead::{Lookahead, Waiting};
+use crate::cursor::QueueMark;
+use crate::lookahead::{Lookahead, PendingRecord};
 use crate::segment::Position;
 
 /// How often it is looked at how many shards are needed.
@@ -148,12 +148,12 @@ impl Queue {
             self.waiting_bytes += records.iter().map(|waiting| waiting.record.payload.len()).sum::<usize>();
             self.waiting.extend(records);
         }
-        self.scanned.1 = Some(Mark { at: end.position, samples: end.samples });
+        self.scanned.1 = Some(QueueMark { at: end.position, samples: end.samples });
         self.note_end();
         None
     }
 
-    async fn read_chunk(&mut self, end: Position) -> io::Result<Vec<Waiting>> {
+    async fn read_chunk(&mut self, end: Position) -> io::Result<Vec<PendingRecord>> {
         // At the start, and after a panic.
         let fresh = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
         let (mut lookahead, with_keys) = (self.lookahead.take().unwrap_or_else(fresh), self.has_peers());

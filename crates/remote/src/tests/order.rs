@@ -7,7 +7,7 @@ use super::*;
 /// How a node is reached.
 #[derive(Clone)]
 enum Link {
-    Up(Arc<Remote>),
+    Up(Arc<RemoteWriter>),
     Down,
     Frozen,
     OldVersion,

@@ -9,28 +9,28 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use model::seam::Clock;
 use model::{Epoch, Failure, NodeId, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
-use rpc::{Entry, Identity as PeerIdentity, PeerError};
-use storage::log::NodeLog;
+use rpc::{AdmissionKind, Identity as PeerIdentity, PeerError};
+use storage::log::Wal;
 use storage::{Store, Subject};
 use tokio::sync::watch;
 use topology::ShardMap;
 
 use crate::ReplicationError;
 use crate::config::ReplicationConfig;
-use crate::data_dir::{DataFolder, random};
+use crate::data_dir::{DataDir, random};
 use crate::disk_guard::DiskGuard;
 use crate::error::RETRY;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
-use crate::meta::members::{Candidate, Facts, Member, said};
+use crate::meta::members::{Candidate, Member, NodeFacts, said};
 use crate::metrics::Metrics;
-use crate::peer_calls::Calls;
+use crate::peer_calls::PeerCalls;
 use crate::raft::command::Command;
 use crate::raft::group::{Group, GroupContext, LeadError};
 use crate::raft::last_contact::LastContact;
 use crate::raft::types::Applied;
-use crate::timeouts::Times;
-use transfers::Fetching;
+use crate::timeouts::Timeouts;
+use transfers::SnapshotTransfers;
 
 mod quorum;
 pub(crate) mod transfers;
@@ -43,18 +43,18 @@ pub(crate) const COMMITTED_ANSWER: Duration = Duration::from_secs(10);
 /// What a node is put together from.
 pub(crate) struct Setup {
     pub(crate) config: ReplicationConfig,
-    pub(crate) folder: DataFolder,
+    pub(crate) folder: DataDir,
     pub(crate) store: Arc<Store>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) raft: GroupContext,
-    pub(crate) identity: rpc::Me,
+    pub(crate) identity: rpc::LocalIdentity,
     /// Where others reach it.
     pub(crate) address: String,
 }
 
 /// What the comparison of the nodes' configurations has found; it is shown with the cluster's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
+pub struct ConfigMismatches {
     /// The settings in which each node differs: key, its value, the cluster's.
     pub drift: BTreeMap<NodeId, Vec<(String, String, String)>>,
     /// What else an operator should know, a sentence each.
@@ -69,14 +69,14 @@ pub(crate) struct Context {
     /// This node as it introduces itself; what its flags say of settings is in `own`.
     pub(crate) me: Candidate,
     /// Who it is to its peers.
-    pub(crate) identity: rpc::Me,
+    pub(crate) identity: rpc::LocalIdentity,
     pub(crate) config: ReplicationConfig,
-    pub(crate) folder: DataFolder,
+    pub(crate) folder: DataDir,
     pub(crate) store: Arc<Store>,
-    pub(crate) log: Arc<NodeLog>,
+    pub(crate) log: Arc<Wal>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) peers: Arc<dyn Calls>,
+    pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) guard: Arc<DiskGuard>,
     /// What Raft groups are started with.
     pub(crate) raft: GroupContext,
@@ -90,14 +90,14 @@ pub(crate) struct Context {
     pub(crate) map: Arc<ArcSwap<ShardMap>>,
     /// What this node's own flags say of the settings that must agree.
     pub(crate) own: Mutex<BTreeMap<String, String>>,
-    pub(crate) findings: Mutex<Findings>,
+    pub(crate) findings: Mutex<ConfigMismatches>,
     /// Why this node belongs to no cluster yet, or may not any more.
     pub(crate) waits_for: Mutex<String>,
     /// Why it cannot belong to its cluster, if it cannot.
     pub(crate) membership_failure: Mutex<Option<String>>,
     pub(crate) stopping: AtomicBool,
     /// State that comes from other nodes.
-    pub(crate) fetching: Fetching,
+    pub(crate) fetching: SnapshotTransfers,
     /// Why the process is to start again, once it is: what it needs is damaged, and others have it.
     pub(crate) starts_again: watch::Sender<Option<String>>,
 }
@@ -107,7 +107,7 @@ impl Context {
     pub(crate) fn new(setup: Setup) -> Result<Arc<Self>, ReplicationError> {
         let Setup { mut config, folder, store, clock, raft, identity, address } = setup;
         // Elections take as much longer as messages do.
-        let usual = Times::of(ReplicationConfig::default().round_trip).heartbeat;
+        let usual = Timeouts::of(ReplicationConfig::default().round_trip).heartbeat;
         let slower = raft.times.heartbeat.div_duration_f64(usual).max(1.0);
         config.leader_wait = config.leader_wait.mul_f64(slower);
         let node = folder.identity().node;
@@ -153,7 +153,7 @@ impl Context {
             waits_for: Mutex::new("starting".to_owned()),
             membership_failure: Mutex::default(),
             stopping: AtomicBool::new(false),
-            fetching: Fetching::default(),
+            fetching: SnapshotTransfers::default(),
             starts_again: watch::channel(None).0,
         }))
     }
@@ -217,8 +217,8 @@ impl Context {
     }
 
     /// What this node tells of itself besides.
-    pub(crate) fn facts(&self) -> Facts {
-        Facts {
+    pub(crate) fn facts(&self) -> NodeFacts {
+        NodeFacts {
             age: self.folder.past().age,
             life: self.life,
             certificate_until: self.peers.certificate_until().unwrap_or(0),
@@ -359,7 +359,7 @@ impl Context {
 
     /// Whether calls of the node `from` are answered. One that this node has not heard of may be new, and even lead the group
     /// from which this node would hear of it: its Raft messages count.
-    pub(crate) fn admits(&self, from: NodeId, entry: Entry) -> Result<(), Failure> {
+    pub(crate) fn admits(&self, from: NodeId, entry: AdmissionKind) -> Result<(), Failure> {
         let cluster = self.cluster.load();
         let Some(cluster) = cluster.as_ref().filter(|cluster| !cluster.members.contains_key(&from)) else {
             return Ok(());
@@ -369,8 +369,8 @@ impl Context {
             return Err(Failure::unavailable(reason, RETRY));
         }
         match entry {
-            Entry::Raft => Ok(()),
-            Entry::Data => {
+            AdmissionKind::Raft => Ok(()),
+            AdmissionKind::Data => {
                 let reason = format!("node {from} is not a known member of the cluster");
                 Err(Failure::unavailable(reason, RETRY))
             }

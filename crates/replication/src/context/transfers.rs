@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 /// State of a shard that comes, as far as people are told.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Arriving {
+pub(crate) struct IncomingSnapshot {
     pub(crate) bytes: u64,
     /// About how many there are in all.
     pub(crate) total: u64,
@@ -18,12 +18,12 @@ pub(crate) struct Arriving {
 
 /// What comes, by shard, with when it began.
 #[derive(Debug, Default)]
-pub(crate) struct Fetching(Mutex<BTreeMap<ShardId, (Duration, Arriving)>>);
+pub(crate) struct SnapshotTransfers(Mutex<BTreeMap<ShardId, (Duration, IncomingSnapshot)>>);
 
-impl Fetching {
+impl SnapshotTransfers {
     /// State of a shard begins to come at `now`; about `total` bytes.
     pub(crate) fn begin(&self, shard: ShardId, total: u64, now: Duration) {
-        self.0.lock().insert(shard, (now, Arriving { total, ..Arriving::default() }));
+        self.0.lock().insert(shard, (now, IncomingSnapshot { total, ..IncomingSnapshot::default() }));
     }
 
     /// So many bytes more have come.
@@ -42,7 +42,7 @@ impl Fetching {
         self.0.lock().remove(&shard);
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<ShardId, Arriving> {
+    pub(crate) fn all(&self) -> BTreeMap<ShardId, IncomingSnapshot> {
         self.0.lock().iter().map(|(shard, (_, arriving))| (*shard, *arriving)).collect()
     }
 }
@@ -53,15 +53,15 @@ mod tests {
 
     #[test]
     fn the_rest_takes_as_long_as_the_pace_so_far_says() {
-        let (fetching, second) = (Fetching::default(), Duration::from_secs);
+        let (fetching, second) = (SnapshotTransfers::default(), Duration::from_secs);
         fetching.begin(ShardId(1), 1000, second(10));
         fetching.add(ShardId(1), 250, second(15));
         let told = fetching.all()[&ShardId(1)];
-        assert_eq!(told, Arriving { bytes: 250, total: 1000, seconds_left: 15 });
+        assert_eq!(told, IncomingSnapshot { bytes: 250, total: 1000, seconds_left: 15 });
         // More than was said: it is about to end.
         fetching.add(ShardId(1), 1000, second(20));
         let told = fetching.all()[&ShardId(1)];
-        assert_eq!(told, Arriving { bytes: 1250, total: 1250, seconds_left: 1 });
+        assert_eq!(told, IncomingSnapshot { bytes: 1250, total: 1250, seconds_left: 1 });
         fetching.end(ShardId(1));
         assert!(fetching.all().is_empty());
     }

@@ -29,7 +29,7 @@ use crate::agreed_time::AgreedClock;
 use crate::context::Context;
 use crate::error::RETRY;
 use crate::raft::command::Command;
-use state::{Board, Here, Holder, here_key, lease_key};
+use state::{CoordinationState, LeaseHolder, NodePresence, here_key, lease_key};
 
 const DATA: &[u8] = b"duty/data/";
 
@@ -51,13 +51,13 @@ const FAREWELL: Duration = Duration::from_secs(2);
 const QUESTION: u8 = 0xd0;
 
 /// A change of the table of duties: a key with its new value, or without one.
-pub type DutyWrite = (Vec<u8>, Option<Vec<u8>>);
+pub type CoordinationWrite = (Vec<u8>, Option<Vec<u8>>);
 
 /// That this node does a duty, until another one has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     name: String,
-    holder: Holder,
+    holder: LeaseHolder,
 }
 
 impl Lease {
@@ -85,14 +85,14 @@ pub struct Participant {
 
 /// Why a write of a duty was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum LeaseWriteError {
     /// Another node has the duty now.
     Lost,
     /// It may have been made or not; it can be repeated.
     Failed(Failure),
 }
 
-/// Answers questions about a duty, see [`Duties::ask`].
+/// Answers questions about a duty, see [`Coordinator::ask`].
 pub trait Responder: Send + Sync {
     /// The answer, for a node of this cluster.
     fn answer(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
@@ -137,7 +137,7 @@ impl State {
     }
 
     /// Tells those who wait what the state says at the log index `at`.
-    fn publish(&self, board: &Board, at: u64, node: NodeId, life: u64) {
+    fn publish(&self, board: &CoordinationState, at: u64, node: NodeId, life: u64) {
         let mut is_new = self.seen.swap(at, Ordering::Relaxed) != at;
         for (name, sender) in &*self.offers.lock() {
             let holder = board.leases.get(*name).filter(|held| (held.node, held.life) == (node, life));
@@ -203,14 +203,14 @@ fn count_silent(context: &Context, before: &BTreeMap<NodeId, u32>) -> BTreeMap<N
 async fn look(state: &Arc<State>, life: u64, silent: &BTreeMap<NodeId, u32>) -> Result<(), Failure> {
     let Some(cluster) = state.context.cluster.load_full() else { return Ok(()) };
     let at = state.context.store.meta().mark().0;
-    let mut board = Board::read(state.context.store.meta())?;
+    let mut board = CoordinationState::read(state.context.store.meta())?;
     state.publish(&board, at.0, state.context.node, life);
     let names: Vec<String> = state.offers.lock().keys().map(|name| (*name).to_owned()).collect();
     let known = board.here.get(&state.context.node);
     if known.map_or(!names.is_empty(), |known| known.life != life || known.names != names) {
-        let own = Here { life, since: *state.since.lock(), names };
+        let own = NodePresence { life, since: *state.since.lock(), names };
         let command = Command {
-            expect: vec![(here_key(state.context.node), known.map(Here::encode))],
+            expect: vec![(here_key(state.context.node), known.map(NodePresence::encode))],
             writes: vec![MetaWrite::Put { key: here_key(state.context.node), value: own.encode() }],
         };
         if state.context.command(&command).await? {
@@ -241,15 +241,15 @@ async fn look(state: &Arc<State>, life: u64, silent: &BTreeMap<NodeId, u32>) -> 
 
 /// The duties of a cluster, on one of its nodes. Cheap to clone.
 #[derive(Clone)]
-pub struct Duties(pub(crate) Weak<State>);
+pub struct Coordinator(pub(crate) Weak<State>);
 
-impl std::fmt::Debug for Duties {
+impl std::fmt::Debug for Coordinator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Duties")
     }
 }
 
-impl Duties {
+impl Coordinator {
     fn state(&self) -> Result<Arc<State>, Failure> {
         self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY))
     }
@@ -262,7 +262,7 @@ impl Duties {
     }
 
     /// Says that this node can do `name`, a word. Gives the lease while it is the one that does it. Only after a lease was
-    /// seen here does [`Duties::read`] hold all that those before it wrote.
+    /// seen here does [`Coordinator::read`] hold all that those before it wrote.
     pub fn offer(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
         let Ok(state) = self.state() else { return watch::channel(None).1 };
         let offered = state.offers.lock().entry(name).or_insert_with(|| watch::channel(None).0).subscribe();
@@ -291,7 +291,7 @@ impl Duties {
         if let Some(sender) = state.offers.lock().remove(name) {
             sender.send_replace(None);
         }
-        let board = Board::read(state.context.store.meta())?;
+        let board = CoordinationState::read(state.context.store.meta())?;
         let Some(here) = board.here.get(&state.context.node) else { return Ok(()) };
         let mut less = here.clone();
         less.names.retain(|known| known != name);
@@ -304,8 +304,8 @@ impl Duties {
     }
 
     /// Makes all writes or none, on the disks of a majority when it returns, as long as `lease` is the one in force.
-    pub async fn write(&self, lease: &Lease, writes: Vec<DutyWrite>) -> Result<(), Refused> {
-        let state = self.state().map_err(Refused::Failed)?;
+    pub async fn write(&self, lease: &Lease, writes: Vec<CoordinationWrite>) -> Result<(), LeaseWriteError> {
+        let state = self.state().map_err(LeaseWriteError::Failed)?;
         let expect = vec![(lease_key(&lease.name), Some(lease.holder.encode()))];
         match state
             .context
@@ -313,14 +313,18 @@ impl Duties {
             .await
         {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Refused::Lost),
-            Err(failure) => Err(Refused::Failed(failure)),
+            Ok(false) => Err(LeaseWriteError::Lost),
+            Err(failure) => Err(LeaseWriteError::Failed(failure)),
         }
     }
 
     /// The same on the condition that each key in `expect` has that value. False when one has not: then nothing is written,
     /// or this very change was made before and only the answer to it was lost.
-    pub async fn change(&self, expect: Vec<DutyWrite>, writes: Vec<DutyWrite>) -> Result<bool, Failure> {
+    pub async fn change(
+        &self,
+        expect: Vec<CoordinationWrite>,
+        writes: Vec<CoordinationWrite>,
+    ) -> Result<bool, Failure> {
         let expect = expect.into_iter().map(|(key, value)| (data_key(&key), value)).collect();
         self.state()?
             .context
@@ -339,7 +343,7 @@ impl Duties {
         Ok(self.state()?.context.store.meta().get(&data_key(key))?)
     }
 
-    /// Counts on whenever what [`Duties::read`] gives may have changed.
+    /// Counts on whenever what [`Coordinator::read`] gives may have changed.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.state().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
     }
@@ -354,7 +358,7 @@ impl Duties {
     /// Who does `name`, as far as this node knows.
     pub fn holder(&self, name: &str) -> Option<NodeId> {
         let text = self.state().ok()?.context.store.meta().get(&lease_key(name)).ok()??;
-        Some(Holder::decode(std::str::from_utf8(&text).ok()?)?.node)
+        Some(LeaseHolder::decode(std::str::from_utf8(&text).ok()?)?.node)
     }
 
     /// Asks whoever does `name`.
@@ -380,7 +384,7 @@ fn data_key(key: &[u8]) -> Vec<u8> {
     [DATA, key].concat()
 }
 
-fn stored((key, value): DutyWrite) -> MetaWrite {
+fn stored((key, value): CoordinationWrite) -> MetaWrite {
     let key = data_key(&key);
     match value {
         Some(value) => MetaWrite::Put { key, value },

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use model::{NodeId, ShardId};
 
-use super::Duties;
+use super::Coordinator;
 use crate::context::Context;
-use crate::data_dir::Standing;
+use crate::data_dir::MembershipState;
 
 /// What this node knows of the cluster's quorums just now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct Quorum {
     pub node: String,
 }
 
-impl Duties {
+impl Coordinator {
     /// `None` before this node belongs to a cluster, and once it has stopped.
     pub fn quorum(&self) -> Option<Quorum> {
         let state = self.state().ok()?;
@@ -55,7 +55,7 @@ impl Duties {
 /// A restarted node starts no group until other members have confirmed its data directory. If most of the members that it
 /// remembers are silent, that is a lost quorum; any other delay is its own.
 fn before_start(context: &Context) -> Option<Quorum> {
-    let is_member = matches!(context.folder.identity().standing, Standing::Member { .. });
+    let is_member = matches!(context.folder.identity().standing, MembershipState::Member { .. });
     let others = context.peers.nodes().into_iter().filter(|node| *node != context.node);
     let (reached, silent): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
         others.partition(|node| context.peers.silence(*node) < context.raft.times.silence);

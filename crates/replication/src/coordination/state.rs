@@ -16,13 +16,13 @@ const LEASE: &str = "duty/lease/";
 
 /// Who does a duty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Holder {
+pub(super) struct LeaseHolder {
     pub(super) node: NodeId,
     pub(super) life: u64,
     pub(super) number: u64,
 }
 
-impl Holder {
+impl LeaseHolder {
     pub(super) fn encode(self) -> Vec<u8> {
         format!("{:016x} {:016x} {}", self.node.0, self.life, self.number).into_bytes()
     }
@@ -37,13 +37,13 @@ impl Holder {
 
 /// What a node says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Here {
+pub(super) struct NodePresence {
     pub(super) life: u64,
     pub(super) since: i64,
     pub(super) names: Vec<String>,
 }
 
-impl Here {
+impl NodePresence {
     pub(super) fn encode(&self) -> Vec<u8> {
         format!("{:016x} {} {}", self.life, self.since, self.names.join(" ")).into_bytes()
     }
@@ -58,13 +58,13 @@ impl Here {
 
 /// The state of duties without their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Board {
-    pub(super) here: BTreeMap<NodeId, Here>,
+pub(super) struct CoordinationState {
+    pub(super) here: BTreeMap<NodeId, NodePresence>,
     pub(super) live: BTreeMap<NodeId, u64>,
-    pub(super) leases: BTreeMap<String, Holder>,
+    pub(super) leases: BTreeMap<String, LeaseHolder>,
 }
 
-impl Board {
+impl CoordinationState {
     pub(super) fn read(table: &MetaTable) -> Result<Self, ReplicationError> {
         let damaged = |key: &[u8]| {
             ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)))
@@ -73,12 +73,12 @@ impl Board {
         for (key, value) in table.scan(HERE.as_bytes())? {
             let node =
                 std::str::from_utf8(&key[HERE.len()..]).ok().and_then(|id| u64::from_str_radix(id, 16).ok());
-            let here = std::str::from_utf8(&value).ok().and_then(Here::decode);
+            let here = std::str::from_utf8(&value).ok().and_then(NodePresence::decode);
             let (node, here) = node.zip(here).ok_or_else(|| damaged(&key))?;
             board.here.insert(NodeId(node), here);
         }
         for (key, value) in table.scan(LEASE.as_bytes())? {
-            let holder = std::str::from_utf8(&value).ok().and_then(Holder::decode);
+            let holder = std::str::from_utf8(&value).ok().and_then(LeaseHolder::decode);
             let name = String::from_utf8_lossy(&key[LEASE.len()..]).into_owned();
             board.leases.insert(name, holder.ok_or_else(|| damaged(&key))?);
         }
@@ -90,7 +90,7 @@ impl Board {
 
     /// Those who share the duty `name` and answer.
     pub(super) fn participants(&self, name: &str) -> Vec<Participant> {
-        let participant = |(node, here): (&NodeId, &Here)| {
+        let participant = |(node, here): (&NodeId, &NodePresence)| {
             let can = here.names.iter().any(|known| known == name);
             (can && self.live.get(node) == Some(&here.life)).then_some(Participant {
                 node: *node,
@@ -132,7 +132,7 @@ impl Board {
             // Without a candidate it stays with who had it, for the number.
             if let Some(next) = next {
                 let number = held.map_or(0, |held| held.number) + 1;
-                new.leases.insert(name, Holder { node: next.node, life: next.life, number });
+                new.leases.insert(name, LeaseHolder { node: next.node, life: next.life, number });
             }
         }
         (new != *self).then_some(new)

@@ -20,7 +20,7 @@ async fn wait_for(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
     lease.unwrap()
 }
 
-fn pair(key: &str, value: &str) -> DutyWrite {
+fn pair(key: &str, value: &str) -> CoordinationWrite {
     (key.into(), Some(value.into()))
 }
 
@@ -53,7 +53,7 @@ fn a_node_alone_has_every_duty_and_finds_what_it_wrote_after_a_restart() {
         let duties = node.duties();
         let second = wait_for(&mut duties.offer(SENDER)).await;
         assert!(second.number() > first.number());
-        assert_eq!(duties.write(&first, vec![pair("a/1", "old")]).await, Err(Refused::Lost));
+        assert_eq!(duties.write(&first, vec![pair("a/1", "old")]).await, Err(LeaseWriteError::Lost));
         assert_eq!(duties.get(b"a/1").unwrap(), Some(b"x".to_vec()));
         duties.withdraw(SENDER).await.unwrap();
         until("the lease is gone", async || duties.ask(SENDER, Vec::new()).await.is_err()).await;
@@ -99,7 +99,10 @@ fn one_node_of_three_has_a_duty_and_another_one_once_it_is_gone() {
         let taken = wait_for(&mut offers[next]).await;
         assert!(taken.number() > lease.number());
         assert_eq!(nodes[next].duties().get(b"k").unwrap(), Some(b"first".to_vec()));
-        assert_eq!(nodes[next].duties().write(&lease, vec![pair("k", "late")]).await, Err(Refused::Lost));
+        assert_eq!(
+            nodes[next].duties().write(&lease, vec![pair("k", "late")]).await,
+            Err(LeaseWriteError::Lost)
+        );
         assert_eq!(participants[next].borrow().len(), 2);
         // Given back, it goes to the last one at once.
         nodes[next].duties().withdraw(SENDER).await.unwrap();
@@ -112,14 +115,14 @@ fn one_node_of_three_has_a_duty_and_another_one_once_it_is_gone() {
 
 #[test]
 fn who_does_a_duty_keeps_it_while_it_is_there() {
-    let here = |life, names: &[&str]| Here {
+    let here = |life, names: &[&str]| NodePresence {
         life,
         since: 5,
         names: names.iter().map(|n| (*n).to_owned()).collect(),
     };
     let node = NodeId;
     let both = BTreeMap::from([(node(1), here(10, &["a", "b"])), (node(2), here(20, &["a", "b"]))]);
-    let board = Board { here: both, ..Board::default() };
+    let board = CoordinationState { here: both, ..CoordinationState::default() };
     let all = |_| true;
     let first = board.reconciled(all, all).unwrap();
     assert_eq!((first.leases["a"].node, first.leases["b"].node), (node(1), node(2)));
@@ -129,10 +132,10 @@ fn who_does_a_duty_keeps_it_while_it_is_there() {
     again.here.insert(node(1), here(11, &["a", "b"]));
     assert_eq!(
         again.reconciled(all, all).unwrap().leases["a"],
-        Holder { node: node(1), life: 11, number: 2 }
+        LeaseHolder { node: node(1), life: 11, number: 2 }
     );
     let silent = first.reconciled(|one| one != node(1), all).unwrap();
-    assert_eq!(silent.leases["a"], Holder { node: node(2), life: 20, number: 2 });
+    assert_eq!(silent.leases["a"], LeaseHolder { node: node(2), life: 20, number: 2 });
     assert_eq!(silent.participants("a"), [Participant { node: node(2), life: 20, since: 5 }]);
     // Nobody is there: it stays with whom it was, for its number.
     assert_eq!(first.reconciled(|_| false, all).unwrap().leases, first.leases);
@@ -141,9 +144,15 @@ fn who_does_a_duty_keeps_it_while_it_is_there() {
     let command = removed.command(&first);
     assert_eq!((command.expect.len(), command.writes.len()), (3, 3));
     for holder in first.leases.values() {
-        assert_eq!(Holder::decode(std::str::from_utf8(&holder.encode()).unwrap()), Some(*holder));
+        assert_eq!(LeaseHolder::decode(std::str::from_utf8(&holder.encode()).unwrap()), Some(*holder));
     }
     assert_eq!(decode_live(&encode_live(&first.live)), Some(first.live.clone()));
-    assert_eq!(Here::decode(std::str::from_utf8(&here(3, &["x"]).encode()).unwrap()), Some(here(3, &["x"])));
-    assert_eq!(Here::decode(std::str::from_utf8(&here(3, &[]).encode()).unwrap()), Some(here(3, &[])));
+    assert_eq!(
+        NodePresence::decode(std::str::from_utf8(&here(3, &["x"]).encode()).unwrap()),
+        Some(here(3, &["x"]))
+    );
+    assert_eq!(
+        NodePresence::decode(std::str::from_utf8(&here(3, &[]).encode()).unwrap()),
+        Some(here(3, &[]))
+    );
 }

@@ -11,17 +11,17 @@
 
 use std::path::PathBuf;
 
-use super::{DataFolder, Standing, write_synced};
+use super::{DataDir, MembershipState, write_synced};
 use crate::ReplicationError;
 
 /// A part of the folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum DataDirPart {
     Log,
     Database,
 }
 
-impl Part {
+impl DataDirPart {
     fn name(self) -> &'static str {
         match self {
             Self::Log => "log",
@@ -32,7 +32,7 @@ impl Part {
 
 /// What this node knew of others when it last ran.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Others {
+pub(crate) struct KnownPeers {
     /// Whether they can do without it: each shard here has enough other copies, and so has the meta group.
     pub(crate) have_all: bool,
     pub(crate) addresses: Vec<String>,
@@ -41,9 +41,9 @@ pub(crate) struct Others {
 /// A line of DAMAGED: the part, whether it was moved aside, and what is wrong.
 type Line = (String, bool, String);
 
-impl DataFolder {
+impl DataDir {
     /// Takes note of what others have; on disk when it returns.
-    pub(crate) fn note_others(&self, others: &Others) -> Result<(), ReplicationError> {
+    pub(crate) fn note_others(&self, others: &KnownPeers) -> Result<(), ReplicationError> {
         if self.others() == *others {
             return Ok(());
         }
@@ -56,22 +56,22 @@ impl DataFolder {
     }
 
     /// What others have; nothing where that was never noted, or the note is cut short.
-    pub(crate) fn others(&self) -> Others {
+    pub(crate) fn others(&self) -> KnownPeers {
         let text = std::fs::read_to_string(self.dir.join("OTHERS")).unwrap_or_default();
         let mut lines = text.strip_suffix('\n').unwrap_or_default().lines();
         let have_all = lines.next() == Some("have all");
-        Others { have_all, addresses: lines.map(str::to_owned).collect() }
+        KnownPeers { have_all, addresses: lines.map(str::to_owned).collect() }
     }
 
     /// Whether this node can go on after `error`, which came of opening a part of the folder, by getting everything from others.
     pub(crate) fn may_heal(&self, error: &ReplicationError) -> bool {
         error.is_damage()
-            && matches!(self.identity().standing, Standing::Member { .. })
+            && matches!(self.identity().standing, MembershipState::Member { .. })
             && self.others().have_all
     }
 
     /// Notes that a part is damaged: the next start goes on without it.
-    pub(crate) fn note_damage(&self, part: Part, reason: &str) -> Result<(), ReplicationError> {
+    pub(crate) fn note_damage(&self, part: DataDirPart, reason: &str) -> Result<(), ReplicationError> {
         let mut lines = self.damaged()?;
         lines.retain(|(name, ..)| name != part.name());
         lines.push((part.name().to_owned(), false, reason.replace('\n', " ")));
@@ -100,7 +100,7 @@ impl DataFolder {
         if lines.is_empty() { Ok(()) } else { self.write_damaged(&lines) }
     }
 
-    /// What is damaged, for people, until [`DataFolder::end_damage`].
+    /// What is damaged, for people, until [`DataDir::end_damage`].
     pub(crate) fn damage(&self) -> Result<Option<String>, ReplicationError> {
         let reasons: Vec<String> = self.damaged()?.into_iter().map(|(.., reason)| reason).collect();
         Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
@@ -158,11 +158,11 @@ mod tests {
     #[test]
     fn what_is_damaged_goes_aside_once_and_the_first_of_it_stays() {
         let temp = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(temp.path(), None).unwrap();
+        let folder = DataDir::open(temp.path(), None).unwrap();
         let corrupt = ReplicationError::Damaged { group: "g".into(), reason: "gone".into() };
-        folder.set_standing(Standing::Member { cluster_id: 1, meta_replica: 2 }).unwrap();
+        folder.set_standing(MembershipState::Member { cluster_id: 1, meta_replica: 2 }).unwrap();
         assert!(!folder.may_heal(&corrupt), "nobody knows what others have");
-        let others = Others { have_all: true, addresses: vec!["h:1".into(), "h:2".into()] };
+        let others = KnownPeers { have_all: true, addresses: vec!["h:1".into(), "h:2".into()] };
         folder.note_others(&others).unwrap();
         assert_eq!(folder.others(), others);
         assert!(folder.may_heal(&corrupt) && !folder.may_heal(&ReplicationError::Meta("x".into())));
@@ -176,7 +176,7 @@ mod tests {
         let aside = || std::fs::read_to_string(temp.path().join("damaged/db/file")).unwrap();
         for (text, reason) in [("first", "a bit\nflipped"), ("second", "another one")] {
             put(text);
-            folder.note_damage(Part::Database, reason).unwrap();
+            folder.note_damage(DataDirPart::Database, reason).unwrap();
             folder.set_aside().unwrap();
             assert!(!folder.store_dir().try_exists().unwrap());
             assert_eq!(aside(), "first");
@@ -185,7 +185,7 @@ mod tests {
             folder.set_aside().unwrap();
             assert!(folder.store_dir().try_exists().unwrap());
         }
-        folder.note_damage(Part::Log, "torn").unwrap();
+        folder.note_damage(DataDirPart::Log, "torn").unwrap();
         assert_eq!(folder.damage().unwrap().as_deref(), Some("another one; torn"));
         folder.end_damage().unwrap();
         assert_eq!(folder.damage().unwrap(), None);

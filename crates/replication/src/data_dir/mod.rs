@@ -54,16 +54,16 @@ pub struct Identity {
     /// This node.
     pub node: NodeId,
     /// What it has to do with a cluster.
-    pub standing: Standing,
+    pub standing: MembershipState,
 }
 
 impl Identity {
     /// This node's replica of the meta group, once it was given one.
     pub(crate) fn meta_replica(&self) -> Option<u64> {
         match &self.standing {
-            Standing::Empty => None,
-            Standing::Forming(agreement) => agreement.founders.get(&self.node).map(|m| m.meta_replica),
-            Standing::Member { meta_replica, .. } => Some(*meta_replica),
+            MembershipState::Empty => None,
+            MembershipState::Forming(agreement) => agreement.founders.get(&self.node).map(|m| m.meta_replica),
+            MembershipState::Member { meta_replica, .. } => Some(*meta_replica),
         }
     }
 }
@@ -71,11 +71,11 @@ impl Identity {
 /// What a node has to do with a cluster. It moves down this list only, except that an agreement which came to nothing
 /// is given up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum MembershipState {
     /// It belongs to none yet.
     Empty,
     /// It has agreed to form one, and agrees to no other.
-    Forming(Agreement),
+    Forming(BootstrapAgreement),
     /// It belongs to this one.
     Member {
         /// The cluster, told apart from another one of the same name.
@@ -87,7 +87,7 @@ pub enum Standing {
 
 /// Which nodes form a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Agreement {
+pub struct BootstrapAgreement {
     /// The cluster that they form.
     pub cluster_id: u64,
     /// The one that forms it; the others wait for it.
@@ -98,7 +98,7 @@ pub struct Agreement {
 
 /// What a folder tells of its past.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Past {
+pub(crate) struct DataDirHistory {
     /// Grows with every start on this folder, and every few minutes while one lasts; 0 = it was never counted.
     pub(crate) age: u64,
     /// Whether it is a copy that nobody has found to be the latest yet.
@@ -107,13 +107,13 @@ pub(crate) struct Past {
 
 /// A data folder that this process has locked; the lock goes with the value.
 #[derive(Debug)]
-pub struct DataFolder {
+pub struct DataDir {
     dir: PathBuf,
-    noted: Mutex<(Identity, Past)>,
+    noted: Mutex<(Identity, DataDirHistory)>,
     _lock: File,
 }
 
-impl DataFolder {
+impl DataDir {
     /// Opens `dir`, creating it when it is missing or empty, and counts that in its age. `cluster_name` is the name that was asked for, if any.
     /// Refuses a folder that is in use, of another cluster or a newer version, or that holds Prometheus blocks.
     pub fn open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
@@ -124,7 +124,7 @@ impl DataFolder {
         Self::open_any(dir, cluster_name)
     }
 
-    /// As [`DataFolder::open`] without anything that was in `dir`, which belonged to a node that stored nothing.
+    /// As [`DataDir::open`] without anything that was in `dir`, which belonged to a node that stored nothing.
     pub(crate) fn open_emptied(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
         let failed = || ReplicationError::io(dir.display().to_string(), "empty");
         std::fs::create_dir_all(dir).map_err(failed())?;
@@ -173,12 +173,12 @@ impl DataFolder {
                     cluster_name: cluster_name.unwrap_or(DEFAULT_NAME).to_owned(),
                     name_chosen: cluster_name.is_some(),
                     node: NodeId(random()),
-                    standing: Standing::Empty,
+                    standing: MembershipState::Empty,
                 };
-                (identity, Past::default())
+                (identity, DataDirHistory::default())
             }
         };
-        let past = Past { age: past.age + 1, ..past };
+        let past = DataDirHistory { age: past.age + 1, ..past };
         write_node(dir, &identity, past)?;
         let folder = Self { dir: dir.to_path_buf(), noted: Mutex::new((identity, past)), _lock: lock };
         remove_parts(&folder.snapshots_dir())?;
@@ -191,15 +191,15 @@ impl DataFolder {
     }
 
     /// What it tells of its past.
-    pub(crate) fn past(&self) -> Past {
+    pub(crate) fn past(&self) -> DataDirHistory {
         self.noted.lock().1
     }
 
     /// Notes what this node has to do with a cluster; on disk when it returns.
-    pub(crate) fn set_standing(&self, standing: Standing) -> Result<(), ReplicationError> {
+    pub(crate) fn set_standing(&self, standing: MembershipState) -> Result<(), ReplicationError> {
         self.change(|(identity, past)| {
             // What belonged to no cluster has promised nothing that a copy could have forgotten.
-            past.copied &= identity.standing != Standing::Empty;
+            past.copied &= identity.standing != MembershipState::Empty;
             identity.standing = standing;
         })
     }
@@ -231,11 +231,11 @@ impl DataFolder {
     }
 
     /// Notes what is known of its past; on disk when it returns.
-    pub(crate) fn set_past(&self, past: Past) -> Result<(), ReplicationError> {
+    pub(crate) fn set_past(&self, past: DataDirHistory) -> Result<(), ReplicationError> {
         self.change(|noted| noted.1 = past)
     }
 
-    fn change(&self, change: impl FnOnce(&mut (Identity, Past))) -> Result<(), ReplicationError> {
+    fn change(&self, change: impl FnOnce(&mut (Identity, DataDirHistory))) -> Result<(), ReplicationError> {
         let mut noted = self.noted.lock();
         let mut new = noted.clone();
         change(&mut new);
@@ -443,19 +443,19 @@ mod tests {
     use super::*;
 
     fn error(dir: &Path, name: Option<&str>) -> String {
-        DataFolder::open(dir, name).expect_err("refuses").to_string()
+        DataDir::open(dir, name).expect_err("refuses").to_string()
     }
 
     #[test]
     fn a_folder_keeps_its_identity_and_takes_a_name_once() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a/b");
-        let first = DataFolder::open(&dir, None).unwrap().identity();
+        let first = DataDir::open(&dir, None).unwrap().identity();
         assert_eq!((first.cluster_name.as_str(), first.name_chosen), ("isobar", false));
-        assert_eq!(DataFolder::open(&dir, None).unwrap().identity(), first);
-        let named = DataFolder::open(&dir, Some("eu")).unwrap().identity();
+        assert_eq!(DataDir::open(&dir, None).unwrap().identity(), first);
+        let named = DataDir::open(&dir, Some("eu")).unwrap().identity();
         assert_eq!((named.cluster_name.as_str(), named.node), ("eu", first.node));
-        assert_eq!(DataFolder::open(&dir, None).unwrap().identity().cluster_name, "eu");
+        assert_eq!(DataDir::open(&dir, None).unwrap().identity().cluster_name, "eu");
         assert!(error(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#));
     }
 
@@ -468,17 +468,20 @@ mod tests {
             address: format!("h{n}:9095"),
             meta_replica: n,
             own: BTreeMap::from([("retention".into(), "15d".into())]),
-            facts: crate::meta::members::Facts::default(),
+            facts: crate::meta::members::NodeFacts::default(),
         };
-        let agreement = Agreement {
+        let agreement = BootstrapAgreement {
             cluster_id: 77,
             initiator: NodeId(3),
             founders: (1..=3).map(|n| (NodeId(n), member(n))).collect(),
         };
-        let steps = [Standing::Forming(agreement), Standing::Member { cluster_id: 77, meta_replica: 2 }];
+        let steps = [
+            MembershipState::Forming(agreement),
+            MembershipState::Member { cluster_id: 77, meta_replica: 2 },
+        ];
         for standing in steps {
-            DataFolder::open(temp.path(), None).unwrap().set_standing(standing.clone()).unwrap();
-            assert_eq!(DataFolder::open(temp.path(), None).unwrap().identity().standing, standing);
+            DataDir::open(temp.path(), None).unwrap().set_standing(standing.clone()).unwrap();
+            assert_eq!(DataDir::open(temp.path(), None).unwrap().identity().standing, standing);
         }
     }
 
@@ -486,20 +489,24 @@ mod tests {
     fn copies_are_known_until_somebody_has_found_them_right() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, copy) = (temp.path().join("a"), temp.path().join("b"));
-        let past = |dir: &Path| DataFolder::open(dir, None).unwrap().past();
-        assert_eq!(past(&dir), Past { age: 1, copied: false });
-        assert_eq!(past(&dir), Past { age: 2, copied: false });
+        let past = |dir: &Path| DataDir::open(dir, None).unwrap().past();
+        assert_eq!(past(&dir), DataDirHistory { age: 1, copied: false });
+        assert_eq!(past(&dir), DataDirHistory { age: 2, copied: false });
         std::fs::create_dir(&copy).unwrap();
         std::fs::copy(dir.join("NODE"), copy.join("NODE")).unwrap();
-        assert_eq!(past(&dir), Past { age: 3, copied: false });
+        assert_eq!(past(&dir), DataDirHistory { age: 3, copied: false });
         let known = File::open(copy.join("NODE")).and_then(|file| born(&file)).unwrap() != 0;
-        assert_eq!(past(&copy), Past { age: 3, copied: known });
-        assert_eq!(past(&copy), Past { age: 4, copied: known }, "a stop in between decides nothing");
-        DataFolder::open(&copy, None).unwrap().set_past(Past { age: 9, copied: false }).unwrap();
-        assert_eq!(past(&copy), Past { age: 10, copied: false });
+        assert_eq!(past(&copy), DataDirHistory { age: 3, copied: known });
+        assert_eq!(
+            past(&copy),
+            DataDirHistory { age: 4, copied: known },
+            "a stop in between decides nothing"
+        );
+        DataDir::open(&copy, None).unwrap().set_past(DataDirHistory { age: 9, copied: false }).unwrap();
+        assert_eq!(past(&copy), DataDirHistory { age: 10, copied: false });
         // One that is moved is the same.
         std::fs::rename(&dir, temp.path().join("c")).unwrap();
-        assert_eq!(past(&temp.path().join("c")), Past { age: 4, copied: false });
+        assert_eq!(past(&temp.path().join("c")), DataDirHistory { age: 4, copied: false });
     }
 
     #[test]
@@ -507,21 +514,21 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let mode = |dir: &Path| std::fs::metadata(dir).unwrap().permissions().mode() & 0o777;
         let (new, wide) = (temp.path().join("new"), temp.path().join("wide"));
-        drop(DataFolder::open(&new, None).unwrap());
+        drop(DataDir::open(&new, None).unwrap());
         assert_eq!(mode(&new), 0o700);
         std::fs::create_dir(&wide).unwrap();
         std::fs::set_permissions(&wide, std::fs::Permissions::from_mode(0o755)).unwrap();
-        drop(DataFolder::open(&wide, None).unwrap());
+        drop(DataDir::open(&wide, None).unwrap());
         assert_eq!(mode(&wide), 0o700);
     }
 
     #[test]
     fn one_process_at_a_time() {
         let temp = tempfile::tempdir().unwrap();
-        let first = DataFolder::open(temp.path(), None).unwrap();
+        let first = DataDir::open(temp.path(), None).unwrap();
         assert!(error(temp.path(), None).contains("another process uses it"));
         drop(first);
-        DataFolder::open(temp.path(), None).unwrap();
+        DataDir::open(temp.path(), None).unwrap();
     }
 
     #[test]
@@ -541,7 +548,7 @@ mod tests {
     #[test]
     fn damage_newer_formats_and_lost_identities_are_refused() {
         let temp = tempfile::tempdir().unwrap();
-        drop(DataFolder::open(temp.path(), None).unwrap());
+        drop(DataDir::open(temp.path(), None).unwrap());
         let path = temp.path().join("NODE");
         let text = std::fs::read_to_string(&path).unwrap();
         for at in 0..text.len() {

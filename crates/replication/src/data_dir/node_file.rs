@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use model::NodeId;
 
-use super::{Agreement, Identity, Past, Standing, refused};
+use super::{BootstrapAgreement, DataDirHistory, Identity, MembershipState, refused};
 use crate::ReplicationError;
 use crate::meta::members::Member;
 
@@ -25,10 +25,14 @@ fn checksum(text: &str) -> String {
 
 /// Writes the NODE file of a folder that is not in use.
 pub(crate) fn write_identity(dir: &Path, identity: &Identity) -> Result<(), ReplicationError> {
-    write_node(dir, identity, Past::default())
+    write_node(dir, identity, DataDirHistory::default())
 }
 
-pub(super) fn write_node(dir: &Path, identity: &Identity, past: Past) -> Result<(), ReplicationError> {
+pub(super) fn write_node(
+    dir: &Path,
+    identity: &Identity,
+    past: DataDirHistory,
+) -> Result<(), ReplicationError> {
     let path = dir.join("NODE");
     let written = write_synced_as(dir, &path, |file| {
         let born = born(file)?;
@@ -43,7 +47,7 @@ pub(super) fn born(file: &File) -> std::io::Result<u128> {
     Ok(created.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |age| age.as_nanos()))
 }
 
-fn encode_identity(identity: &Identity, past: Past, born: u128) -> String {
+fn encode_identity(identity: &Identity, past: DataDirHistory, born: u128) -> String {
     let Identity { cluster_name, name_chosen, node, standing } = identity;
     let mut text = format!(
         "isobar-data {FORMAT}\nnode-id {:016x}\nname-chosen {name_chosen}\ncluster-name {cluster_name}\nage {}\n\
@@ -51,8 +55,8 @@ fn encode_identity(identity: &Identity, past: Past, born: u128) -> String {
         node.0, past.age, past.copied
     );
     match standing {
-        Standing::Empty => text += "standing empty\n",
-        Standing::Forming(Agreement { cluster_id, initiator, founders }) => {
+        MembershipState::Empty => text += "standing empty\n",
+        MembershipState::Forming(BootstrapAgreement { cluster_id, initiator, founders }) => {
             text +=
                 &format!("standing forming\ncluster-id {cluster_id:016x}\ninitiator {:016x}\n", initiator.0);
             for (node, member) in founders {
@@ -61,7 +65,7 @@ fn encode_identity(identity: &Identity, past: Past, born: u128) -> String {
                 text += &format!("founder {:016x} {record}\n", node.0);
             }
         }
-        Standing::Member { cluster_id, meta_replica } => {
+        MembershipState::Member { cluster_id, meta_replica } => {
             text += &format!("standing member\ncluster-id {cluster_id:016x}\nmeta-replica {meta_replica}\n");
         }
     }
@@ -88,7 +92,7 @@ fn write_synced_as(
     File::open(dir)?.sync_all()
 }
 
-pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, Past)>, ReplicationError> {
+pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, DataDirHistory)>, ReplicationError> {
     let path = dir.join("NODE");
     let mut text = String::new();
     let read = File::open(&path).and_then(|file| {
@@ -108,7 +112,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, Past)>, Repl
     // Lines that earlier versions did not write.
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
     let noted: u128 = value("born").and_then(|text| text.parse().ok()).unwrap_or(0);
-    let past = Past {
+    let past = DataDirHistory {
         age: value("age").and_then(|text| text.parse().ok()).unwrap_or(0),
         copied: value("copied") == Some("true") || (noted != born && noted != 0 && born != 0),
     };
@@ -138,7 +142,7 @@ fn decode_identity(text: &str) -> Result<Identity, String> {
     }
     let hex = |text: &str| u64::from_str_radix(text, 16).map_err(|_| damaged());
     let standing = match value("standing")?.as_str() {
-        "empty" => Standing::Empty,
+        "empty" => MembershipState::Empty,
         "forming" => {
             let mut founders = BTreeMap::new();
             for line in text.lines().filter_map(|line| line.strip_prefix("founder ")) {
@@ -147,9 +151,13 @@ fn decode_identity(text: &str) -> Result<Identity, String> {
                 founders.insert(NodeId(hex(node)?), member);
             }
             let initiator = NodeId(hex(&value("initiator")?)?);
-            Standing::Forming(Agreement { cluster_id: hex(&value("cluster-id")?)?, initiator, founders })
+            MembershipState::Forming(BootstrapAgreement {
+                cluster_id: hex(&value("cluster-id")?)?,
+                initiator,
+                founders,
+            })
         }
-        "member" => Standing::Member {
+        "member" => MembershipState::Member {
             cluster_id: hex(&value("cluster-id")?)?,
             meta_replica: value("meta-replica")?.parse().map_err(|_| damaged())?,
         },

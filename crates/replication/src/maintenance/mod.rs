@@ -55,7 +55,7 @@ const MANY_ENDED_MS: i64 = 120_000;
 const MANY: usize = 10_000;
 
 /// The threads and tasks of upkeep.
-pub(crate) struct Upkeep {
+pub(crate) struct MaintenanceTasks {
     stop: Arc<Stop>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -77,7 +77,7 @@ impl Stop {
     }
 }
 
-impl Upkeep {
+impl MaintenanceTasks {
     pub(crate) fn start(local: &Arc<LocalShards>, data: &Handle) -> Result<Self, ReplicationError> {
         let stop = Arc::new(Stop::default());
         let mut threads = Vec::new();
@@ -283,7 +283,7 @@ fn background(local: &LocalShards, stop: &Stop, data: &Handle) {
     let _ = rustix::process::setpriority_process(None, 10);
     let started = context.clock.monotonic();
     let mut clock = LowestClock { offset: i64::MAX };
-    let mut keeper = retention::Keeper::default();
+    let mut keeper = retention::RetentionTracker::default();
     // A new cluster decides at once what is too old: until then samples of any age are taken.
     while !retention::is_decided(context) {
         if stop.wait(FIRST_CHECK) {
@@ -379,7 +379,7 @@ async fn evict(local: &LocalShards, now_ms: i64, settled: bool) {
 /// What time brings, at once.
 #[cfg(test)]
 pub(crate) async fn sweep(local: &LocalShards) {
-    retention::Keeper::default().look(local).await;
+    retention::RetentionTracker::default().look(local).await;
     evict(local, local.context.clock.now_ms(), true).await;
 }
 

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use model::{Failure, ShardId, size, time};
 use storage::{MetaWrite, Shard};
 
-use super::retention_state::{self, Asked, DAY_MS, JITTER_MS, KEY, Kept, LEAP_MS};
+use super::retention_state::{self, DAY_MS, JITTER_MS, KEY, LEAP_MS, RequestedRetention, RetentionState};
 use crate::agreed_time;
 use crate::context::Context;
 use crate::messages::{Request, Response};
@@ -27,9 +27,9 @@ pub(crate) const STORE: Duration = Duration::from_secs(600);
 
 /// What a node remembers of retention between two looks.
 #[derive(Default)]
-pub(super) struct Keeper {
+pub(super) struct RetentionTracker {
     /// As the leader of the meta group: the record as it is stored, and as it is now.
-    kept: Option<(Vec<u8>, Kept)>,
+    kept: Option<(Vec<u8>, RetentionState)>,
     looked: Duration,
     stored: Duration,
     /// By shard that is led here: the first day that is kept, when memory was last searched for samples from before it. None come
@@ -39,7 +39,7 @@ pub(super) struct Keeper {
     told: Option<String>,
 }
 
-impl Keeper {
+impl RetentionTracker {
     /// Looks at what should be kept, and sees to it.
     pub(super) async fn look(&mut self, local: &LocalShards) {
         let Some(cluster) = local.context.cluster.load_full() else { return };
@@ -71,13 +71,13 @@ impl Keeper {
         let newest = data_days(local).last().copied();
         let before = match &stored {
             None => None,
-            Some(bytes) => Some(Kept::decode(bytes).ok_or_else(|| {
+            Some(bytes) => Some(RetentionState::decode(bytes).ok_or_else(|| {
                 Failure::internal("the retention record is corrupt or from a newer version")
             })?),
         };
         let limit = cluster.settings.size_limit();
         let in_force = before.as_ref().map(|kept| kept.limit.value);
-        let asked = Asked {
+        let asked = RequestedRetention {
             // Where nothing comes any more, nothing goes: the newest samples may be those of the day after, not flushed yet.
             now: newest.map_or(time, |day| time.min((day + 2).saturating_mul(DAY_MS))),
             retention: retention_ms(&cluster.settings),
@@ -97,7 +97,7 @@ impl Keeper {
                 kept
             }
             // Data up to a day shows that it was that day.
-            (_, None) => Kept::new(&asked, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
+            (_, None) => RetentionState::new(&asked, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
         };
         self.looked = now;
         if let (Some(stored), Some(before)) = (&stored, &before)
@@ -116,7 +116,7 @@ impl Keeper {
     }
 
     /// As the leader of shards: has their floors follow the record.
-    async fn move_floors(&mut self, local: &LocalShards, kept: &Kept) {
+    async fn move_floors(&mut self, local: &LocalShards, kept: &RetentionState) {
         let first = day_of(kept.floor());
         let floor = if kept.floor() == i64::MIN { i64::MIN } else { first.saturating_mul(DAY_MS) };
         for (id, handle) in local.ready_shards() {
@@ -146,7 +146,7 @@ impl Keeper {
     }
 
     /// Logs what is going to be deleted, once.
-    fn tell(&mut self, waiting: Option<Waiting>) {
+    fn tell(&mut self, waiting: Option<PendingDeletion>) {
         let what = waiting.as_ref().map(|waiting| waiting.what.clone());
         if what == self.told {
             return;
@@ -168,9 +168,9 @@ fn retention_ms(settings: &ClusterSettings) -> i64 {
 }
 
 /// The record as the meta state here has it, with its bytes.
-pub(crate) fn stored(context: &Context) -> Option<(Vec<u8>, Kept)> {
+pub(crate) fn stored(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
     let bytes = context.store.meta().get(KEY).ok()??;
-    let kept = Kept::decode(&bytes)?;
+    let kept = RetentionState::decode(&bytes)?;
     Some((bytes, kept))
 }
 
@@ -224,7 +224,7 @@ async fn fits(local: &LocalShards, cluster: &Cluster, limit: SizeLimit) -> bool 
 
 /// The days that go first where this node may keep `most` bytes: the day that they end with (excluded), and what is used now.
 /// Today and the newest day stay.
-fn too_much(local: &LocalShards, kept: &Kept, most: u64) -> Option<(i64, u64)> {
+fn too_much(local: &LocalShards, kept: &RetentionState, most: u64) -> Option<(i64, u64)> {
     let (days, used) = sizes(local, day_of(kept.floor()));
     let keep = day_of(kept.now).min(*days.last_key_value()?.0);
     let days: Vec<(i64, u64)> = days.into_iter().collect();
@@ -232,10 +232,10 @@ fn too_much(local: &LocalShards, kept: &Kept, most: u64) -> Option<(i64, u64)> {
 }
 
 /// Has the oldest days go, on all nodes, while this one's data exceeds the limit in force.
-async fn make_room(local: &LocalShards, stored: Vec<u8>, kept: &Kept) -> Result<(), Failure> {
+async fn make_room(local: &LocalShards, stored: Vec<u8>, kept: &RetentionState) -> Result<(), Failure> {
     let Some(most) = kept.limit.value.bytes(local.context.guard.total()) else { return Ok(()) };
     let Some((until, used)) = too_much(local, kept, most) else { return Ok(()) };
-    let new = Kept { cut: until.saturating_mul(DAY_MS), ..kept.clone() };
+    let new = RetentionState { cut: until.saturating_mul(DAY_MS), ..kept.clone() };
     // Where it is another record by now, the next look decides anew.
     if store(&local.context, Some(stored), new.encode()).await? {
         let (used, most, until) = (size::format(used), size::format(most), date(until));
@@ -251,7 +251,7 @@ pub(super) fn may_drop(context: &Context, shard: &Shard) -> bool {
 }
 
 /// A deletion that waits.
-pub(crate) struct Waiting {
+pub(crate) struct PendingDeletion {
     /// Why, and what goes.
     what: String,
     /// In how many ms.
@@ -260,7 +260,7 @@ pub(crate) struct Waiting {
     undo: String,
 }
 
-impl Waiting {
+impl PendingDeletion {
     fn text(&self) -> String {
         // Seconds are of no use in what is told once.
         let left = if self.left < 120_000 { self.left / 1000 * 1000 } else { self.left / 60_000 * 60_000 };
@@ -269,7 +269,11 @@ impl Waiting {
 }
 
 /// The deletion that settings or clocks ask for and that has to wait, if it takes anything from this node.
-pub(crate) fn waiting(local: &LocalShards, settings: &ClusterSettings, kept: &Kept) -> Option<Waiting> {
+pub(crate) fn waiting(
+    local: &LocalShards,
+    settings: &ClusterSettings,
+    kept: &RetentionState,
+) -> Option<PendingDeletion> {
     let delay = settings.retention_delay_ms();
     let (retention, limit) = (retention_ms(settings), settings.size_limit());
     if retention != kept.retention.value
@@ -278,7 +282,7 @@ pub(crate) fn waiting(local: &LocalShards, settings: &ClusterSettings, kept: &Ke
         let (new, old) = (time::format_duration(retention), time::format_duration(kept.retention.value));
         // The record may not know of it yet.
         let waited = if kept.retention.next == retention { kept.retention.waited } else { 0 };
-        return Some(Waiting {
+        return Some(PendingDeletion {
             what: format!("retention={new} instead of {old} deletes {goes}"),
             left: (delay - waited).max(0),
             undo: format!("`isobar cluster settings retention={old}` before then keeps them"),
@@ -291,7 +295,7 @@ pub(crate) fn waiting(local: &LocalShards, settings: &ClusterSettings, kept: &Ke
     {
         let old = kept.limit.value;
         let waited = if kept.limit.next == limit { kept.limit.waited } else { 0 };
-        return Some(Waiting {
+        return Some(PendingDeletion {
             what: format!("retention-size={limit} instead of {old} deletes {goes}"),
             left: (delay - waited).max(0),
             undo: format!("`isobar cluster settings retention-size={old}` before then keeps them"),
@@ -302,7 +306,7 @@ pub(crate) fn waiting(local: &LocalShards, settings: &ClusterSettings, kept: &Ke
     {
         let ahead = time::format_duration((kept.clocks - kept.now) / 60_000 * 60_000);
         let retention = time::format_duration(kept.retention.value);
-        return Some(Waiting {
+        return Some(PendingDeletion {
             what: format!(
                 "the clocks are {ahead} ahead of the time that this cluster has run: with retention={retention} that \
                  deletes {goes}"
@@ -316,7 +320,7 @@ pub(crate) fn waiting(local: &LocalShards, settings: &ClusterSettings, kept: &Ke
 }
 
 /// What goes from this node where everything before the day `until` does: `9 days of samples, …`; `None` = nothing.
-fn going(local: &LocalShards, kept: &Kept, until: i64) -> Option<String> {
+fn going(local: &LocalShards, kept: &RetentionState, until: i64) -> Option<String> {
     let first = day_of(kept.floor());
     let (mut days, _) = sizes(local, first);
     for (_, handle) in local.ready_shards() {
@@ -355,7 +359,7 @@ pub(crate) fn notes(local: &LocalShards) -> Vec<String> {
 
 /// What is too old, and how late it is, as the cluster knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Horizon {
+pub struct RetentionHorizon {
     /// Samples before this are refused, ms; `i64::MIN` = none is for its age.
     pub floor: i64,
     /// It was at least this late, ms, when the cluster looked last: within ten minutes. `i64::MIN` = not known.

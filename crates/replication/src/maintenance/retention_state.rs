@@ -24,7 +24,7 @@ pub(crate) const JITTER_MS: i64 = 60_000;
 
 /// What the cluster keeps.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Kept {
+pub(crate) struct RetentionState {
     /// The time that retention counts from, ms.
     pub(crate) now: i64,
     /// What the wall clocks say; ahead of `now` while it has to wait.
@@ -32,16 +32,16 @@ pub(crate) struct Kept {
     /// For how long they have said so, ms of monotonic time; [`LEAP_MS`] at most.
     pub(crate) waited: i64,
     /// How long samples are kept, ms; 0 = for ever.
-    pub(crate) retention: Held<i64>,
+    pub(crate) retention: HeldSetting<i64>,
     /// The size that no node's data exceeds.
-    pub(crate) limit: Held<SizeLimit>,
+    pub(crate) limit: HeldSetting<SizeLimit>,
     /// Samples before this are gone for want of space, ms; 0 = none are.
     pub(crate) cut: i64,
 }
 
 /// A setting that may delete: what holds, and what is asked for instead.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Held<T> {
+pub(crate) struct HeldSetting<T> {
     /// What holds.
     pub(crate) value: T,
     /// What will.
@@ -50,7 +50,7 @@ pub(crate) struct Held<T> {
     pub(crate) waited: i64,
 }
 
-impl<T: Copy + PartialEq> Held<T> {
+impl<T: Copy + PartialEq> HeldSetting<T> {
     fn new(value: T) -> Self {
         Self { value, next: value, waited: 0 }
     }
@@ -67,7 +67,7 @@ impl<T: Copy + PartialEq> Held<T> {
 
 /// What is asked for at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct RequestedRetention {
     /// The wall clock that a majority of the members has reached, ms.
     pub(crate) now: i64,
     /// How long samples are to be kept, ms; 0 = for ever.
@@ -80,16 +80,16 @@ pub(crate) struct Asked {
     pub(crate) delay: i64,
 }
 
-impl Kept {
+impl RetentionState {
     /// The first record of a cluster, which has data up to `newest` ms, if it has any: that much time has passed for sure.
-    pub(crate) fn new(asked: &Asked, newest: Option<i64>) -> Self {
+    pub(crate) fn new(asked: &RequestedRetention, newest: Option<i64>) -> Self {
         let now = newest.map_or(asked.now, |newest| newest.min(asked.now));
         Self {
             now,
             clocks: now,
             waited: LEAP_MS,
-            retention: Held::new(asked.retention),
-            limit: Held::new(if asked.fits { asked.limit } else { SizeLimit::None }),
+            retention: HeldSetting::new(asked.retention),
+            limit: HeldSetting::new(if asked.fits { asked.limit } else { SizeLimit::None }),
             cut: 0,
         }
     }
@@ -103,7 +103,7 @@ impl Kept {
     }
 
     /// Follows what is asked for, `elapsed` ms of monotonic time after the last look.
-    pub(crate) fn follow(&mut self, asked: &Asked, elapsed: i64) {
+    pub(crate) fn follow(&mut self, asked: &RequestedRetention, elapsed: i64) {
         if asked.now > self.clocks.saturating_add(elapsed + JITTER_MS) {
             // A leap waits from here on, whatever waited before.
             (self.clocks, self.waited) = (asked.now, 0);
@@ -159,7 +159,7 @@ impl Kept {
 
     /// Its bytes: lines `key value`, the version first.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        fn held<T: Display>(key: &str, held: &Held<T>) -> String {
+        fn held<T: Display>(key: &str, held: &HeldSetting<T>) -> String {
             format!("{key} {}\n{key}-next {}\n{key}-waited {}\n", held.value, held.next, held.waited)
         }
         let Self { now, clocks, waited, retention, limit, cut } = self;
@@ -172,8 +172,8 @@ impl Kept {
         fn value<T: FromStr>(text: &str, key: &str) -> Option<T> {
             text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))?.parse().ok()
         }
-        fn held<T: FromStr>(text: &str, key: &str) -> Option<Held<T>> {
-            Some(Held {
+        fn held<T: FromStr>(text: &str, key: &str) -> Option<HeldSetting<T>> {
+            Some(HeldSetting {
                 value: value(text, key)?,
                 next: value(text, &format!("{key}-next"))?,
                 waited: value(text, &format!("{key}-waited"))?,
@@ -230,22 +230,22 @@ mod tests {
 
     /// A cluster whose clocks can be wrong, looked at each minute.
     struct World {
-        kept: Kept,
-        asked: Asked,
+        kept: RetentionState,
+        asked: RequestedRetention,
         /// The true time.
         now: i64,
     }
 
     impl World {
         fn new() -> Self {
-            let asked = Asked {
+            let asked = RequestedRetention {
                 now: START,
                 retention: 15 * DAY_MS,
                 limit: SizeLimit::None,
                 fits: true,
                 delay: DAY_MS,
             };
-            Self { kept: Kept::new(&asked, None), asked, now: START }
+            Self { kept: RetentionState::new(&asked, None), asked, now: START }
         }
 
         /// Goes on for `ms` with clocks that are `wrong` ms ahead.
@@ -256,7 +256,7 @@ mod tests {
                 self.kept.follow(&self.asked, MINUTE);
                 assert!(self.kept.now <= self.now.max(self.asked.now));
                 // Whoever leads next goes on with what is stored.
-                self.kept = Kept::decode(&self.kept.encode()).unwrap();
+                self.kept = RetentionState::decode(&self.kept.encode()).unwrap();
             }
         }
 
@@ -292,13 +292,13 @@ mod tests {
     fn a_first_start_with_a_clock_that_is_ahead_refuses_nothing_afterwards() {
         let mut world = World::new();
         world.asked.now += 40 * DAY_MS;
-        world.kept = Kept::new(&world.asked, None);
+        world.kept = RetentionState::new(&world.asked, None);
         world.run(MINUTE, 40 * DAY_MS);
         world.run(MINUTE, 0);
         assert_eq!(world.kept(), 15 * DAY_MS);
         // With data of before, as of a version that had no record, or of a copy that was made long ago.
         world.asked.now += 40 * DAY_MS;
-        world.kept = Kept::new(&world.asked, Some(world.now));
+        world.kept = RetentionState::new(&world.asked, Some(world.now));
         world.run(DAY_MS, 40 * DAY_MS);
         assert_eq!(world.kept(), 15 * DAY_MS);
         world.run(MINUTE, 40 * DAY_MS);
@@ -390,7 +390,7 @@ mod tests {
         world.run(MINUTE, 0);
         assert_eq!((world.kept.limit.value, world.kept()), (SizeLimit::None, 15 * DAY_MS));
         (world.asked.limit, world.asked.fits) = (limit("1GiB"), false);
-        assert_eq!(Kept::new(&world.asked, None).limit.value, SizeLimit::None);
+        assert_eq!(RetentionState::new(&world.asked, None).limit.value, SizeLimit::None);
     }
 
     #[test]
@@ -419,9 +419,9 @@ mod tests {
         kept.limit.next = SizeLimit::Percent(12.5);
         let mut bytes = kept.encode();
         bytes.extend_from_slice(b"colour red\n");
-        assert_eq!(Kept::decode(&bytes), Some(kept.clone()));
+        assert_eq!(RetentionState::decode(&bytes), Some(kept.clone()));
         assert!(kept.differs(&World::new().kept) && !kept.differs(&kept));
-        assert_eq!(Kept::decode(b"version 2\n"), None);
-        assert_eq!(Kept::decode(b""), None);
+        assert_eq!(RetentionState::decode(b"version 2\n"), None);
+        assert_eq!(RetentionState::decode(b""), None);
     }
 }

@@ -53,7 +53,7 @@ impl Throttle {
 }
 
 /// Sets the pace of what this node sends, up to `limit` bytes a second (0 = none), until it stops.
-pub(crate) fn start(context: &Arc<Context>, pace: Arc<rpc::Pace>, limit: u64) {
+pub(crate) fn start(context: &Arc<Context>, pace: Arc<rpc::RateLimiter>, limit: u64) {
     let context = Arc::clone(context);
     context.raft.data.clone().spawn(async move {
         let mut throttle = Throttle::new(limit);

@@ -8,17 +8,17 @@ use futures::future::join_all;
 use model::NodeId;
 use storage::log::GroupId;
 
-use super::bootstrap_state::Step;
+use super::bootstrap_state::BootstrapStep;
 use super::{ANSWER, CHECK_INTERVAL};
 use crate::ReplicationError;
 use crate::context::COMMITTED_ANSWER;
-use crate::data_dir::{Agreement, Standing, random};
+use crate::data_dir::{BootstrapAgreement, MembershipState, random};
 use crate::membership::Membership;
 use crate::membership::follow::start_meta;
 use crate::messages::{Phase, Request, Response};
 use crate::meta::settings::ClusterSettings;
-use crate::meta::{self, Founding};
-use crate::raft::group::Founders;
+use crate::meta::{self, BootstrapSpec};
+use crate::raft::group::InitialMembers;
 use crate::raft::types::Peer;
 
 /// Looks for others until this node has agreed to form with them, or was let in.
@@ -29,33 +29,33 @@ pub(super) async fn look_around(membership: &Arc<Membership>) -> Result<(), Repl
         membership.forming.lock().forget_old(membership.context.clock.monotonic());
         let step = membership.forming.lock().step();
         match step {
-            Step::Wait(reason) => membership.wait_for(match (refusals.first(), unspoken.first()) {
+            BootstrapStep::Wait(reason) => membership.wait_for(match (refusals.first(), unspoken.first()) {
                 (Some(refusal), _) => refusal.clone(),
                 (None, Some(why)) => format!("{reason}; {why}"),
                 (None, None) => reason,
             }),
-            Step::Initiate(_) if membership.replaces.load(Ordering::Relaxed) => membership.wait_for(
+            BootstrapStep::Initiate(_) if membership.replaces.load(Ordering::Relaxed) => membership.wait_for(
                 "waiting for a member of the cluster in which this node replaces a lost node (--cluster.replace, --cluster.join)"
                     .to_owned(),
             ),
-            Step::Initiate(founders) => {
+            BootstrapStep::Initiate(founders) => {
                 let _guard = membership.standing.lock().await;
-                if membership.context.folder.identity().standing == Standing::Empty {
-                    let agreement = Agreement { cluster_id: random(), initiator: membership.context.node, founders };
-                    membership.set_standing(Standing::Forming(agreement)).await?;
+                if membership.context.folder.identity().standing == MembershipState::Empty {
+                    let agreement = BootstrapAgreement { cluster_id: random(), initiator: membership.context.node, founders };
+                    membership.set_standing(MembershipState::Forming(agreement)).await?;
                 }
             }
-            Step::Join(member) => {
+            BootstrapStep::Join(member) => {
                 let replaces = membership.replaces.load(Ordering::Relaxed);
                 let request = Request::Join { candidate: membership.context.candidate(), facts: membership.context.facts(), replaces };
                 match membership.context.request_at(&member.address, &request, COMMITTED_ANSWER).await {
                     Ok(Response::Joined { cluster_id, meta_replica, members }) => {
                         let _guard = membership.standing.lock().await;
-                        if membership.context.folder.identity().standing == Standing::Empty {
+                        if membership.context.folder.identity().standing == MembershipState::Empty {
                             membership.context.introduce(&members);
                             tracing::info!(members = members.len(), "joined the cluster");
                             membership.wait_for("waiting for the cluster state".to_owned());
-                            membership.set_standing(Standing::Member { cluster_id, meta_replica }).await?;
+                            membership.set_standing(MembershipState::Member { cluster_id, meta_replica }).await?;
                         }
                     }
                     Ok(Response::Removed(reason)) => membership.shut_out(reason),
@@ -69,7 +69,7 @@ pub(super) async fn look_around(membership: &Arc<Membership>) -> Result<(), Repl
                 }
             }
         }
-        if membership.context.folder.identity().standing != Standing::Empty || membership.is_over() {
+        if membership.context.folder.identity().standing != MembershipState::Empty || membership.is_over() {
             return Ok(());
         }
         // Woken when somebody has this node agree.
@@ -80,7 +80,7 @@ pub(super) async fn look_around(membership: &Arc<Membership>) -> Result<(), Repl
 /// Forms the cluster with those who are asked to agree; gives the agreement up when one of them refuses.
 pub(super) async fn form(
     membership: &Arc<Membership>,
-    agreement: &Agreement,
+    agreement: &BootstrapAgreement,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
     let others: Vec<_> = agreement.founders.iter().filter(|(node, _)| **node != context.node).collect();
@@ -101,7 +101,7 @@ pub(super) async fn form(
                 }
                 Ok(Response::Refused(reason)) => {
                     let _guard = membership.standing.lock().await;
-                    membership.set_standing(Standing::Empty).await?;
+                    membership.set_standing(MembershipState::Empty).await?;
                     let name = &agreement.founders[&node].name;
                     membership.wait_for(format!("{name} does not agree to bootstrap a cluster: {reason}"));
                     tokio::time::sleep(CHECK_INTERVAL * 4).await;
@@ -139,7 +139,7 @@ pub(super) async fn form(
         voters.pop_last();
         voters.insert(own, Peer { node: context.node.0 });
     }
-    start_meta(membership, own, Some(Founders { voters, first: true })).await?;
+    start_meta(membership, own, Some(InitialMembers { voters, first: true })).await?;
     let identity = context.folder.identity();
     let factor =
         context.config.replication_factor.unwrap_or(if agreement.founders.len() >= 3 { 3 } else { 1 });
@@ -148,7 +148,7 @@ pub(super) async fn form(
     values.insert("replication-factor".to_owned(), factor.to_string());
     values.insert("shards".to_owned(), context.config.shards.to_string());
     let settings = ClusterSettings { version: 1, values };
-    let command = meta::form(&Founding {
+    let command = meta::form(&BootstrapSpec {
         cluster_id: agreement.cluster_id,
         name: &identity.cluster_name,
         members: &agreement.founders,
@@ -167,7 +167,7 @@ pub(super) async fn form(
 /// Waits for the initiator to form what was agreed, or to give it up.
 pub(super) async fn await_forming(
     membership: &Arc<Membership>,
-    agreement: &Agreement,
+    agreement: &BootstrapAgreement,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
     let Some(initiator) = agreement.founders.get(&agreement.initiator) else {
@@ -180,7 +180,7 @@ pub(super) async fn await_forming(
     membership.wait_for(format!("waiting for {} to bootstrap the agreed cluster", initiator.name));
     loop {
         let changed = membership.standing_changed.notified();
-        if matches!(context.folder.identity().standing, Standing::Member { .. })
+        if matches!(context.folder.identity().standing, MembershipState::Member { .. })
             || context.stopping.load(Ordering::Relaxed)
         {
             return Ok(());
@@ -221,13 +221,13 @@ pub(super) async fn await_forming(
         result?;
     }
     context.know_cluster(0);
-    membership.set_standing(Standing::Empty).await
+    membership.set_standing(MembershipState::Empty).await
 }
 
 async fn wait_to_be_member(membership: &Arc<Membership>) {
     loop {
         let changed = membership.standing_changed.notified();
-        if matches!(membership.context.folder.identity().standing, Standing::Member { .. })
+        if matches!(membership.context.folder.identity().standing, MembershipState::Member { .. })
             || membership.context.stopping.load(Ordering::Relaxed)
         {
             return;

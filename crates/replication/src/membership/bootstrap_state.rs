@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use model::NodeId;
 
-use crate::data_dir::Agreement;
+use crate::data_dir::BootstrapAgreement;
 use crate::messages::{Hello, Phase};
 use crate::meta::members::{Candidate, Member};
 
@@ -20,7 +20,7 @@ const FRESH: Duration = Duration::from_secs(5);
 
 /// What an empty node does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum BootstrapStep {
     /// Nothing, for this reason.
     Wait(String),
     /// Ask these to agree. The cluster id is left to the caller.
@@ -38,7 +38,7 @@ struct Seen {
 
 /// What an empty node knows of others.
 #[derive(Debug)]
-pub(crate) struct Forming {
+pub(crate) struct BootstrapState {
     me: Candidate,
     expect: usize,
     /// Whether it was told of nodes to join.
@@ -46,7 +46,7 @@ pub(crate) struct Forming {
     seen: BTreeMap<NodeId, Seen>,
 }
 
-impl Forming {
+impl BootstrapState {
     pub(crate) fn new(me: Candidate, expect: usize, joins: bool) -> Self {
         Self { me, expect, joins, seen: BTreeMap::new() }
     }
@@ -76,24 +76,26 @@ impl Forming {
     }
 
     /// What to do next.
-    pub(crate) fn step(&self) -> Step {
+    pub(crate) fn step(&self) -> BootstrapStep {
         let members = self.seen.values().filter(|seen| matches!(seen.hello.phase, Phase::Member { .. }));
         if let Some(member) = members.min_by_key(|seen| seen.hello.from.node) {
-            return Step::Join(member.hello.from.clone());
+            return BootstrapStep::Join(member.hello.from.clone());
         }
         let view = self.view();
         if self.joins && self.expect == 1 || !self.me.stores() {
-            return Step::Wait("waiting for a member of the cluster to respond (--cluster.join)".to_owned());
+            return BootstrapStep::Wait(
+                "waiting for a member of the cluster to respond (--cluster.join)".to_owned(),
+            );
         }
         if view.len() > self.expect {
-            return Step::Wait(format!(
+            return BootstrapStep::Wait(format!(
                 "{} empty nodes see each other, but --cluster.bootstrap-expect is {}: stop the extra nodes, or start them later",
                 view.len(),
                 self.expect
             ));
         }
         if view.len() < self.expect {
-            return Step::Wait(format!(
+            return BootstrapStep::Wait(format!(
                 "{} of {} nodes needed to bootstrap the cluster are present",
                 view.len(),
                 self.expect
@@ -102,30 +104,35 @@ impl Forming {
         for seen in self.seen.values().filter(|seen| view.contains(&seen.hello.from.node)) {
             let Hello { from, expect, view: theirs, .. } = &seen.hello;
             if *expect != self.expect as u64 {
-                return Step::Wait(format!(
+                return BootstrapStep::Wait(format!(
                     "{} expects {expect} nodes (--cluster.bootstrap-expect), this one {}",
                     from.name, self.expect
                 ));
             }
             if !theirs.iter().eq(view.iter()) {
-                return Step::Wait(format!("{} does not see all {} nodes yet", from.name, self.expect));
+                return BootstrapStep::Wait(format!(
+                    "{} does not see all {} nodes yet",
+                    from.name, self.expect
+                ));
             }
         }
         let named =
             |node: &NodeId| self.seen.get(node).map_or(&self.me, |seen| &seen.hello.from).name.as_str();
         let names: BTreeSet<&str> = view.iter().map(named).collect();
         if names.len() < view.len() {
-            return Step::Wait("two nodes have the same name (--node.name)".to_owned());
+            return BootstrapStep::Wait("two nodes have the same name (--node.name)".to_owned());
         }
         if view.first() != Some(&self.me.node) {
-            return Step::Wait("waiting for the node with the lowest ID to bootstrap the cluster".to_owned());
+            return BootstrapStep::Wait(
+                "waiting for the node with the lowest ID to bootstrap the cluster".to_owned(),
+            );
         }
         let mut founders = BTreeMap::new();
         for (node, meta_replica) in view.into_iter().zip(1..) {
             let candidate = self.seen.get(&node).map_or(&self.me, |seen| &seen.hello.from);
             founders.insert(node, candidate.clone().into_member(meta_replica));
         }
-        Step::Initiate(founders)
+        BootstrapStep::Initiate(founders)
     }
 }
 
@@ -133,9 +140,9 @@ impl Forming {
 pub(crate) fn may_agree(
     me: NodeId,
     expect: usize,
-    agreed: Option<&Agreement>,
+    agreed: Option<&BootstrapAgreement>,
     is_member: bool,
-    asked: &Agreement,
+    asked: &BootstrapAgreement,
 ) -> Result<(), String> {
     if is_member {
         return Err("it is a member of a cluster".to_owned());
@@ -182,26 +189,28 @@ mod tests {
 
     #[test]
     fn alone_only_without_a_join_list() {
-        assert!(matches!(Forming::new(candidate(1), 1, false).step(), Step::Initiate(f) if f.len() == 1));
-        assert!(matches!(Forming::new(candidate(1), 1, true).step(), Step::Wait(_)));
-        assert!(matches!(Forming::new(candidate(1), 3, true).step(), Step::Wait(_)));
+        assert!(
+            matches!(BootstrapState::new(candidate(1), 1, false).step(), BootstrapStep::Initiate(f) if f.len() == 1)
+        );
+        assert!(matches!(BootstrapState::new(candidate(1), 1, true).step(), BootstrapStep::Wait(_)));
+        assert!(matches!(BootstrapState::new(candidate(1), 3, true).step(), BootstrapStep::Wait(_)));
     }
 
     #[test]
     fn the_lowest_of_a_complete_set_that_all_see_initiates() {
-        let mut one = Forming::new(candidate(1), 3, true);
+        let mut one = BootstrapState::new(candidate(1), 3, true);
         one.heard(hello(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(one.step(), Step::Wait(_)));
+        assert!(matches!(one.step(), BootstrapStep::Wait(_)));
         one.heard(hello(3, Phase::Empty, 3, &[2, 3]), NOW);
-        assert!(matches!(one.step(), Step::Wait(why) if why.contains("does not see all")));
+        assert!(matches!(one.step(), BootstrapStep::Wait(why) if why.contains("does not see all")));
         one.heard(hello(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(one.step(), Step::Initiate(f) if f[&NodeId(3)].meta_replica == 3));
-        let mut two = Forming::new(candidate(2), 3, true);
+        assert!(matches!(one.step(), BootstrapStep::Initiate(f) if f[&NodeId(3)].meta_replica == 3));
+        let mut two = BootstrapState::new(candidate(2), 3, true);
         two.heard(hello(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
         two.heard(hello(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(two.step(), Step::Wait(why) if why.contains("lowest ID")));
+        assert!(matches!(two.step(), BootstrapStep::Wait(why) if why.contains("lowest ID")));
         one.heard(hello(4, Phase::Empty, 3, &[1, 4]), NOW);
-        assert!(matches!(one.step(), Step::Wait(why) if why.contains("4 empty nodes")));
+        assert!(matches!(one.step(), BootstrapStep::Wait(why) if why.contains("4 empty nodes")));
         one.heard(hello(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
         one.forget_old(NOW + Duration::from_secs(10));
         assert_eq!(one.view().len(), 1);
@@ -209,15 +218,15 @@ mod tests {
 
     #[test]
     fn other_expectations_and_members_are_heeded() {
-        let mut one = Forming::new(candidate(1), 2, true);
+        let mut one = BootstrapState::new(candidate(1), 2, true);
         one.heard(hello(2, Phase::Empty, 3, &[1, 2]), NOW);
-        assert!(matches!(one.step(), Step::Wait(why) if why.contains("expects 3 nodes")));
+        assert!(matches!(one.step(), BootstrapStep::Wait(why) if why.contains("expects 3 nodes")));
         let mut twin = hello(2, Phase::Empty, 2, &[1, 2]);
         twin.from.name = "n1".into();
         one.heard(twin, NOW);
-        assert!(matches!(one.step(), Step::Wait(why) if why.contains("--node.name")));
+        assert!(matches!(one.step(), BootstrapStep::Wait(why) if why.contains("--node.name")));
         one.heard(hello(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
-        assert_eq!(one.step(), Step::Join(candidate(7)));
+        assert_eq!(one.step(), BootstrapStep::Join(candidate(7)));
     }
 
     #[test]
@@ -226,8 +235,8 @@ mod tests {
             let member = |n: u64| Member { address: format!("h:{n}"), meta_replica: n, ..Member::default() };
             ids.iter().map(|n| (NodeId(*n), member(*n))).collect()
         };
-        let a = Agreement { cluster_id: 1, initiator: NodeId(1), founders: founders(&[1, 2, 3]) };
-        let b = Agreement { cluster_id: 2, initiator: NodeId(2), founders: founders(&[2, 3, 4]) };
+        let a = BootstrapAgreement { cluster_id: 1, initiator: NodeId(1), founders: founders(&[1, 2, 3]) };
+        let b = BootstrapAgreement { cluster_id: 2, initiator: NodeId(2), founders: founders(&[2, 3, 4]) };
         assert_eq!(may_agree(NodeId(3), 3, None, false, &a), Ok(()));
         assert_eq!(may_agree(NodeId(3), 3, Some(&a), false, &a), Ok(()));
         assert!(may_agree(NodeId(3), 3, Some(&a), false, &b).unwrap_err().contains("agreed"));
@@ -243,14 +252,14 @@ mod tests {
             links in prop::collection::vec((0u64..5, 0u64..5), 0..60),
             order in prop::collection::vec(0u64..5, 0..30),
         ) {
-            let mut nodes: Vec<Forming> = (0..5).map(|n| Forming::new(candidate(n), 3, true)).collect();
-            let mut agreed: BTreeMap<u64, Agreement> = BTreeMap::new();
+            let mut nodes: Vec<BootstrapState> = (0..5).map(|n| BootstrapState::new(candidate(n), 3, true)).collect();
+            let mut agreed: BTreeMap<u64, BootstrapAgreement> = BTreeMap::new();
             for (at, (from, to)) in links.into_iter().enumerate() {
                 let view: Vec<u64> = nodes[from as usize].view().iter().map(|n| n.0).collect();
                 nodes[to as usize].heard(hello(from, Phase::Empty, 3, &view), NOW);
                 let initiator = order.get(at % order.len().max(1)).copied().unwrap_or(0);
-                let Step::Initiate(founders) = nodes[initiator as usize].step() else { continue };
-                let asked = Agreement { cluster_id: at as u64 + 1, initiator: NodeId(initiator), founders };
+                let BootstrapStep::Initiate(founders) = nodes[initiator as usize].step() else { continue };
+                let asked = BootstrapAgreement { cluster_id: at as u64 + 1, initiator: NodeId(initiator), founders };
                 for node in asked.founders.keys() {
                     if may_agree(*node, 3, agreed.get(&node.0), false, &asked).is_ok() {
                         agreed.insert(node.0, asked.clone());

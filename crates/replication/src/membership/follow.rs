@@ -9,11 +9,11 @@ use storage::log::GroupId;
 
 use super::{fetch_state, handlers, heal, leave};
 use crate::ReplicationError;
-use crate::data_dir::Standing;
+use crate::data_dir::MembershipState;
 use crate::membership::Membership;
 use crate::messages::Response;
 use crate::meta::{self, Cluster};
-use crate::raft::group::{Founders, Group};
+use crate::raft::group::{Group, InitialMembers};
 use crate::raft::machine::wait_for_space;
 use crate::raft::target::Target;
 use crate::raft::types::Peer;
@@ -23,7 +23,7 @@ use crate::shard::{ShardState, catch_up};
 impl Membership {
     /// Takes in a new state of the cluster.
     pub(super) fn take_in(self: &Arc<Self>, cluster: Cluster) -> Result<(), ReplicationError> {
-        if let Standing::Forming(agreement) = self.context.folder.identity().standing {
+        if let MembershipState::Forming(agreement) = self.context.folder.identity().standing {
             let Some(member) =
                 cluster.members.get(&self.context.node).filter(|_| cluster.id == agreement.cluster_id)
             else {
@@ -33,7 +33,9 @@ impl Membership {
                 )));
             };
             let meta_replica = member.meta_replica;
-            self.context.folder.set_standing(Standing::Member { cluster_id: cluster.id, meta_replica })?;
+            self.context
+                .folder
+                .set_standing(MembershipState::Member { cluster_id: cluster.id, meta_replica })?;
             self.standing_changed.notify_waiters();
             tracing::info!(cluster = %cluster.name, members = cluster.members.len(), "cluster bootstrap completed");
         }
@@ -137,17 +139,17 @@ impl Membership {
 }
 
 /// The founders of a shard, of which `replica` is one.
-fn founders(cluster: &Cluster, shard: ShardId, replica: u64) -> Founders {
+fn founders(cluster: &Cluster, shard: ShardId, replica: u64) -> InitialMembers {
     let of_shard = cluster.replicas.get(&shard).into_iter().flatten().filter(|(_, placed)| placed.founder);
     let voters = of_shard.map(|(id, placed)| (id.0, Peer { node: placed.node.0 })).collect();
-    Founders { voters, first: cluster.first_leader(shard).is_some_and(|first| first.0 == replica) }
+    InitialMembers { voters, first: cluster.first_leader(shard).is_some_and(|first| first.0 == replica) }
 }
 
 /// Starts this node's replica of the meta group, and what follows its state.
 pub(super) async fn start_meta(
     membership: &Arc<Membership>,
     replica: u64,
-    founders: Option<Founders>,
+    founders: Option<InitialMembers>,
 ) -> Result<Arc<Group>, ReplicationError> {
     if let Some(meta) = membership.context.meta.load_full() {
         return Ok(meta);

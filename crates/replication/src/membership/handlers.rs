@@ -9,11 +9,11 @@ use super::bootstrap_state::may_agree;
 use super::hello::KNOWN;
 use super::{ANSWER, CHECK_INTERVAL, heal};
 use crate::context::COMMITTED_ANSWER;
-use crate::data_dir::{Agreement, Standing};
+use crate::data_dir::{BootstrapAgreement, MembershipState};
 use crate::error::RETRY;
 use crate::membership::Membership;
 use crate::messages::{Hello, Phase, Request, Response};
-use crate::meta::members::{Candidate, Facts, Member};
+use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::{self, Cluster};
 use crate::shard::LocalShards;
 
@@ -66,20 +66,22 @@ pub(crate) fn greeted(membership: &Membership, from: &PeerIdentity, hello: &Hell
 pub(crate) async fn agree(
     membership: &Arc<Membership>,
     from: &PeerIdentity,
-    asked: Agreement,
+    asked: BootstrapAgreement,
 ) -> Result<Response, Failure> {
     let context = &membership.context;
     let _guard = membership.standing.lock().await;
     let standing = context.folder.identity().standing;
     let agreed = match &standing {
-        Standing::Forming(agreed) => Some(agreed),
-        Standing::Empty | Standing::Member { .. } => None,
+        MembershipState::Forming(agreed) => Some(agreed),
+        MembershipState::Empty | MembershipState::Member { .. } => None,
     };
     // Asked again by an initiator that lost its answer, or its memory, after the cluster was formed.
     let is_member = match standing {
-        Standing::Member { cluster_id, .. } if cluster_id == asked.cluster_id => return Ok(Response::Done),
-        Standing::Member { .. } => true,
-        Standing::Empty | Standing::Forming(_) => false,
+        MembershipState::Member { cluster_id, .. } if cluster_id == asked.cluster_id => {
+            return Ok(Response::Done);
+        }
+        MembershipState::Member { .. } => true,
+        MembershipState::Empty | MembershipState::Forming(_) => false,
     };
     if from.node != asked.initiator {
         return Ok(Response::Refused("only the bootstrapping node may request this".to_owned()));
@@ -88,7 +90,7 @@ pub(crate) async fn agree(
         return Ok(Response::Refused(reason));
     }
     if agreed.is_none() {
-        membership.set_standing(Standing::Forming(asked)).await?;
+        membership.set_standing(MembershipState::Forming(asked)).await?;
     }
     Ok(Response::Done)
 }
@@ -104,7 +106,7 @@ pub(crate) async fn join(
     local: &Arc<LocalShards>,
     from: &PeerIdentity,
     candidate: &Candidate,
-    facts: Facts,
+    facts: NodeFacts,
     replaces: bool,
 ) -> Result<Response, Failure> {
     let context = &local.context;
@@ -199,7 +201,7 @@ pub(crate) async fn renew(
     local: &LocalShards,
     from: &PeerIdentity,
     candidate: &Candidate,
-    facts: Facts,
+    facts: NodeFacts,
     (meta_replica, damaged): (u64, bool),
 ) -> Result<Response, Failure> {
     let context = &local.context;

@@ -19,8 +19,8 @@ use storage::log::{GroupId, LogError};
 use super::{CHECK_INTERVAL, Membership};
 use crate::ReplicationError;
 use crate::context::{COMMITTED_ANSWER, Context};
-use crate::data_dir::Standing;
-use crate::data_dir::corruption::{Others, Part};
+use crate::data_dir::MembershipState;
+use crate::data_dir::corruption::{DataDirPart, KnownPeers};
 use crate::messages::status::OwnStatus;
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
@@ -67,12 +67,12 @@ pub(super) async fn needs_any(local: &LocalShards, cluster: &Cluster, node: Node
 }
 
 /// What others have, for the next start of this node.
-pub(super) fn others(cluster: &Cluster, node: NodeId) -> Others {
+pub(super) fn others(cluster: &Cluster, node: NodeId) -> KnownPeers {
     let enough = |shard| cluster.staying(shard).filter(|(_, placed)| placed.node != node).count() >= 2;
     let others = cluster.storing().filter(|(other, _)| *other != node);
     let addresses: Vec<String> = others.map(|(_, member)| member.address.clone()).collect();
     let have_all = addresses.len() >= 2 && cluster.replicas_on(node).iter().all(|(shard, ..)| enough(*shard));
-    Others { have_all, addresses }
+    KnownPeers { have_all, addresses }
 }
 
 /// Looks for damage that was met, until the node stops.
@@ -125,7 +125,9 @@ async fn start_without(local: &LocalShards, cluster: &Cluster, reason: &str) {
     }
     let waits = match needs_any(local, cluster, context.node).await {
         Some(why) => Some(why),
-        None => context.folder.note_damage(Part::Database, reason).err().map(|error| error.to_string()),
+        None => {
+            context.folder.note_damage(DataDirPart::Database, reason).err().map(|error| error.to_string())
+        }
     };
     match waits {
         Some(why) => local.damages.wait(None, reason, why),
@@ -230,7 +232,7 @@ pub(super) async fn rejoin(
             match context.request(node, &request, COMMITTED_ANSWER).await {
                 Ok(Response::Joined { cluster_id, meta_replica, members }) => {
                     context.introduce(&members);
-                    membership.set_standing(Standing::Member { cluster_id, meta_replica }).await?;
+                    membership.set_standing(MembershipState::Member { cluster_id, meta_replica }).await?;
                     context.metrics.healed.inc();
                     return context.folder.end_damage();
                 }

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use rpc::PeerError;
 
 use super::ANSWER;
-use crate::data_dir::Standing;
+use crate::data_dir::MembershipState;
 use crate::membership::Membership;
 use crate::messages::{Hello, Phase, Request, Response};
 
@@ -35,9 +35,9 @@ async fn join_addresses(join: &[String]) -> BTreeSet<String> {
 impl Membership {
     pub(super) fn hello(&self) -> Hello {
         let phase = match self.context.folder.identity().standing {
-            Standing::Empty => Phase::Empty,
-            Standing::Forming(agreement) => Phase::Forming { cluster_id: agreement.cluster_id },
-            Standing::Member { cluster_id, .. } => Phase::Member { cluster_id },
+            MembershipState::Empty => Phase::Empty,
+            MembershipState::Forming(agreement) => Phase::Forming { cluster_id: agreement.cluster_id },
+            MembershipState::Member { cluster_id, .. } => Phase::Member { cluster_id },
         };
         let forming = self.forming.lock();
         let mut known = forming.addresses();
@@ -109,7 +109,7 @@ impl Membership {
     pub(super) fn note_address(&self, hello: &Hello) {
         let Some(cluster) = self.context.cluster.load_full() else {
             // One that was let in and stopped before the state came knows nobody, and may have to fetch that state.
-            if let Standing::Member { cluster_id, .. } = self.context.folder.identity().standing
+            if let MembershipState::Member { cluster_id, .. } = self.context.folder.identity().standing
                 && hello.phase == (Phase::Member { cluster_id })
             {
                 self.context.peers.set_name(hello.from.node, &hello.from.name);

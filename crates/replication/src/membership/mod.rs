@@ -24,12 +24,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::Context;
-use crate::data_dir::{Past, Standing};
+use crate::data_dir::{DataDirHistory, MembershipState};
 use crate::membership::follow::start_meta;
 use crate::raft::machine::wait_for_space;
 use crate::shard::LocalShards;
 use crate::{ReplicationError, meta};
-use bootstrap_state::Forming;
+use bootstrap_state::BootstrapState;
 
 pub(crate) use follow::follow;
 pub(crate) use handlers::{agree, greeted, join, renew, replace_node};
@@ -63,7 +63,7 @@ pub(crate) struct Membership {
     pub(crate) context: Arc<Context>,
     pub(crate) local: Arc<LocalShards>,
     tasks: Tasks,
-    forming: Mutex<Forming>,
+    forming: Mutex<BootstrapState>,
     /// Addresses at which somebody was heard of.
     known: Mutex<BTreeSet<String>>,
     /// Addresses that members told of themselves, until the meta state says the same.
@@ -93,7 +93,8 @@ impl Membership {
     pub(crate) fn new(local: &Arc<LocalShards>, tasks: Tasks) -> Arc<Self> {
         let context = Arc::clone(&local.context);
         let config = &context.config;
-        let forming = Forming::new(context.me.clone(), config.bootstrap_expect, !config.join.is_empty());
+        let forming =
+            BootstrapState::new(context.me.clone(), config.bootstrap_expect, !config.join.is_empty());
         Arc::new(Self {
             context,
             local: Arc::clone(local),
@@ -149,7 +150,7 @@ impl Membership {
         }
     }
 
-    pub(super) async fn set_standing(&self, standing: Standing) -> Result<(), ReplicationError> {
+    pub(super) async fn set_standing(&self, standing: MembershipState) -> Result<(), ReplicationError> {
         self.context.folder.set_standing(standing)?;
         self.standing_changed.notify_waiters();
         Ok(())
@@ -171,21 +172,21 @@ pub(crate) fn start(membership: &Arc<Membership>) {
 async fn run(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     let context = &membership.context;
     // What was made in this life is the latest.
-    let mut is_latest = context.folder.identity().standing == Standing::Empty;
+    let mut is_latest = context.folder.identity().standing == MembershipState::Empty;
     loop {
         match context.folder.identity().standing {
-            Standing::Empty => bootstrap::look_around(membership).await?,
-            Standing::Forming(agreement) if !is_latest => {
+            MembershipState::Empty => bootstrap::look_around(membership).await?,
+            MembershipState::Forming(agreement) if !is_latest => {
                 // The others may have formed it long ago.
                 let own = agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
                 stale_dir::settle(membership, own, agreement.founders).await?;
                 is_latest = true;
             }
-            Standing::Forming(agreement) if agreement.initiator == context.node => {
+            MembershipState::Forming(agreement) if agreement.initiator == context.node => {
                 bootstrap::form(membership, &agreement).await?
             }
-            Standing::Forming(agreement) => bootstrap::await_forming(membership, &agreement).await?,
-            Standing::Member { cluster_id, meta_replica } if !is_latest => {
+            MembershipState::Forming(agreement) => bootstrap::await_forming(membership, &agreement).await?,
+            MembershipState::Member { cluster_id, meta_replica } if !is_latest => {
                 context.know_cluster(cluster_id);
                 match heal::damage_of(context, meta_replica)? {
                     Some(why) => heal::rejoin(membership, meta_replica, why).await?,
@@ -193,7 +194,7 @@ async fn run(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
                 }
                 is_latest = true;
             }
-            Standing::Member { cluster_id, meta_replica } => {
+            MembershipState::Member { cluster_id, meta_replica } => {
                 context.know_cluster(cluster_id);
                 fetch_state::bring_meta(membership, ReplicaId(meta_replica)).await;
                 match start_meta(membership, meta_replica, None).await {
@@ -224,7 +225,7 @@ async fn announce(membership: &Arc<Membership>) {
         if now.saturating_sub(aged) >= AGEING {
             aged = now;
             let past = context.folder.past();
-            if let Err(error) = context.folder.set_past(Past { age: past.age + 1, ..past }) {
+            if let Err(error) = context.folder.set_past(DataDirHistory { age: past.age + 1, ..past }) {
                 tracing::warn!(%error, "failed to record the age of the data directory");
             }
         }

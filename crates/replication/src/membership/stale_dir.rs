@@ -28,7 +28,7 @@ use storage::log::GroupId;
 use super::{ANSWER, CHECK_INTERVAL, handlers};
 use crate::ReplicationError;
 use crate::context::{COMMITTED_ANSWER, Context};
-use crate::data_dir::{Past, Standing};
+use crate::data_dir::{DataDirHistory, MembershipState};
 use crate::membership::Membership;
 use crate::messages::{PeerRecord, ReplicaRecord, Request, Response};
 use crate::meta::members::Member;
@@ -95,7 +95,7 @@ impl Own {
     }
 
     /// What shows that this folder is older than what `known` tells, if anything does.
-    fn forgotten(&self, past: Past, known: &PeerRecord) -> Option<String> {
+    fn forgotten(&self, past: DataDirHistory, known: &PeerRecord) -> Option<String> {
         if known.age >= past.age {
             return Some(format!(
                 "it has age {}, and the cluster has seen it at age {}",
@@ -214,7 +214,7 @@ pub(super) async fn settle(
             return renew(membership, &own, meta_replica, &members, &told, why).await;
         }
         tracing::info!("this data directory was copied; no node knows of a newer one");
-        membership.context.folder.set_past(Past { copied: false, ..past })?;
+        membership.context.folder.set_past(DataDirHistory { copied: false, ..past })?;
     }
     Ok(())
 }
@@ -279,7 +279,7 @@ async fn renew(
     let past = context.folder.past();
     if own.decides_alone {
         tracing::error!(%why, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
-        return context.folder.set_past(Past { copied: false, ..past });
+        return context.folder.set_past(DataDirHistory { copied: false, ..past });
     }
     tracing::error!(
         %why,
@@ -290,7 +290,7 @@ async fn renew(
     membership.renewals.fetch_add(1, Ordering::Relaxed);
     // Older than any that was ever seen, so that the one that is put back next is known too.
     let seen = told.values().map(|known| known.age).max().unwrap_or(0);
-    context.folder.set_past(Past { age: past.age.max(seen + 1), ..past })?;
+    context.folder.set_past(DataDirHistory { age: past.age.max(seen + 1), ..past })?;
     let request = Request::Renew {
         candidate: context.candidate(),
         facts: context.facts(),
@@ -302,8 +302,10 @@ async fn renew(
             match context.request(*node, &request, COMMITTED_ANSWER).await {
                 Ok(Response::Joined { cluster_id, meta_replica, members }) => {
                     context.introduce(&members);
-                    membership.set_standing(Standing::Member { cluster_id, meta_replica }).await?;
-                    return context.folder.set_past(Past { copied: false, ..context.folder.past() });
+                    membership.set_standing(MembershipState::Member { cluster_id, meta_replica }).await?;
+                    return context
+                        .folder
+                        .set_past(DataDirHistory { copied: false, ..context.folder.past() });
                 }
                 Ok(Response::Removed(reason)) => membership.shut_out(reason),
                 Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
@@ -407,7 +409,7 @@ mod tests {
 
     #[test]
     fn what_others_remember_tells_an_older_folder() {
-        let past = Past { age: 5, copied: false };
+        let past = DataDirHistory { age: 5, copied: false };
         let forgotten = |known: PeerRecord| own().forgotten(past, &known);
         // As after any normal start.
         for known in [

@@ -6,7 +6,7 @@ use model::{MatchOp, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
 use crate::codec::{Reader, Writer};
 use crate::messages::{Deletion, Hello, PeerRecord, Phase, ReplicaRecord};
-use crate::meta::members::{Candidate, Facts, Member};
+use crate::meta::members::{Candidate, Member, NodeFacts};
 
 impl Writer {
     pub(super) fn numbers(&mut self, numbers: &[u64]) {
@@ -34,7 +34,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn facts(&mut self, facts: Facts) {
+    pub(super) fn facts(&mut self, facts: NodeFacts) {
         self.number(facts.age);
         self.number(facts.life);
         self.number(facts.certificate_until.cast_unsigned());
@@ -119,9 +119,9 @@ impl Reader<'_> {
         Some(members)
     }
 
-    pub(super) fn facts(&mut self) -> Option<Facts> {
+    pub(super) fn facts(&mut self) -> Option<NodeFacts> {
         let (age, life) = (self.number()?, self.number()?);
-        Some(Facts { age, life, certificate_until: self.number()?.cast_signed() })
+        Some(NodeFacts { age, life, certificate_until: self.number()?.cast_signed() })
     }
 
     pub(super) fn known(&mut self) -> Option<PeerRecord> {

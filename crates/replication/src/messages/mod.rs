@@ -7,8 +7,8 @@ use model::seam::Fence;
 use model::{Matcher, NodeId, ShardId, TenantId, TimeRange};
 use storage::Digest;
 
-use crate::data_dir::Agreement;
-use crate::meta::members::{Candidate, Facts, Member};
+use crate::data_dir::BootstrapAgreement;
+use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::raft::hibernate::Hibernating;
 
 mod encoding;
@@ -74,7 +74,7 @@ pub(crate) struct PeerRecord {
 
 /// Which replica's state is asked for, and at which entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Compared {
+pub(crate) struct ComparisonRequest {
     /// The replica.
     pub(crate) replica: u64,
     /// An entry that whoever asks has applied.
@@ -83,7 +83,7 @@ pub(crate) struct Compared {
 
 /// What came of it, as the leader tells a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Judged {
+pub(crate) struct ComparisonResult {
     /// The member.
     pub(crate) replica: u64,
     /// Where the states were compared.
@@ -108,15 +108,15 @@ pub(crate) enum Request {
     /// Who are you? This is who I am.
     Hello(Hello),
     /// Form a cluster with us.
-    Agree(Agreement),
+    Agree(BootstrapAgreement),
     /// Make me a member; in the place of the one that had my name, if I say so.
-    Join { candidate: Candidate, facts: Facts, replaces: bool },
+    Join { candidate: Candidate, facts: NodeFacts, replaces: bool },
     /// What do you know of me and of these replicas of mine?
     PeerRecord(Vec<u64>),
     /// My folder is from before: give me new replicas in the place of those that I had together with this one of the meta
     /// group.
     /// Where data here is `damaged`, only if others have all of it.
-    Renew { candidate: Candidate, facts: Facts, meta_replica: u64, damaged: bool },
+    Renew { candidate: Candidate, facts: NodeFacts, meta_replica: u64, damaged: bool },
     /// Propose this command to the meta group, if you lead it.
     Command(Vec<u8>),
     /// What do you see of the cluster?
@@ -130,9 +130,9 @@ pub(crate) enum Request {
     /// These groups, which I lead, are idle: will you let them hibernate?
     Hibernate(Vec<Hibernating>),
     /// How do these replicas of yours stand?
-    Compare(Vec<Compared>),
+    Compare(Vec<ComparisonRequest>),
     /// This is what came of comparing these replicas of yours with others.
-    Judge(Vec<Judged>),
+    Judge(Vec<ComparisonResult>),
     /// What do these replicas of yours hold of these days?
     Digests(Vec<(u64, i64)>),
     /// A majority of the replicas beside this one of yours has samples of that day with that hash, and it has others, as they are since
@@ -191,6 +191,6 @@ pub(crate) enum Response {
     Loads(Vec<(ShardId, u64, u64)>),
     /// This node's wall clock, ms.
     Clock(i64),
-    /// As in [`Facts`].
+    /// As in [`NodeFacts`].
     Life(u64),
 }

@@ -4,9 +4,9 @@ use model::seam::Fence;
 use model::{NodeId, ShardId};
 
 use crate::codec::{Reader, Writer};
-use crate::data_dir::Agreement;
-use crate::messages::{Compared, Judged, Request, VERSIONS, Verdict};
-use crate::meta::members::Facts;
+use crate::data_dir::BootstrapAgreement;
+use crate::messages::{ComparisonRequest, ComparisonResult, Request, VERSIONS, Verdict};
+use crate::meta::members::NodeFacts;
 use crate::raft::hibernate::Hibernating;
 
 impl Request {
@@ -102,7 +102,7 @@ impl Request {
             Self::Compare(replicas) => {
                 out.byte(9);
                 out.number(replicas.len() as u64);
-                for Compared { replica, index } in replicas {
+                for ComparisonRequest { replica, index } in replicas {
                     out.number(*replica);
                     out.number(*index);
                 }
@@ -128,7 +128,7 @@ impl Request {
             Self::Judge(replicas) => {
                 out.byte(10);
                 out.number(replicas.len() as u64);
-                for Judged { replica, index, verdict } in replicas {
+                for ComparisonResult { replica, index, verdict } in replicas {
                     out.number(*replica);
                     out.number(*index);
                     match verdict {
@@ -164,10 +164,10 @@ impl Request {
                 1 => Self::Hello(input.hello()?),
                 2 => {
                     let (cluster_id, initiator) = (input.number()?, NodeId(input.number()?));
-                    Self::Agree(Agreement { cluster_id, initiator, founders: input.members()? })
+                    Self::Agree(BootstrapAgreement { cluster_id, initiator, founders: input.members()? })
                 }
                 3 if version == 1 => {
-                    Self::Join { candidate: input.candidate()?, facts: Facts::default(), replaces: false }
+                    Self::Join { candidate: input.candidate()?, facts: NodeFacts::default(), replaces: false }
                 }
                 3 => Self::Join {
                     candidate: input.candidate()?,
@@ -189,7 +189,7 @@ impl Request {
                 9 => {
                     let mut replicas = Vec::new();
                     for _ in 0..input.number()? {
-                        replicas.push(Compared { replica: input.number()?, index: input.number()? });
+                        replicas.push(ComparisonRequest { replica: input.number()?, index: input.number()? });
                     }
                     Self::Compare(replicas)
                 }
@@ -203,7 +203,7 @@ impl Request {
                             2 => Verdict::Majority { hash: input.number()?, healthy: input.numbers()? },
                             _ => return None,
                         };
-                        replicas.push(Judged { replica, index, verdict });
+                        replicas.push(ComparisonResult { replica, index, verdict });
                     }
                     Self::Judge(replicas)
                 }

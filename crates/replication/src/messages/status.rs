@@ -6,7 +6,7 @@ use model::seam::ReplicaView;
 use model::{NodeId, ShardId};
 
 use crate::codec::{Reader, Writer};
-use crate::context::transfers::Arriving;
+use crate::context::transfers::IncomingSnapshot;
 
 const VERSION: u8 = 1;
 /// Flags of a row that is no replica: a node that is reached, or that others reach more. Set together with the flag of a
@@ -28,13 +28,13 @@ pub(crate) struct OwnStatus {
     /// Whether others reach more of the cluster than it does: they shall lead.
     pub(crate) poorly_connected: bool,
     /// State that comes to it, by shard.
-    pub(crate) arriving: BTreeMap<ShardId, Arriving>,
+    pub(crate) arriving: BTreeMap<ShardId, IncomingSnapshot>,
 }
 
 impl OwnStatus {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer(vec![VERSION]);
-        for (shard, Arriving { bytes, total, seconds_left }) in &self.arriving {
+        for (shard, IncomingSnapshot { bytes, total, seconds_left }) in &self.arriving {
             for (numbers, flags) in [([*bytes, *total], ARRIVING), ([*seconds_left, 0], ARRIVES_IN)] {
                 out.number(u64::from(shard.0));
                 numbers.into_iter().for_each(|number| out.number(number));
@@ -130,8 +130,8 @@ mod tests {
         let lonely = OwnStatus { reached: Some(BTreeSet::new()), ..OwnStatus::default() };
         assert_eq!(OwnStatus::decode(&lonely.encode()), Some(lonely));
         let reached = Some(BTreeSet::from([NodeId(7), NodeId(u64::MAX)]));
-        let some = Arriving { bytes: 1 << 40, total: 1 << 41, seconds_left: 300 };
-        let arriving = BTreeMap::from([(ShardId(3), some), (ShardId(9), Arriving::default())]);
+        let some = IncomingSnapshot { bytes: 1 << 40, total: 1 << 41, seconds_left: 300 };
+        let arriving = BTreeMap::from([(ShardId(3), some), (ShardId(9), IncomingSnapshot::default())]);
         let status = OwnStatus { replicas, reached, poorly_connected: true, arriving };
         let bytes = status.encode();
         assert_eq!(OwnStatus::decode(&bytes), Some(status));

@@ -26,19 +26,24 @@ fn messages_come_back_and_cut_ones_do_not() {
     let members = BTreeMap::from([(NodeId(9), member)]);
     let requests = [
         Request::Hello(hello()),
-        Request::Agree(Agreement { cluster_id: 5, initiator: NodeId(9), founders: members.clone() }),
-        Request::Join { candidate: candidate(), facts: Facts::default(), replaces: true },
+        Request::Agree(BootstrapAgreement { cluster_id: 5, initiator: NodeId(9), founders: members.clone() }),
+        Request::Join { candidate: candidate(), facts: NodeFacts::default(), replaces: true },
         Request::Clock,
         Request::Life,
         Request::Loads,
         Request::PeerRecord(vec![300, 1]),
         Request::Renew {
             candidate: candidate(),
-            facts: Facts { age: 300, life: u64::MAX, certificate_until: -1 },
+            facts: NodeFacts { age: 300, life: u64::MAX, certificate_until: -1 },
             meta_replica: 2,
             damaged: false,
         },
-        Request::Renew { candidate: candidate(), facts: Facts::default(), meta_replica: 2, damaged: true },
+        Request::Renew {
+            candidate: candidate(),
+            facts: NodeFacts::default(),
+            meta_replica: 2,
+            damaged: true,
+        },
         Request::Digests(vec![(300, -1), (1, 20_000)]),
         Request::Differs { replica: 300, day: -1, hash: u64::MAX, from: 7 },
         Request::Command(vec![1, 2]),
@@ -60,12 +65,12 @@ fn messages_come_back_and_cut_ones_do_not() {
             fence: Fence { buckets: vec![0, 4095], epoch: u64::MAX, from: -5 },
         },
         Request::Hibernate(vec![Hibernating { replica: 300, term: 2, last: 70_000 }]),
-        Request::Compare(vec![Compared { replica: 300, index: 2 }]),
+        Request::Compare(vec![ComparisonRequest { replica: 300, index: 2 }]),
         Request::Size(vec![ShardId(300), ShardId(1)]),
         Request::Judge(vec![
-            Judged { replica: 300, index: 2, verdict: Verdict::Alike },
-            Judged { replica: 3, index: 2, verdict: Verdict::Undecided },
-            Judged {
+            ComparisonResult { replica: 300, index: 2, verdict: Verdict::Alike },
+            ComparisonResult { replica: 3, index: 2, verdict: Verdict::Undecided },
+            ComparisonResult {
                 replica: 1,
                 index: 2,
                 verdict: Verdict::Majority { hash: u64::MAX, healthy: vec![2, 3] },
@@ -128,7 +133,7 @@ fn the_version_before_is_understood_and_spoken() {
     for (request, bytes) in [
         (Request::Status, bytes(5, &[])),
         (Request::Transfer { shard: ShardId(3), to: NodeId(9) }, bytes(6, &[3, 9])),
-        (Request::Compare(vec![Compared { replica: 7, index: 9 }]), bytes(9, &[1, 7, 9])),
+        (Request::Compare(vec![ComparisonRequest { replica: 7, index: 9 }]), bytes(9, &[1, 7, 9])),
         (Request::Size(vec![ShardId(3)]), bytes(11, &[1, 3])),
     ] {
         assert_eq!((request.encode(), Request::decode(&bytes)), (bytes, Ok(request)));
@@ -143,7 +148,7 @@ fn the_version_before_is_understood_and_spoken() {
     // One that has changed since: a node of that version wants to join.
     let mut join = Writer(vec![1, 3]);
     join.candidate(&candidate());
-    let expected = Request::Join { candidate: candidate(), facts: Facts::default(), replaces: false };
+    let expected = Request::Join { candidate: candidate(), facts: NodeFacts::default(), replaces: false };
     assert_eq!(Request::decode(&join.0), Ok(expected));
     // What came later says so, and is refused there.
     assert_eq!(Request::Clock.encode()[0], 2);

@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{NodeId, ReplicaId, ShardId};
 use storage::MetaWrite;
 use topology::ShardMap;
-use topology::moves::Change;
+use topology::moves::ReplicaChange;
 use topology::replicas::{Site, missing_replicas};
 
 use super::{
-    CLUSTER, Cluster, MAP, NEXT_REPLICA, Placed, SETTINGS, drained_key, encode_placed, lost_key, member_key,
-    removed_key, replica_key,
+    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_key, encode_placed, lost_key,
+    member_key, removed_key, replica_key,
 };
-use crate::meta::members::{Candidate, Facts, Member};
+use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::settings::{ClusterSettings, KEYS};
 use crate::raft::command::Command;
 
 /// Who forms a cluster, with what.
 #[derive(Clone, Debug)]
-pub(crate) struct Founding<'a> {
+pub(crate) struct BootstrapSpec<'a> {
     pub(crate) cluster_id: u64,
     pub(crate) name: &'a str,
     /// The founders with their replicas of the meta group.
@@ -29,7 +29,7 @@ pub(crate) struct Founding<'a> {
 }
 
 /// The command that forms a cluster: done once, since it expects that there is none.
-pub(crate) fn form(founding: &Founding<'_>) -> Command {
+pub(crate) fn form(founding: &BootstrapSpec<'_>) -> Command {
     let map = ShardMap::initial(founding.shards);
     let mut writes = Vec::new();
     let mut put = |key: Vec<u8>, value: Vec<u8>| writes.push(MetaWrite::Put { key, value });
@@ -45,7 +45,7 @@ pub(crate) fn form(founding: &Founding<'_>) -> Command {
     for (shard, node) in missing_replicas(&sites, &empty, founding.settings.replication_factor()) {
         put(
             replica_key(shard, ReplicaId(replica)),
-            encode_placed(Placed { node, founder: true, leaving: false }),
+            encode_placed(PlacedReplica { node, founder: true, leaving: false }),
         );
         replica += 1;
     }
@@ -56,7 +56,7 @@ pub(crate) fn form(founding: &Founding<'_>) -> Command {
 }
 
 /// The command that makes a node a member, with the next replica id as its replica of the meta group.
-pub(crate) fn join(cluster: &Cluster, candidate: &Candidate, facts: Facts) -> (Command, Member) {
+pub(crate) fn join(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> (Command, Member) {
     let member = Member { facts, ..candidate.clone().into_member(cluster.next_replica) };
     let next = cluster.next_replica + 1;
     let command = Command {
@@ -76,7 +76,12 @@ pub(crate) fn join(cluster: &Cluster, candidate: &Candidate, facts: Facts) -> (C
 /// The command that makes the node `to` have the replicas that `from` has of shards that others have too, and its place in
 /// the meta group, all under new ids: what those replicas acknowledged and voted counts no longer. `from` and `to` may be the
 /// same node. `None` when `from` is no member.
-pub(crate) fn take_over(cluster: &Cluster, from: NodeId, to: &Candidate, facts: Facts) -> Option<Command> {
+pub(crate) fn take_over(
+    cluster: &Cluster,
+    from: NodeId,
+    to: &Candidate,
+    facts: NodeFacts,
+) -> Option<Command> {
     let old = cluster.members.get(&from)?;
     let mut next = cluster.next_replica;
     let member = Member { facts, ..to.clone().into_member(next) };
@@ -103,7 +108,7 @@ pub(crate) fn take_over(cluster: &Cluster, from: NodeId, to: &Candidate, facts: 
             // Another one has its place already.
             continue;
         }
-        let placed = Placed { node: to.node, founder: false, leaving: false };
+        let placed = PlacedReplica { node: to.node, founder: false, leaving: false };
         writes
             .push(MetaWrite::Put { key: replica_key(shard, ReplicaId(next)), value: encode_placed(placed) });
         next += 1;
@@ -117,7 +122,7 @@ pub(crate) fn take_over(cluster: &Cluster, from: NodeId, to: &Candidate, facts: 
 pub(crate) fn renew_replica(cluster: &Cluster, shard: ShardId, replica: ReplicaId) -> Option<Command> {
     let placed = *cluster.replicas.get(&shard)?.get(&replica).filter(|placed| !placed.leaving)?;
     let (old, next) = (replica_key(shard, replica), cluster.next_replica);
-    let new = encode_placed(Placed { node: placed.node, founder: false, leaving: false });
+    let new = encode_placed(PlacedReplica { node: placed.node, founder: false, leaving: false });
     Some(Command {
         expect: vec![no_new_copies(cluster), (old.clone(), Some(encode_placed(placed)))],
         writes: vec![
@@ -145,7 +150,7 @@ pub(crate) fn mark_lost(node: NodeId, member: &Member) -> Command {
 
 /// The command that brings a member's record up to what the node says itself now: its address, what its flags say, and the
 /// rest. When that makes all members' flags agree on something new, the settings follow. `None` when nothing changed.
-pub(crate) fn announce(cluster: &Cluster, candidate: &Candidate, facts: Facts) -> Option<Command> {
+pub(crate) fn announce(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> Option<Command> {
     let old = cluster.members.get(&candidate.node)?;
     let new = Member { facts, ..candidate.clone().into_member(old.meta_replica) };
     let is_lost = cluster.lost.contains(&candidate.node);
@@ -210,7 +215,7 @@ pub(crate) fn place_missing(cluster: &Cluster) -> Option<Command> {
     let mut writes = Vec::new();
     let mut replica = cluster.next_replica;
     for (shard, node) in missing {
-        let value = encode_placed(Placed { node, founder: false, leaving: false });
+        let value = encode_placed(PlacedReplica { node, founder: false, leaving: false });
         writes.push(MetaWrite::Put { key: replica_key(shard, ReplicaId(replica)), value });
         replica += 1;
     }
@@ -246,17 +251,17 @@ fn no_new_copies(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
 /// The command that has copies come and go, all of `changes` or none: those that go stay until their group has them no more,
 /// those that come get new ids. `None` where one of them does not fit the state. Only for shards that have had a leader: from then
 /// on nobody needs to know with whom they began.
-pub(crate) fn rearrange(cluster: &Cluster, changes: &[Change]) -> Option<Command> {
+pub(crate) fn rearrange(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
     let (mut expect, mut writes) = (vec![no_new_copies(cluster)], Vec::new());
     let shards: BTreeSet<ShardId> = changes.iter().map(|change| change.shard).collect();
     for shard in shards {
         for (replica, placed) in cluster.replicas.get(&shard)? {
-            let is_asked = |which: fn(&Change) -> Option<NodeId>| {
+            let is_asked = |which: fn(&ReplicaChange) -> Option<NodeId>| {
                 changes.iter().any(|change| change.shard == shard && which(change) == Some(placed.node))
             };
             // One that was to leave may stay: its log is here until its record is gone.
             let leaving = is_asked(|change| change.from) || placed.leaving && !is_asked(|change| change.to);
-            let now = Placed { founder: false, leaving, ..*placed };
+            let now = PlacedReplica { founder: false, leaving, ..*placed };
             let key = replica_key(shard, *replica);
             expect.push((key.clone(), Some(encode_placed(*placed))));
             if now != *placed {
@@ -265,7 +270,7 @@ pub(crate) fn rearrange(cluster: &Cluster, changes: &[Change]) -> Option<Command
         }
     }
     let mut next = cluster.next_replica;
-    for Change { shard, from, to } in changes {
+    for ReplicaChange { shard, from, to } in changes {
         let stays = |node: NodeId| cluster.staying(*shard).any(|(_, placed)| placed.node == node);
         if from.is_some_and(|from| !stays(from)) || to.is_some_and(stays) {
             return None;
@@ -276,7 +281,7 @@ pub(crate) fn rearrange(cluster: &Cluster, changes: &[Change]) -> Option<Command
         if cluster.replicas[shard].values().any(|placed| placed.node == *to) {
             continue;
         }
-        let value = encode_placed(Placed { node: *to, founder: false, leaving: false });
+        let value = encode_placed(PlacedReplica { node: *to, founder: false, leaving: false });
         writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next)), value });
         next += 1;
     }
@@ -285,7 +290,7 @@ pub(crate) fn rearrange(cluster: &Cluster, changes: &[Change]) -> Option<Command
 }
 
 /// The command that ends a copy which its group has no more: only then its node deletes it.
-pub(crate) fn end_replica(shard: ShardId, replica: ReplicaId, placed: Placed) -> Command {
+pub(crate) fn end_replica(shard: ShardId, replica: ReplicaId, placed: PlacedReplica) -> Command {
     let key = replica_key(shard, replica);
     Command {
         expect: vec![(key.clone(), Some(encode_placed(placed)))],
@@ -327,7 +332,10 @@ pub(crate) fn sole_member(
     put(CLUSTER.to_vec(), format!("{cluster_id:016x} {}", cluster.name).into_bytes());
     put(member_key(node), member.encode());
     for (shard, replica) in replicas {
-        put(replica_key(*shard, *replica), encode_placed(Placed { node, founder: true, leaving: false }));
+        put(
+            replica_key(*shard, *replica),
+            encode_placed(PlacedReplica { node, founder: true, leaving: false }),
+        );
     }
     put(NEXT_REPLICA.to_vec(), next_replica.to_le_bytes().to_vec());
     let mut settings = cluster.settings.clone();

@@ -9,7 +9,7 @@ use model::NodeId;
 
 /// What a node tells of itself that no flag says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct NodeFacts {
     /// The age of its data folder when it said so: a folder that is younger is one from before. 0 = not told yet.
     pub age: u64,
     /// The run of its process that said so: a number that no other run has.
@@ -51,7 +51,7 @@ pub struct Member {
     /// What its own flags say: of the settings that must agree, and that it stores nothing.
     pub own: BTreeMap<String, String>,
     /// What it tells besides.
-    pub facts: Facts,
+    pub facts: NodeFacts,
 }
 
 impl Member {
@@ -98,7 +98,7 @@ impl Member {
                 .filter_map(|line| line.strip_prefix("own ")?.split_once(' '))
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect(),
-            facts: Facts {
+            facts: NodeFacts {
                 age: value("age").map_or(Some(0), |text| text.parse().ok())?,
                 life: value("life").map_or(Some(0), |text| text.parse().ok())?,
                 certificate_until: value("certificate-until").map_or(Some(0), |text| text.parse().ok())?,
@@ -126,7 +126,7 @@ impl Candidate {
     /// Its record once it is a member.
     pub(crate) fn into_member(self, meta_replica: u64) -> Member {
         let Self { node: _, name, zone, address, own } = self;
-        Member { name, zone, address, meta_replica, own, facts: Facts::default() }
+        Member { name, zone, address, meta_replica, own, facts: NodeFacts::default() }
     }
 
     /// Whether what it says can stand in records.
@@ -153,13 +153,15 @@ mod tests {
             address: "[::1]:9095".into(),
             meta_replica: 7,
             own: BTreeMap::from([("retention".into(), "15d".into())]),
-            facts: Facts::default(),
+            facts: NodeFacts::default(),
         };
         let before = "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
         assert_eq!(member.encode(), before.as_bytes(), "as versions without facts wrote it");
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
-        let member =
-            Member { facts: Facts { age: 3, life: u64::MAX, certificate_until: 1_800_000_000 }, ..member };
+        let member = Member {
+            facts: NodeFacts { age: 3, life: u64::MAX, certificate_until: 1_800_000_000 },
+            ..member
+        };
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
         let mut newer = member.encode();
         newer.extend_from_slice(b"weight 3\n");

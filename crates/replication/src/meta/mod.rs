@@ -38,7 +38,7 @@ pub mod settings;
 pub(crate) mod tests;
 
 pub(crate) use commands::{
-    Founding, announce, end_replica, form, join, mark_lost, place_missing, rearrange, remove_empty,
+    BootstrapSpec, announce, end_replica, form, join, mark_lost, place_missing, rearrange, remove_empty,
     remove_member, renew_replica, set_drained, set_settings, sole_member, take_over,
 };
 
@@ -53,7 +53,7 @@ const OWN: [&[u8]; 9] =
 
 /// A replica of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Placed {
+pub(crate) struct PlacedReplica {
     /// Where it is.
     pub(crate) node: NodeId,
     /// Whether it was there when the shard was made: then it begins as a voter, with the other founders. Later ones
@@ -74,14 +74,14 @@ pub(crate) struct Cluster {
     pub(crate) removed: BTreeMap<NodeId, String>,
     pub(crate) lost: BTreeSet<NodeId>,
     pub(crate) drained: BTreeSet<NodeId>,
-    pub(crate) replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, Placed>>,
+    pub(crate) replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>>,
     pub(crate) next_replica: u64,
     pub(crate) settings: ClusterSettings,
 }
 
 impl Cluster {
     /// The replicas on `node`, by shard.
-    pub(crate) fn replicas_on(&self, node: NodeId) -> Vec<(ShardId, ReplicaId, Placed)> {
+    pub(crate) fn replicas_on(&self, node: NodeId) -> Vec<(ShardId, ReplicaId, PlacedReplica)> {
         let all = self.replicas.iter().flat_map(|(shard, of_shard)| {
             of_shard.iter().map(|(replica, placed)| (*shard, *replica, *placed))
         });
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// The replicas of a shard that stay.
-    pub(crate) fn staying(&self, shard: ShardId) -> impl Iterator<Item = (ReplicaId, Placed)> {
+    pub(crate) fn staying(&self, shard: ShardId) -> impl Iterator<Item = (ReplicaId, PlacedReplica)> {
         let of_shard = self.replicas.get(&shard).into_iter().flatten();
         of_shard.filter(|(_, placed)| !placed.leaving).map(|(replica, placed)| (*replica, *placed))
     }
@@ -195,7 +195,7 @@ fn decode_replica_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
     Some((ShardId(u32::from_str_radix(shard, 16).ok()?), ReplicaId(u64::from_str_radix(replica, 16).ok()?)))
 }
 
-fn encode_placed(placed: Placed) -> Vec<u8> {
+fn encode_placed(placed: PlacedReplica) -> Vec<u8> {
     let mut bytes = placed.node.0.to_le_bytes().to_vec();
     bytes.push(u8::from(placed.founder));
     // Versions that do not know of copies that leave stop here, rather than take this one for one that stays.
@@ -203,14 +203,14 @@ fn encode_placed(placed: Placed) -> Vec<u8> {
     bytes
 }
 
-fn decode_placed(bytes: &[u8]) -> Option<Placed> {
+fn decode_placed(bytes: &[u8]) -> Option<PlacedReplica> {
     let (node, rest) = bytes.split_first_chunk()?;
     let (founder, leaving) = match rest {
         [founder] => (*founder != 0, false),
         [founder, 1] => (*founder != 0, true),
         _ => return None,
     };
-    Some(Placed { node: NodeId(u64::from_le_bytes(*node)), founder, leaving })
+    Some(PlacedReplica { node: NodeId(u64::from_le_bytes(*node)), founder, leaving })
 }
 
 /// How often the state has changed: equal numbers mean that it is the same. Duties write to the same table all the time.
@@ -273,7 +273,7 @@ fn parse(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, Replicat
     };
     let (removed, lost) = (nodes("removed/")?, nodes("lost/")?.into_keys().collect());
     let drained = nodes("drained/")?.into_keys().collect();
-    let mut replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, Placed>> = BTreeMap::new();
+    let mut replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>> = BTreeMap::new();
     for (key, value) in scan("replica/") {
         let (shard, replica) = decode_replica_key(key).ok_or_else(|| damaged(key))?;
         let placed = decode_placed(value).ok_or_else(|| damaged(key))?;

@@ -11,10 +11,10 @@ use model::seam::{Clock as _, SystemClock};
 use model::{Labels, LogIndex, NodeId, ShardId, TenantId};
 use storage::kv::MemoryKv;
 use storage::{Store, StoreConfig};
-use topology::moves::{Change, Copies, Layout, Room};
+use topology::moves::{Layout, NodeCapacity, ReplicaChange, ShardReplicas};
 use topology::replicas::Site;
 
-use super::members::{Facts, Member};
+use super::members::{Member, NodeFacts};
 use super::settings::ClusterSettings;
 use super::*;
 use crate::raft::command::{Command, apply};
@@ -36,7 +36,7 @@ fn members(count: u64) -> BTreeMap<NodeId, Member> {
         address: format!("isobar-{n}.isobar-peers.monitoring.svc:9095"),
         meta_replica: n,
         own: BTreeMap::from([("knows".into(), "moves".into()), ("retention".into(), "15d".into())]),
-        facts: Facts { age: 9, life: u64::MAX - n, certificate_until: 1_800_000_000 },
+        facts: NodeFacts { age: 9, life: u64::MAX - n, certificate_until: 1_800_000_000 },
     };
     (1..=count).map(|n| (NodeId(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)), member(n))).collect()
 }
@@ -44,14 +44,14 @@ fn members(count: u64) -> BTreeMap<NodeId, Member> {
 fn layout(cluster: &Cluster) -> Layout {
     let nodes = cluster
         .storing()
-        .map(|(node, member)| (node, (Site { node, zone: member.zone.clone() }, Room::Open)));
+        .map(|(node, member)| (node, (Site { node, zone: member.zone.clone() }, NodeCapacity::Open)));
     let on = |shard: &ShardId| cluster.staying(*shard).map(|(_, placed)| placed.node).collect();
     let mut layout = Layout {
         nodes: nodes.collect(),
         shards: cluster
             .replicas
             .keys()
-            .map(|shard| (*shard, Copies { on: on(shard), ..Copies::default() }))
+            .map(|shard| (*shard, ShardReplicas { on: on(shard), ..ShardReplicas::default() }))
             .collect(),
         factor: 3,
         at_once: 2,
@@ -104,8 +104,13 @@ fn table(size: &Size) -> Vec<(&'static str, String)> {
     let values = BTreeMap::from([("replication-factor".to_owned(), "3".to_owned())]);
     let settings = ClusterSettings { version: 1, values };
     let members = members(size.nodes);
-    let founding =
-        Founding { cluster_id: 7, name: "eu", members: &members, settings: &settings, shards: size.shards };
+    let founding = BootstrapSpec {
+        cluster_id: 7,
+        name: "eu",
+        members: &members,
+        settings: &settings,
+        shards: size.shards,
+    };
     let formed = form(&founding);
     run(&formed);
     let cluster = read(store.meta()).unwrap().unwrap();
@@ -121,7 +126,7 @@ fn table(size: &Size) -> Vec<(&'static str, String)> {
 
     // One node more.
     let mut joined = even.clone();
-    joined.nodes.insert(NodeId(1), (Site { node: NodeId(1), zone: "zone-1".into() }, Room::Open));
+    joined.nodes.insert(NodeId(1), (Site { node: NodeId(1), zone: "zone-1".into() }, NodeCapacity::Open));
     let (mut planned, mut begun) = (Vec::new(), Vec::new());
     rows.push((
         "one more node: first moves are found in",
@@ -144,21 +149,21 @@ fn table(size: &Size) -> Vec<(&'static str, String)> {
         lost.nodes
             .iter_mut()
             .filter(|(node, _)| gone.contains(node))
-            .for_each(|(_, (_, room))| *room = Room::Lost);
+            .for_each(|(_, (_, room))| *room = NodeCapacity::Lost);
         lost
     };
     for (what, zone) in [
         ("a node is lost: repairs begin after", None),
         ("a zone is lost: repairs begin after", Some("zone-1")),
     ] {
-        let mut changes: Vec<Change> = Vec::new();
+        let mut changes: Vec<ReplicaChange> = Vec::new();
         let took = timed(&mut || changes = lose(zone).begin(false));
         let command = rearrange(&cluster, &changes).unwrap().encode();
         rows.push((
             what,
             format!("{}, {} copies, an entry of {}", ms(took), changes.len(), kib(command.len())),
         ));
-        assert!(!changes.is_empty() && command.len() < storage::log::NodeLog::MAX_ENTRY);
+        assert!(!changes.is_empty() && command.len() < storage::log::Wal::MAX_ENTRY);
     }
 
     // Scraping and queries.

@@ -278,7 +278,7 @@ mod tests {
 
     use super::*;
     use crate::meta::members::Member;
-    use crate::meta::{Cluster, Placed};
+    use crate::meta::{Cluster, PlacedReplica};
 
     fn seeded() -> ClusterSettings {
         let values = [("replication-factor", "1"), ("shards", "8"), ("retention", "15d")];
@@ -331,7 +331,8 @@ mod tests {
     #[test]
     fn copies_need_nodes_and_a_number_that_came_to_nothing_is_taken_back() {
         let member = |n: u64| (NodeId(n), Member { name: format!("n{n}"), ..Member::default() });
-        let placed = |n: u64| (ReplicaId(n), Placed { node: NodeId(n), founder: true, leaving: false });
+        let placed =
+            |n: u64| (ReplicaId(n), PlacedReplica { node: NodeId(n), founder: true, leaving: false });
         let mut cluster = Cluster {
             id: 7,
             name: "eu".into(),

@@ -2,9 +2,9 @@
 
 use model::LogIndex;
 
-use topology::moves::Change;
+use topology::moves::ReplicaChange;
 
-use super::members::{Candidate, Facts};
+use super::members::{Candidate, NodeFacts};
 use super::*;
 use crate::raft::command::apply;
 
@@ -15,7 +15,7 @@ fn founders(count: u64) -> BTreeMap<NodeId, Member> {
         address: format!("127.0.0.1:{}", 9000 + n),
         meta_replica: n,
         own: BTreeMap::from([("retention".to_owned(), "15d".to_owned())]),
-        facts: Facts::default(),
+        facts: NodeFacts::default(),
     };
     (1..=count).map(|n| (NodeId(n * 100), member(n))).collect()
 }
@@ -26,7 +26,7 @@ fn settings(factor: &str) -> ClusterSettings {
 }
 
 fn form_with(members: &BTreeMap<NodeId, Member>, settings: &ClusterSettings) -> Command {
-    form(&Founding { cluster_id: 7, name: "eu", members, settings, shards: 4 })
+    form(&BootstrapSpec { cluster_id: 7, name: "eu", members, settings, shards: 4 })
 }
 
 /// A table, and what applies commands to it.
@@ -73,7 +73,7 @@ fn a_damaged_replica_gets_a_successor_on_the_same_node_once() {
     let after = read(store.meta()).unwrap().unwrap();
     assert!(after.is_gone(old) && after.replicas[&shard].len() == 3);
     let new = after.replicas[&shard][&ReplicaId(cluster.next_replica)];
-    assert_eq!(new, Placed { founder: false, ..placed });
+    assert_eq!(new, PlacedReplica { founder: false, ..placed });
     assert_eq!(renew_replica(&after, shard, old), None);
 }
 
@@ -110,10 +110,10 @@ fn a_cluster_is_formed_once_joined_grown_and_keeps_ids_unique() {
         address: "h:1".into(),
         own: BTreeMap::new(),
     };
-    let (command, member) = join(&cluster, &candidate(1), Facts::default());
+    let (command, member) = join(&cluster, &candidate(1), NodeFacts::default());
     assert!(run(&command) && member.meta_replica == 6);
-    assert!(!run(&join(&cluster, &candidate(2), Facts::default()).0), "made from an older state");
-    let (command, _) = join(&read(store.meta()).unwrap().unwrap(), &candidate(2), Facts::default());
+    assert!(!run(&join(&cluster, &candidate(2), NodeFacts::default()).0), "made from an older state");
+    let (command, _) = join(&read(store.meta()).unwrap().unwrap(), &candidate(2), NodeFacts::default());
     assert!(run(&command));
     let cluster = read(store.meta()).unwrap().unwrap();
     assert_eq!(place_missing(&cluster), None);
@@ -147,7 +147,7 @@ fn who_is_removed_cannot_join_again() {
         address: "h:1".into(),
         own: BTreeMap::new(),
     };
-    assert!(!run(&join(&cluster, &candidate, Facts::default()).0));
+    assert!(!run(&join(&cluster, &candidate, NodeFacts::default()).0));
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn who_takes_a_place_gets_new_ids_for_what_others_have_too() {
     assert!(run(&mark_lost(lost, &before.members[&lost])));
     assert!(read(store.meta()).unwrap().unwrap().lost.contains(&lost));
     // The same node, whose folder was from the past; then another one in its place.
-    let facts = Facts { age: 7, ..Facts::default() };
+    let facts = NodeFacts { age: 7, ..NodeFacts::default() };
     let mut taken = before.next_replica;
     for (from, to) in [(300, 300), (300, 400)] {
         let now = read(store.meta()).unwrap().unwrap();
@@ -199,7 +199,7 @@ fn the_only_replica_of_a_shard_stays_what_it_is() {
         address: "h:1".into(),
         own: BTreeMap::new(),
     };
-    assert!(run(&take_over(&before, node, &me, Facts::default()).unwrap()));
+    assert!(run(&take_over(&before, node, &me, NodeFacts::default()).unwrap()));
     let after = read(store.meta()).unwrap().unwrap();
     assert_eq!(after.replicas, before.replicas);
     assert_eq!(after.members[&node].meta_replica, before.next_replica);
@@ -218,17 +218,17 @@ fn addresses_move_and_flags_that_all_nodes_have_become_the_setting() {
             address: "elsewhere:1".into(),
             own: BTreeMap::from([("retention".to_owned(), retention.to_owned())]),
         };
-        assert!(run(&announce(&cluster, &candidate, Facts::default()).unwrap()));
+        assert!(run(&announce(&cluster, &candidate, NodeFacts::default()).unwrap()));
         let cluster = read(store.meta()).unwrap().unwrap();
         assert_eq!(cluster.members[&NodeId(node)].address, "elsewhere:1");
         assert_eq!(cluster.settings.values.get("retention").map(String::as_str), set);
-        assert_eq!(announce(&cluster, &candidate, Facts::default()), None);
+        assert_eq!(announce(&cluster, &candidate, NodeFacts::default()), None);
     }
 }
 
 #[test]
 fn copies_come_and_go_and_what_left_is_gone_for_good() {
-    let change = |from: u64, to: Option<u64>| Change {
+    let change = |from: u64, to: Option<u64>| ReplicaChange {
         shard: ShardId(1),
         from: Some(NodeId(from)),
         to: to.map(NodeId),

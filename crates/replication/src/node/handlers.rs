@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::{Failure, LogIndex, NodeId};
-use rpc::{Entry, Identity as PeerIdentity};
+use rpc::{AdmissionKind, Identity as PeerIdentity};
 
 use crate::membership;
 use crate::messages::{Request, Response};
-use crate::node::{Parts, hibernate, moves, snapshot};
+use crate::node::{NodeParts, hibernate, moves, snapshot};
 use crate::raft::command::Command;
 use crate::raft::group::LeadError;
 use crate::shard::leader::carry_out_led;
 use crate::shard::{LocalShards, compare, contents, status};
 
 /// Answers a question of the node `from` about the cluster.
-pub(crate) async fn answer(parts: &Parts, from: &PeerIdentity, body: &Bytes) -> Result<Vec<u8>, Failure> {
-    let Parts { context, local, membership, .. } = parts;
+pub(crate) async fn answer(parts: &NodeParts, from: &PeerIdentity, body: &Bytes) -> Result<Vec<u8>, Failure> {
+    let NodeParts { context, local, membership, .. } = parts;
     #[cfg(test)]
     if context.config.is_older && body.first().is_some_and(|version| *version > 1) {
         return Ok(Response::Refused("cluster messages of version 2 are not known".to_owned()).encode());
@@ -48,7 +48,7 @@ async fn answer_member(
     from: NodeId,
     request: Request,
 ) -> Result<Response, Failure> {
-    local.context.admits(from, Entry::Data)?;
+    local.context.admits(from, AdmissionKind::Data)?;
     Ok(match request {
         Request::Command(command) => {
             if Command::decode(&command).is_none() {

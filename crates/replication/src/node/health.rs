@@ -1,7 +1,7 @@
 //! Cluster health for the rest of the process, and that process's additions to the cluster status.
 
 use super::Replication;
-use crate::context::Findings;
+use crate::context::ConfigMismatches;
 
 impl Replication {
     /// Whether this node belongs to a cluster and reaches no quorum of its meta group or of some shard.
@@ -22,7 +22,7 @@ impl Replication {
     }
 
     /// Adds `findings` to the cluster's status and to this node's drift metric, in the place of those before.
-    pub fn set_findings(&self, findings: Findings) {
+    pub fn set_findings(&self, findings: ConfigMismatches) {
         *self.parts.context.findings.lock() = findings;
     }
 }

@@ -19,7 +19,7 @@ use model::seam::{Clock, Fence, FragmentRunner};
 use model::{Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, NodeLog};
+use storage::log::{DiskFiles, Wal};
 use storage::scheduling::ask_for_short_slices;
 use storage::{Store, StoreConfig};
 use tokio::runtime::Runtime;
@@ -28,19 +28,19 @@ use topology::ShardMap;
 use crate::agreed_time::{self, AgreedClock};
 use crate::config::{Peering, ReplicationConfig};
 use crate::context::{Context, Setup};
-use crate::data_dir::corruption::Part;
-use crate::data_dir::{DataFolder, Identity, Standing, secret};
-use crate::maintenance::{Upkeep, scrub, throttle};
+use crate::data_dir::corruption::DataDirPart;
+use crate::data_dir::{DataDir, Identity, MembershipState, secret};
+use crate::maintenance::{MaintenanceTasks, scrub, throttle};
 use crate::membership::{self, Membership, heal};
 use crate::messages::{Deletion, Request};
 use crate::meta::Cluster;
 use crate::metrics::Metrics;
-use crate::node::peer_service::{Answerer, Fragments};
+use crate::node::peer_service::{Fragments, PeerHandler};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
 use crate::shard::leader::{self, ask_leader};
 use crate::shard::{LocalShards, ShardState, compare, ready};
-use crate::timeouts::Times;
+use crate::timeouts::Timeouts;
 use crate::{ReplicationError, coordination};
 
 mod connectivity;
@@ -74,7 +74,7 @@ pub struct SalvageLine {
 }
 
 /// The parts of a node.
-pub(crate) struct Parts {
+pub(crate) struct NodeParts {
     pub(crate) context: Arc<Context>,
     pub(crate) local: Arc<LocalShards>,
     pub(crate) membership: Arc<Membership>,
@@ -84,14 +84,14 @@ pub(crate) struct Parts {
     pub(crate) snapshotting: tokio::sync::Mutex<()>,
 }
 
-impl Parts {
+impl NodeParts {
     /// Those of a node on which nothing runs yet.
     pub(crate) fn new(setup: Setup) -> Result<Arc<Self>, ReplicationError> {
         let context = Context::new(setup)?;
         let local = LocalShards::new(&context)?;
         let time = Arc::new(AgreedClock::new(Arc::clone(&context.clock)));
         let duties = coordination::State::new(Arc::clone(&context), Arc::clone(&time));
-        crate::shard::tsdb_status::serve(&local, &coordination::Duties(Arc::downgrade(&duties)));
+        crate::shard::tsdb_status::serve(&local, &coordination::Coordinator(Arc::downgrade(&duties)));
         let (of_time, of_duties) = (Arc::clone(&time), Arc::clone(&duties));
         let tasks = move |membership: &Arc<Membership>| {
             let Membership { context, local, .. } = &**membership;
@@ -113,10 +113,10 @@ impl Parts {
 
 /// This node's replicas.
 pub struct Replication {
-    pub(crate) parts: Arc<Parts>,
-    upkeep: Arc<Upkeep>,
+    pub(crate) parts: Arc<NodeParts>,
+    upkeep: Arc<MaintenanceTasks>,
     runtimes: Mutex<Option<(Runtime, Runtime)>>,
-    serving: Mutex<Option<rpc::Serving>>,
+    serving: Mutex<Option<rpc::ServerHandle>>,
     fragments: Arc<Fragments>,
     /// Whether something did not end in time when the node stopped: nobody waits for it any more.
     given_up: AtomicBool,
@@ -139,23 +139,23 @@ impl Replication {
         registry: &mut Registry,
     ) -> Result<Arc<Self>, ReplicationError> {
         let folder = if config.stores {
-            DataFolder::open(&config.data_dir, config.cluster_name.as_deref())?
+            DataDir::open(&config.data_dir, config.cluster_name.as_deref())?
         } else {
-            DataFolder::open_emptied(&config.data_dir, config.cluster_name.as_deref())?
+            DataDir::open_emptied(&config.data_dir, config.cluster_name.as_deref())?
         };
         folder.set_aside()?;
         // Where the file system does not tell its size, the disk guard says so.
         let disk = rustix::fs::statvfs(folder.dir())
             .map_or(u64::MAX, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
         config.log.segment_bytes = crate::disk_guard::segment_bytes(config.log.segment_bytes, disk);
-        let log = or_without(&folder, Part::Log, || {
+        let log = or_without(&folder, DataDirPart::Log, || {
             let dir = folder.log_dir();
             let files =
                 DiskFiles::new(&dir).map_err(ReplicationError::io(dir.display().to_string(), "create"))?;
-            Ok(NodeLog::open(Arc::new(files), config.log.clone(), Arc::clone(&clock), registry)?)
+            Ok(Wal::open(Arc::new(files), config.log.clone(), Arc::clone(&clock), registry)?)
         })?;
         let stored = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
-        let store = or_without(&folder, Part::Database, || {
+        let store = or_without(&folder, DataDirPart::Database, || {
             Ok(Store::open(&folder.store_dir(), stored.clone(), registry)?)
         })?;
         let raft = runtime("raft", 1)?;
@@ -163,16 +163,16 @@ impl Replication {
         let known = folder.identity();
         let node = known.node;
         let cluster_id = match known.standing {
-            Standing::Member { cluster_id, .. } => cluster_id,
-            Standing::Empty | Standing::Forming(_) => 0,
+            MembershipState::Member { cluster_id, .. } => cluster_id,
+            MembershipState::Empty | MembershipState::Forming(_) => 0,
         };
         let security =
             secret::security(&peering.secret, peering.tls.as_ref(), folder.dir(), &known.cluster_name)?;
         let identity = rpc::Identity { cluster_name: known.cluster_name, cluster_id, node };
-        let identity: rpc::Me = Arc::new(ArcSwap::from_pointee(identity));
+        let identity: rpc::LocalIdentity = Arc::new(ArcSwap::from_pointee(identity));
         let runtimes = rpc::Runtimes { raft: raft.handle().clone(), data: data.handle().clone() };
         let wire = rpc::Metrics::new(registry);
-        let times = Times::of(config.round_trip);
+        let times = Timeouts::of(config.round_trip);
         let peers = rpc::Peers::new(
             Arc::clone(&identity),
             security.clone(),
@@ -191,14 +191,14 @@ impl Replication {
             times,
         };
         let address = peering.advertise.clone();
-        let parts = Parts::new(Setup { config, folder, store, clock, raft: context, identity, address })?;
+        let parts = NodeParts::new(Setup { config, folder, store, clock, raft: context, identity, address })?;
         if peering.replace {
             parts.membership.replace_lost();
         }
         let fragments = Arc::new(Fragments::default());
         let serving = rpc::serve(
             peering.listener,
-            Arc::new(Answerer::new(&parts, Arc::clone(&fragments))),
+            Arc::new(PeerHandler::new(&parts, Arc::clone(&fragments))),
             Arc::clone(&parts.context.identity),
             security,
             rpc::ServeConfig {
@@ -210,7 +210,7 @@ impl Replication {
         );
         throttle::start(&parts.context, serving.pace(), peering.snapshot_bytes_per_second);
         membership::start(&parts.membership);
-        let upkeep = Upkeep::start(&parts.local, data.handle())?;
+        let upkeep = MaintenanceTasks::start(&parts.local, data.handle())?;
         Ok(Arc::new(Self {
             parts,
             upkeep: Arc::new(upkeep),
@@ -391,8 +391,8 @@ impl Replication {
     }
 
     /// What one node of the cluster does for all.
-    pub fn duties(&self) -> coordination::Duties {
-        coordination::Duties(Arc::downgrade(&self.parts.duties))
+    pub fn duties(&self) -> coordination::Coordinator {
+        coordination::Coordinator(Arc::downgrade(&self.parts.duties))
     }
 
     /// The wall clock on which a majority of the nodes agrees; this node's own where that is right.
@@ -423,8 +423,8 @@ impl Drop for Replication {
 
 /// Opens a part of the folder; where that is damaged and others have all of it, a new one in its place.
 fn or_without<T>(
-    folder: &DataFolder,
-    part: Part,
+    folder: &DataDir,
+    part: DataDirPart,
     mut open: impl FnMut() -> Result<T, ReplicationError>,
 ) -> Result<T, ReplicationError> {
     match open() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::seam::{MoveStatus, PlannedMove};
 use model::{Failure, NodeId, ReplicaId, ShardId};
-use topology::moves::{Change, Copies, Layout, Room};
+use topology::moves::{Layout, NodeCapacity, ReplicaChange, ShardReplicas};
 use topology::replicas::Site;
 
 use crate::context::Context;
@@ -60,7 +60,7 @@ impl Mover {
         let mut layout = survey(local, cluster).await.0;
         let begun = layout.begin(balances);
         if begun.is_empty() {
-            let moves = layout.shards.values().any(Copies::moves);
+            let moves = layout.shards.values().any(ShardReplicas::moves);
             self.even = (balances && !moves).then_some(now);
             return Ok(());
         }
@@ -127,9 +127,9 @@ fn is_maintained(context: &Context, cluster: &Cluster) -> bool {
 fn layout(cluster: &Cluster) -> Layout {
     let nodes = cluster.storing().map(|(node, member)| {
         let room = match () {
-            () if cluster.lost.contains(&node) => Room::Lost,
-            () if cluster.drained.contains(&node) => Room::Drained,
-            () => Room::Open,
+            () if cluster.lost.contains(&node) => NodeCapacity::Lost,
+            () if cluster.drained.contains(&node) => NodeCapacity::Drained,
+            () => NodeCapacity::Open,
         };
         (node, (Site { node, zone: member.zone.clone() }, room))
     });
@@ -147,7 +147,7 @@ fn layout(cluster: &Cluster) -> Layout {
             *layout.arriving.entry(placed.node).or_default() += 1;
         }
         let on = cluster.staying(*shard).map(|(_, placed)| placed.node).collect();
-        layout.shards.insert(*shard, Copies { on, leaving, ..Copies::default() });
+        layout.shards.insert(*shard, ShardReplicas { on, leaving, ..ShardReplicas::default() });
     }
     layout.weigh(&BTreeMap::new());
     layout
@@ -161,11 +161,11 @@ async fn survey(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
     let (told, loads) = futures::future::join(local.statuses(), loads(local, cluster)).await;
     let mut layout = layout(cluster);
     for (node, (_, room)) in &mut layout.nodes {
-        if *room == Room::Open && told.get(node).is_none_or(OwnStatus::is_full) {
-            *room = Room::Closed;
+        if *room == NodeCapacity::Open && told.get(node).is_none_or(OwnStatus::is_full) {
+            *room = NodeCapacity::Closed;
         }
     }
-    let leads = |(replica, placed): (&ReplicaId, &meta::Placed)| {
+    let leads = |(replica, placed): (&ReplicaId, &meta::PlacedReplica)| {
         let view = told.get(&placed.node).and_then(|own| own.replicas.get(&replica.0));
         view.is_some_and(|view| view.leads)
     };
@@ -248,10 +248,10 @@ pub(super) fn under_way(cluster: &Cluster, told: &BTreeMap<NodeId, Option<OwnSta
 }
 
 /// Has `changes` begin; false when the state has changed meanwhile.
-async fn begin(context: &Context, cluster: &Cluster, changes: &[Change]) -> Result<bool, Failure> {
+async fn begin(context: &Context, cluster: &Cluster, changes: &[ReplicaChange]) -> Result<bool, Failure> {
     let Some(command) = meta::rearrange(cluster, changes) else { return Ok(false) };
     let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| cluster.called(node));
-    for Change { shard, from, to } in changes {
+    for ReplicaChange { shard, from, to } in changes {
         tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "moving a replica");
     }
     let begun = context.command(&command).await?;
@@ -298,22 +298,24 @@ pub(crate) async fn move_copy(
             return Err(Failure::invalid(format!("node {to} already has a replica of shard {shard}")));
         }
         match layout.nodes.get(&nodes.1).map(|(_, room)| room) {
-            Some(Room::Open) => {}
-            Some(Room::Closed) => {
+            Some(NodeCapacity::Open) => {}
+            Some(NodeCapacity::Closed) => {
                 let reason = format!("node {to} is unreachable, or its disk is full");
                 return Err(Failure::unavailable(reason, RETRY));
             }
-            Some(Room::Drained) => {
+            Some(NodeCapacity::Drained) => {
                 let reason = format!("node {to} is drained: run isobar cluster undrain {to} to use it again");
                 return Err(Failure::invalid(reason));
             }
-            Some(Room::Lost) => return Err(Failure::invalid(format!("node {to} is considered lost"))),
+            Some(NodeCapacity::Lost) => {
+                return Err(Failure::invalid(format!("node {to} is considered lost")));
+            }
             None => return Err(Failure::invalid(format!("node {to} stores no data (--role)"))),
         }
         if copies.stuck {
             return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY));
         }
-        let change = Change { shard, from: Some(nodes.0), to: Some(nodes.1) };
+        let change = ReplicaChange { shard, from: Some(nodes.0), to: Some(nodes.1) };
         if begin(&local.context, &cluster, &[change]).await? {
             return Ok(());
         }
@@ -355,7 +357,7 @@ pub(crate) async fn rebalance(local: &LocalShards, dry_run: bool) -> Result<Vec<
         let (mut layout, loads) = survey(local, &cluster).await;
         let changes = if dry_run { layout.plan() } else { layout.begin(true) };
         let name = |node: Option<NodeId>| node.map(|node| cluster.called(node)).unwrap_or_default();
-        let told = changes.iter().map(|Change { shard, from, to }| PlannedMove {
+        let told = changes.iter().map(|ReplicaChange { shard, from, to }| PlannedMove {
             shard: *shard,
             from: name(*from),
             to: name(*to),
@@ -374,7 +376,7 @@ mod tests {
     use model::seam::ReplicaView;
 
     use super::*;
-    use crate::context::transfers::Arriving;
+    use crate::context::transfers::IncomingSnapshot;
     use crate::meta::tests::cluster_of;
 
     #[test]
@@ -389,7 +391,7 @@ mod tests {
                         ReplicaView { votes: votes || placed.founder, ..ReplicaView::default() },
                     );
                 }
-                own.arriving.insert(ShardId(1), Arriving { bytes: 5, total: 10, seconds_left: 7 });
+                own.arriving.insert(ShardId(1), IncomingSnapshot { bytes: 5, total: 10, seconds_left: 7 });
                 own
             };
             cluster.members.keys().map(|node| (*node, Some(own(*node)))).collect()
@@ -400,7 +402,7 @@ mod tests {
         let free = *cluster.members.keys().find(|node| !here.contains(node)).unwrap();
         let of_shard = cluster.replicas.get_mut(&shard).unwrap();
         of_shard.values_mut().next().unwrap().leaving = true;
-        of_shard.insert(ReplicaId(999), meta::Placed { node: free, founder: false, leaving: false });
+        of_shard.insert(ReplicaId(999), meta::PlacedReplica { node: free, founder: false, leaving: false });
         let expected = MoveStatus {
             shard,
             from: cluster.called(here[0]),

@@ -11,33 +11,33 @@ use model::seam::{BoxFuture, FragmentRunner, SeriesSource, ShardBatch, ShardRepo
 use model::{Failure, LogIndex, NodeId, ShardId};
 use openraft::raft::AppendEntriesResponse;
 use parking_lot::RwLock;
-use rpc::{Entry, Identity, Need, PeerService, ReadRefusal, SnapshotParts};
+use rpc::{AdmissionKind, Identity, PeerService, ReadRejection, ReadRequirement, SnapshotParts};
 
 use super::handlers;
 use crate::coordination;
 use crate::error::RETRY;
-use crate::node::Parts;
+use crate::node::NodeParts;
 use crate::raft::group::LeadError;
 use crate::raft::types::RaftLogId;
-use crate::raft::wire::{Answer, Message};
+use crate::raft::wire::{Message, RaftResponse};
 use crate::shard::{LocalShards, catch_up};
 
 /// Who evaluates plan fragments of other nodes' queries, once that is known.
 pub(crate) type Fragments = RwLock<Option<Arc<dyn FragmentRunner>>>;
 
 /// Answers peers for this node.
-pub(crate) struct Answerer {
-    parts: Weak<Parts>,
+pub(crate) struct PeerHandler {
+    parts: Weak<NodeParts>,
     fragments: Arc<Fragments>,
 }
 
-impl Answerer {
-    pub(crate) fn new(parts: &Arc<Parts>, fragments: Arc<Fragments>) -> Self {
+impl PeerHandler {
+    pub(crate) fn new(parts: &Arc<NodeParts>, fragments: Arc<Fragments>) -> Self {
         // Weak: connections that are being served must not keep the node's files open.
         Self { parts: Arc::downgrade(parts), fragments }
     }
 
-    fn parts(&self) -> Result<Arc<Parts>, Failure> {
+    fn parts(&self) -> Result<Arc<NodeParts>, Failure> {
         self.parts.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY))
     }
 }
@@ -48,7 +48,7 @@ impl LocalShards {
         from: NodeId,
         replica: u64,
         message: Bytes,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<RaftResponse, Failure> {
         let message = Message::decode(message).map_err(|error| Failure::invalid(error.to_string()))?;
         let group = self.context.group(replica)?;
         let raft = group.raft();
@@ -60,7 +60,7 @@ impl LocalShards {
                 if !request.entries.is_empty() {
                     group.wake();
                     if self.context.guard.refuses_entries(|| self.context.log.room()) {
-                        return Ok(Answer::NoSpace);
+                        return Ok(RaftResponse::NoSpace);
                     }
                 }
                 let is_deferred = group.lazy_commit.defer(&mut request);
@@ -69,15 +69,15 @@ impl LocalShards {
                 if !is_deferred && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     self.context.last_contact.note(replica, LogIndex(committed));
                 }
-                Ok(Answer::Append(answer))
+                Ok(RaftResponse::Append(answer))
             }
             Message::Vote(request) => {
                 group.wake();
-                raft.vote(request).await.map(Answer::Vote).map_err(|error| failed(&error))
+                raft.vote(request).await.map(RaftResponse::Vote).map_err(|error| failed(&error))
             }
             Message::PreVote(request) => {
                 group.wake();
-                raft.pre_vote(request).await.map(Answer::Vote).map_err(|error| failed(&error))
+                raft.pre_vote(request).await.map(RaftResponse::Vote).map_err(|error| failed(&error))
             }
             Message::Transfer(request) => {
                 group.wake();
@@ -85,27 +85,27 @@ impl LocalShards {
                     return Err(failed(&reason));
                 }
                 let answer = raft.handle_transfer_leader(request).await;
-                answer.map(Answer::Transfer).map_err(|error| failed(&error))
+                answer.map(RaftResponse::Transfer).map_err(|error| failed(&error))
             }
             // Up to where the sender's state goes is told by the state itself: it may go further by then.
             Message::Snapshot { vote, meta: _ } => {
                 group.wake();
-                catch_up::receive(self, &group, from, vote).await.map(Answer::Snapshot)
+                catch_up::receive(self, &group, from, vote).await.map(RaftResponse::Snapshot)
             }
         }
     }
 }
 
 /// A leader's refusal as peers hear it.
-fn refusal(error: LeadError) -> ReadRefusal {
+fn refusal(error: LeadError) -> ReadRejection {
     match error {
-        LeadError::NotLeader(leader) => ReadRefusal::NotLeader(leader),
-        LeadError::Failed(failure) => ReadRefusal::Failed(failure),
+        LeadError::NotLeader(leader) => ReadRejection::NotLeader(leader),
+        LeadError::Failed(failure) => ReadRejection::Failed(failure),
     }
 }
 
-impl PeerService for Answerer {
-    fn admits(&self, from: NodeId, entry: Entry) -> Result<(), Failure> {
+impl PeerService for PeerHandler {
+    fn admits(&self, from: NodeId, entry: AdmissionKind) -> Result<(), Failure> {
         self.parts()?.context.admits(from, entry)
     }
 
@@ -131,12 +131,12 @@ impl PeerService for Answerer {
         })
     }
 
-    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRefusal>>> {
+    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         Box::pin(async move {
             let parts = match self.parts() {
                 Ok(parts) => parts,
                 Err(failure) => {
-                    return shards.iter().map(|_| Err(ReadRefusal::Failed(failure.clone()))).collect();
+                    return shards.iter().map(|_| Err(ReadRejection::Failed(failure.clone()))).collect();
                 }
             };
             let indexes = shards.into_iter().map(|shard| {
@@ -147,15 +147,19 @@ impl PeerService for Answerer {
         })
     }
 
-    fn replica(&self, shard: ShardId, need: Need) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+    fn replica(
+        &self,
+        shard: ShardId,
+        need: ReadRequirement,
+    ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         Box::pin(async move {
             let parts = self.parts()?;
             let handle = parts.local.ready(shard).await?;
             match need {
-                Need::Applied(index) => {
+                ReadRequirement::Applied(index) => {
                     handle.group.wait_applied(index, parts.context.config.leader_wait).await?
                 }
-                Need::MaxStaleness(age) => parts.local.fresh_within(shard, &handle, age).await?,
+                ReadRequirement::MaxStaleness(age) => parts.local.fresh_within(shard, &handle, age).await?,
             }
             Ok(handle.shard.reader())
         })

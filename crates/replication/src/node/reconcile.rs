@@ -18,7 +18,7 @@ use topology::replicas::{meta_voters, next_transfer};
 use crate::context::Context;
 use crate::error::RETRY;
 use crate::messages::Response;
-use crate::meta::{self, Cluster, Placed};
+use crate::meta::{self, Cluster, PlacedReplica};
 use crate::node::moves::Mover;
 use crate::raft::group::Group;
 use crate::raft::types::Peer;
@@ -148,7 +148,7 @@ async fn end_leaving(
     context: &Context,
     shard: ShardId,
     group: &Group,
-    leaving: impl Iterator<Item = (ReplicaId, Placed)>,
+    leaving: impl Iterator<Item = (ReplicaId, PlacedReplica)>,
 ) -> Result<(), Failure> {
     for (replica, placed) in leaving {
         if group.leading().is_some() && group.is_without(replica.0) {

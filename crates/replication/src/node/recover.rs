@@ -12,14 +12,14 @@ use std::sync::Arc;
 use model::seam::SystemClock;
 use model::{LogIndex, NodeId, ReplicaId, ShardId};
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogId, NodeLog, Vote};
+use storage::log::{DiskFiles, GroupId, LogId, Vote, Wal};
 use storage::{Store, StoreConfig};
 
-use crate::data_dir::{DataFolder, Identity, Standing, random};
-use crate::meta::members::Facts;
+use crate::data_dir::{DataDir, Identity, MembershipState, random};
+use crate::meta::members::NodeFacts;
 use crate::meta::{self, Cluster};
 use crate::raft::apply::{ApplyPool, Job};
-use crate::raft::encoding::Mark;
+use crate::raft::encoding::AppliedMark;
 use crate::raft::log_store::{from_stored, place, raft_id};
 use crate::raft::target::Target;
 use crate::raft::types::{Membership, Peer, StoredMembership};
@@ -32,17 +32,17 @@ impl Replication {
     /// Makes the stopped node on the data folder of `config` a cluster of its own, whatever became of the other nodes of its
     /// cluster. Gives what was done and what may be missing, a sentence each. Can be done again when it was cut short.
     pub fn recover(config: &ReplicationConfig) -> Result<Vec<String>, ReplicationError> {
-        let folder = DataFolder::open_to_recover(&config.data_dir)?;
+        let folder = DataDir::open_to_recover(&config.data_dir)?;
         let refused = |reason: &str| folder.refused(reason);
         let identity = folder.identity();
-        let Standing::Member { meta_replica, .. } = identity.standing else {
+        let MembershipState::Member { meta_replica, .. } = identity.standing else {
             return Err(refused("it belongs to no cluster; there is nothing to recover"));
         };
         let mut registry = Registry::default();
         let dir = folder.log_dir();
         let files = DiskFiles::new(&dir).map_err(ReplicationError::io(dir.display().to_string(), "open"))?;
         let log =
-            NodeLog::open(Arc::new(files), config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
+            Wal::open(Arc::new(files), config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
         let stored = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
         let store = Store::open(&folder.store_dir(), stored, &mut registry)?;
         let pool = ApplyPool::start(1)?;
@@ -93,11 +93,11 @@ struct Survivor {
 
 /// Applies everything that the log has of this node's shards; what is to be said of them.
 fn groups(
-    folder: &DataFolder,
+    folder: &DataDir,
     identity: &Identity,
     cluster: &Cluster,
     store: &Arc<Store>,
-    log: &Arc<NodeLog>,
+    log: &Arc<Wal>,
     pool: &ApplyPool,
     meta_replica: u64,
 ) -> Result<(Vec<String>, Vec<Survivor>), ReplicationError> {
@@ -136,7 +136,7 @@ fn groups(
 
 /// Applies what the log has beyond the state of `target`; how many of these entries were not known to be committed.
 fn replay(
-    log: &Arc<NodeLog>,
+    log: &Arc<Wal>,
     pool: &ApplyPool,
     target: &Target,
     replica: u64,
@@ -177,10 +177,10 @@ fn begin_anew(
     identity: &Identity,
     cluster: &Cluster,
     store: &Arc<Store>,
-    log: &Arc<NodeLog>,
+    log: &Arc<Wal>,
     survivors: Vec<Survivor>,
     meta_replica: u64,
-    folder: &DataFolder,
+    folder: &DataDir,
 ) -> Result<(), ReplicationError> {
     let (node, cluster_id) = (NodeId(random()), random());
     let mut next = cluster.next_replica;
@@ -201,7 +201,7 @@ fn begin_anew(
     let (at, mark) = only_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
     begun.push((ReplicaId(meta_replica), at));
     let mut member = cluster.members.get(&identity.node).cloned().unwrap_or_default();
-    member.facts = Facts::default();
+    member.facts = NodeFacts::default();
     let writes = meta::sole_member(cluster, cluster_id, node, &member, &replicas, next);
     store.meta().apply(LogIndex(at.index), &writes, &mark)?;
     store.flush(&shards)?;
@@ -210,7 +210,7 @@ fn begin_anew(
         log.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
         log.purge_wait(GroupId(replica.0), *at)?;
     }
-    let standing = Standing::Member { cluster_id, meta_replica };
+    let standing = MembershipState::Member { cluster_id, meta_replica };
     folder.set_identity(Identity { node, standing, ..identity.clone() })
 }
 
@@ -227,5 +227,5 @@ pub(super) fn only_voter(
         Membership::new(vec![[replica.0].into()], BTreeMap::from([(replica.0, Peer { node: node.0 })]))
             .map_err(|error| ReplicationError::group("a group", error))?;
     let membership = StoredMembership::new(Some(raft_id(at)), membership);
-    Ok((at, Mark { last: Some(raft_id(at)), membership }.encode()))
+    Ok((at, AppliedMark { last: Some(raft_id(at)), membership }.encode()))
 }

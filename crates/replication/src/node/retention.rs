@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::maintenance::retention::{self, Horizon, STORE, ms};
+use crate::maintenance::retention::{self, RetentionHorizon, STORE, ms};
 use crate::maintenance::retention_state::JITTER_MS;
 use crate::meta::members::said;
 use crate::meta::settings::words;
@@ -34,14 +34,14 @@ impl Replication {
     }
 
     /// What is too old just now, and how late it is.
-    pub fn horizon(&self) -> Horizon {
+    pub fn horizon(&self) -> RetentionHorizon {
         let Some((_, kept)) = retention::stored(&self.parts.context) else {
-            return Horizon { floor: i64::MIN, now: i64::MIN };
+            return RetentionHorizon { floor: i64::MIN, now: i64::MIN };
         };
         // A time that this node's clock has not reached may be that of a wrong one, which is found out within seconds: what
         // is refused is lost for good, what is kept is not. A record that was gone on with may be ahead by as much as
-        // [`Kept::resume`] believes.
+        // [`RetentionState::resume`] believes.
         let reached = kept.now <= self.parts.context.clock.now_ms().saturating_add(ms(STORE) + 2 * JITTER_MS);
-        Horizon { floor: if reached { kept.floor() } else { i64::MIN }, now: kept.now }
+        RetentionHorizon { floor: if reached { kept.floor() } else { i64::MIN }, now: kept.now }
     }
 }

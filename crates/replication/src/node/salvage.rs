@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use model::seam::SystemClock;
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogFiles, LogId, NodeLog};
+use storage::log::{DiskFiles, GroupId, LogFiles, LogId, Wal};
 use storage::{StorageError, Store};
 
 use super::SalvageLine;
 use crate::ReplicationError;
 use crate::config::ReplicationConfig;
-use crate::data_dir::{DataFolder, Identity};
+use crate::data_dir::{DataDir, Identity};
 use crate::meta::{self, Cluster};
 use crate::node::group_names;
-use crate::raft::encoding::Mark;
+use crate::raft::encoding::AppliedMark;
 use crate::raft::log_store::place;
 use crate::raft::target::Target;
 
@@ -26,7 +26,7 @@ pub(super) fn durable(
     cluster: Option<&Cluster>,
     identity: &Identity,
 ) -> Result<Vec<(GroupId, LogId)>, StorageError> {
-    let mut marks: Vec<(GroupId, Mark)> = Vec::new();
+    let mut marks: Vec<(GroupId, AppliedMark)> = Vec::new();
     if let Some(replica) = identity.meta_replica() {
         marks.push((GroupId(replica), Target::Meta(Arc::clone(store)).durable()?));
     }
@@ -38,7 +38,7 @@ pub(super) fn durable(
 }
 
 /// Makes the database readable again, if there is one; a line for each thing that is given up or moved aside.
-fn salvage_store(folder: &DataFolder) -> Result<Vec<SalvageLine>, ReplicationError> {
+fn salvage_store(folder: &DataDir) -> Result<Vec<SalvageLine>, ReplicationError> {
     let dir = folder.store_dir();
     if !dir.is_dir() {
         return Ok(Vec::new());
@@ -65,7 +65,7 @@ pub(crate) fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, Re
         let reason = "it holds no node data; specify the directory given as --storage.tsdb.path".to_owned();
         return Err(ReplicationError::Refused { dir: dir.display().to_string(), reason });
     }
-    let folder = DataFolder::open(&config.data_dir, config.cluster_name.as_deref())?;
+    let folder = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
     let log_dir = folder.log_dir();
     let files =
         DiskFiles::new(&log_dir).map_err(ReplicationError::io(log_dir.display().to_string(), "open"))?;
@@ -79,7 +79,7 @@ pub(crate) fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, Re
     let names = group_names(cluster.as_ref(), identity.node, meta_replica);
 
     let marks = durable(&store, cluster.as_ref(), &identity)?;
-    let report = NodeLog::salvage(&files, config.log.clone(), &marks)?;
+    let report = Wal::salvage(&files, config.log.clone(), &marks)?;
     for group in report {
         let name = names.get(&group.group.0).cloned().unwrap_or_else(|| format!("group {}", group.group));
         let kept = group.kept_last.map_or("none".to_owned(), |id| format!("up to {}", id.index));
@@ -98,7 +98,7 @@ pub(crate) fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, Re
         lines.push(SalvageLine { group: name, text });
     }
     // The log must open now, or there is nothing to be glad about.
-    let log = NodeLog::open(files, config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
+    let log = Wal::open(files, config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
     for (_, _, damage) in log.groups() {
         if let Some(error) = damage {
             return Err(error.into());

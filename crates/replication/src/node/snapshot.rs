@@ -17,13 +17,13 @@ use std::sync::Arc;
 use futures::future::join_all;
 use model::{Failure, LogIndex, NodeId, ReplicaId, ShardId, time};
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogConfig, LogId, NodeLog, Vote};
-use storage::{Incoming, Store, Subject};
+use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
+use storage::{IncomingState, Store, Subject};
 
-use super::{Parts, Replication};
+use super::{NodeParts, Replication};
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::{Identity, Standing, random, remove_parts, write_identity};
+use crate::data_dir::{Identity, MembershipState, random, remove_parts, write_identity};
 use crate::error::RETRY;
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
@@ -37,16 +37,16 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 const ANSWER: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Where the state of a shard is.
-enum Found {
+enum ShardLocation {
     /// In this node's database, as that replica's.
     Here(ReplicaId),
     /// Fetched from another node.
-    Fetched(Incoming),
+    Fetched(IncomingState),
 }
 
 /// Makes the copy and gives its name below `snapshots/` of the data folder.
-pub(super) async fn take(parts: &Parts) -> Result<String, Failure> {
-    let Parts { context, local, .. } = parts;
+pub(super) async fn take(parts: &NodeParts) -> Result<String, Failure> {
+    let NodeParts { context, local, .. } = parts;
     let Ok(_one) = parts.snapshotting.try_lock() else {
         return Err(Failure::unavailable("another snapshot is in progress", RETRY * 10));
     };
@@ -101,7 +101,7 @@ async fn make(
         };
         match caught_up {
             Some(handle) => {
-                found.insert(shard, Found::Here(ReplicaId(handle.group.id.0)));
+                found.insert(shard, ShardLocation::Here(ReplicaId(handle.group.id.0)));
             }
             None => elsewhere.push((shard, index)),
         }
@@ -111,7 +111,7 @@ async fn make(
     local.context.guard.expect_room(size.saturating_mul(2))?;
     for (shard, index) in elsewhere {
         let dir = part.join("incoming").join(shard.0.to_string());
-        found.insert(shard, Found::Fetched(fetch(local, shard, index, &dir).await?));
+        found.insert(shard, ShardLocation::Fetched(fetch(local, shard, index, &dir).await?));
     }
     let (copying, dir) = (Arc::clone(local), part.to_path_buf());
     let copied = local.context.raft.pool.run_blocking(move || {
@@ -153,7 +153,7 @@ async fn fetch(
     shard: ShardId,
     index: LogIndex,
     dir: &Path,
-) -> Result<Incoming, Failure> {
+) -> Result<IncomingState, Failure> {
     let mut last = Failure::unavailable(format!("shard {shard} has no replica known to this node"), RETRY);
     for node in local.others(shard) {
         let fetched =
@@ -177,7 +177,7 @@ type Begun = (ReplicaId, LogId);
 fn copy(
     context: &Context,
     cluster: &Cluster,
-    found: BTreeMap<ShardId, Found>,
+    found: BTreeMap<ShardId, ShardLocation>,
     dir: &Path,
 ) -> Result<(), ReplicationError> {
     let failed = |what: &'static str| ReplicationError::io(dir.display().to_string(), what);
@@ -190,7 +190,7 @@ fn copy(
     };
     let files = DiskFiles::new(&dir.join("log")).map_err(failed("create WAL"))?;
     let config = LogConfig { segment_bytes: SEGMENT_BYTES, ..LogConfig::default() };
-    let log = NodeLog::open(Arc::new(files), config, Arc::clone(&context.clock), &mut Registry::default())?;
+    let log = Wal::open(Arc::new(files), config, Arc::clone(&context.clock), &mut Registry::default())?;
     for (replica, at) in &begun {
         let vote = Vote { term: at.term, voted_for: replica.0, committed: false };
         log.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
@@ -199,7 +199,7 @@ fn copy(
     }
     log.close()?;
     let meta_replica = begun.first().map_or(0, |(replica, _)| replica.0);
-    let standing = Standing::Member { cluster_id, meta_replica };
+    let standing = MembershipState::Member { cluster_id, meta_replica };
     write_identity(dir, &Identity { node, standing, ..context.folder.identity() })?;
     let incoming = dir.join("incoming");
     if incoming.is_dir() {
@@ -214,7 +214,7 @@ fn found_anew(
     context: &Context,
     cluster: &Cluster,
     store: &Arc<Store>,
-    found: BTreeMap<ShardId, Found>,
+    found: BTreeMap<ShardId, ShardLocation>,
     node: NodeId,
     cluster_id: u64,
 ) -> Result<Vec<Begun>, ReplicationError> {
@@ -227,8 +227,8 @@ fn found_anew(
     let (mut shards, mut replicas) = (Vec::new(), BTreeMap::new());
     for (id, found) in found {
         let replica = match found {
-            Found::Here(replica) => replica,
-            Found::Fetched(incoming) => {
+            ShardLocation::Here(replica) => replica,
+            ShardLocation::Fetched(incoming) => {
                 let replica = issue();
                 store.install(Subject::Shard(id), replica, &incoming)?;
                 replica

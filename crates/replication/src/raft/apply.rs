@@ -17,7 +17,7 @@ use openraft::storage::ApplyResponder;
 use parking_lot::Mutex;
 use storage::StorageError;
 
-use super::encoding::Mark;
+use super::encoding::AppliedMark;
 use crate::ReplicationError;
 use crate::raft::target::Target;
 use crate::raft::types::{Applied, Proposal, RaftEntry, StoredMembership, Types};
@@ -28,16 +28,16 @@ pub(crate) type Entries = VecDeque<(RaftEntry, Option<ApplyResponder<Types>>)>;
 /// Entries to apply to one state machine.
 pub(crate) struct Job {
     pub(crate) target: Target,
-    pub(crate) mark: Mark,
+    pub(crate) mark: AppliedMark,
     pub(crate) entries: Entries,
-    pub(crate) done: tokio::sync::oneshot::Sender<Result<Mark, Unapplied>>,
+    pub(crate) done: tokio::sync::oneshot::Sender<Result<AppliedMark, ApplyFailure>>,
 }
 
 /// Why not all entries of a job were applied.
-pub(crate) struct Unapplied {
+pub(crate) struct ApplyFailure {
     pub(crate) error: io::Error,
     /// The mark and the entries that are left, where the disk was full: they can be applied once there is space.
-    pub(crate) rest: Option<(Mark, Entries)>,
+    pub(crate) rest: Option<(AppliedMark, Entries)>,
 }
 
 /// The threads.
@@ -97,7 +97,7 @@ impl ApplyPool {
     /// Returns once everything is done that was handed over for group `key` before.
     pub(crate) async fn drained(&self, key: u64, target: Target) {
         let (done, wait) = tokio::sync::oneshot::channel();
-        self.submit(key, Job { target, mark: Mark::default(), entries: Entries::new(), done });
+        self.submit(key, Job { target, mark: AppliedMark::default(), entries: Entries::new(), done });
         // A pool that stopped has nothing left either.
         let _ = wait.await;
     }
@@ -125,13 +125,13 @@ fn carry_out(job: Job) {
         Ok(Ok(())) => Ok(mark),
         Ok(Err(error)) => {
             let rest = error.is_disk_full().then_some((mark, entries));
-            Err(Unapplied { error: io::Error::other(error), rest })
+            Err(ApplyFailure { error: io::Error::other(error), rest })
         }
         Err(panic) => {
             let text = panic.downcast_ref::<&str>().map(|t| (*t).to_owned());
             let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
             let error = io::Error::other(format!("applying a log entry panicked: {text}"));
-            Err(Unapplied { error, rest: None })
+            Err(ApplyFailure { error, rest: None })
         }
     };
     // The group may have been stopped meanwhile.
@@ -139,7 +139,7 @@ fn carry_out(job: Job) {
 }
 
 /// Applies entries from the front; what is left is not applied.
-fn apply(target: &Target, mark: &mut Mark, entries: &mut Entries) -> Result<(), StorageError> {
+fn apply(target: &Target, mark: &mut AppliedMark, entries: &mut Entries) -> Result<(), StorageError> {
     while let Some((entry, _)) = entries.front() {
         let id = entry.log_id();
         let before = mark.last.replace(id);

@@ -90,14 +90,14 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> Option<Membership> {
 
 /// What a state machine stands at.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct AppliedMark {
     /// The last entry applied.
     pub(crate) last: Option<RaftLogId>,
     /// The last membership applied, with its place.
     pub(crate) membership: StoredMembership,
 }
 
-impl Mark {
+impl AppliedMark {
     /// Its bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer(vec![VERSION]);
@@ -132,16 +132,16 @@ mod tests {
         let joint = vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])];
         let membership = Membership::new(joint, nodes).unwrap();
         assert_eq!(decode_membership(&encode_membership(&membership)), Some(membership.clone()));
-        let mark = Mark {
+        let mark = AppliedMark {
             last: Some(log_id(3, 17)),
             membership: StoredMembership::new(Some(log_id(2, 9)), membership),
         };
         let bytes = mark.encode();
-        assert_eq!(Mark::decode(&bytes), Some(mark));
-        assert_eq!(Mark::decode(&Mark::default().encode()), Some(Mark::default()));
-        assert_eq!(Mark::decode(&[]), Some(Mark::default()));
+        assert_eq!(AppliedMark::decode(&bytes), Some(mark));
+        assert_eq!(AppliedMark::decode(&AppliedMark::default().encode()), Some(AppliedMark::default()));
+        assert_eq!(AppliedMark::decode(&[]), Some(AppliedMark::default()));
         for cut in 1..bytes.len() {
-            assert_eq!(Mark::decode(&bytes[..cut]), None, "cut at {cut}");
+            assert_eq!(AppliedMark::decode(&bytes[..cut]), None, "cut at {cut}");
         }
     }
 }

@@ -10,17 +10,17 @@ use model::{Failure, LogIndex, NodeId, ReplicaId};
 use openraft::errors::Fatal;
 use openraft::rt::WatchReceiver as _;
 use openraft::{Config, SnapshotPolicy};
-use storage::log::{GroupId, LogError, NodeLog};
+use storage::log::{GroupId, LogError, Wal};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::encoding::term_of;
-use super::lazy_replication::Thrift;
+use super::lazy_replication::LazyReplication;
 use super::leader::answer_reads;
 use crate::ReplicationError;
 use crate::error::RETRY;
 use crate::metrics::Metrics;
-use crate::peer_calls::Calls;
+use crate::peer_calls::PeerCalls;
 use crate::raft::apply::ApplyPool;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::hibernate::Hibernation;
@@ -28,10 +28,10 @@ use crate::raft::lazy_commit::LazyCommit;
 use crate::raft::log_store::{GroupLog, place};
 use crate::raft::machine::{Machine, Raft, applied_term};
 use crate::raft::network::Network;
-use crate::raft::purge::Cuts;
+use crate::raft::purge::ForcedPurges;
 use crate::raft::target::Target;
 use crate::raft::types::{Membership, Peer, RaftLogId};
-use crate::timeouts::Times;
+use crate::timeouts::Timeouts;
 
 /// Reads that may wait for one probe.
 pub(super) const READ_QUEUE: usize = 4096;
@@ -40,7 +40,7 @@ pub(super) const READ_QUEUE: usize = 4096;
 pub(super) const LAG: u64 = 64;
 
 /// Where a linearizable read waits for its index.
-pub(super) type ReadAnswer = oneshot::Sender<Result<LogIndex, LeadError>>;
+pub(super) type ReadIndexResponse = oneshot::Sender<Result<LogIndex, LeadError>>;
 
 /// Why a replica did not do what only a leader does.
 #[derive(Clone, Debug)]
@@ -73,16 +73,16 @@ impl From<LeadError> for ShardWriteError {
 /// What groups are started with.
 #[derive(Clone)]
 pub(crate) struct GroupContext {
-    pub(crate) log: Arc<NodeLog>,
+    pub(crate) log: Arc<Wal>,
     pub(crate) pool: Arc<ApplyPool>,
-    pub(crate) peers: Arc<dyn Calls>,
+    pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) full_disks: Arc<FullDisks>,
     /// The runtime of Raft itself.
     pub(crate) control: Handle,
     /// The runtime of proposers and probes.
     pub(crate) data: Handle,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) times: Times,
+    pub(crate) times: Timeouts,
 }
 
 /// A group that runs.
@@ -90,15 +90,15 @@ pub(crate) struct Group {
     pub(crate) name: String,
     pub(crate) id: GroupId,
     pub(super) raft: Raft,
-    pub(crate) log: Arc<NodeLog>,
+    pub(crate) log: Arc<Wal>,
     target: Target,
-    pub(super) times: Times,
+    pub(super) times: Timeouts,
     /// What of the log is given up although members lack it.
-    pub(crate) cuts: Arc<Cuts>,
+    pub(crate) cuts: Arc<ForcedPurges>,
     /// Held while state is fetched, or the replica is started again.
     catching_up: tokio::sync::Mutex<()>,
     pub(super) applied: watch::Receiver<Option<RaftLogId>>,
-    pub(super) reads: mpsc::Sender<ReadAnswer>,
+    pub(super) reads: mpsc::Sender<ReadIndexResponse>,
     pub(crate) lazy_commit: LazyCommit,
     /// Whether its timers are stopped.
     pub(crate) hibernation: Hibernation,
@@ -108,7 +108,7 @@ pub(crate) struct Group {
 }
 
 /// openraft's settings for every group.
-pub(crate) fn settings(name: &str, times: &Times) -> Result<Arc<Config>, ReplicationError> {
+pub(crate) fn settings(name: &str, times: &Timeouts) -> Result<Arc<Config>, ReplicationError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: name.to_owned(),
@@ -132,7 +132,7 @@ pub(crate) fn settings(name: &str, times: &Times) -> Result<Arc<Config>, Replica
 
 /// The replicas that a group begins with.
 #[derive(Clone, Debug)]
-pub(crate) struct Founders {
+pub(crate) struct InitialMembers {
     /// All of them, as voters: the same on each.
     pub(crate) voters: BTreeMap<u64, Peer>,
     /// Whether this one stands for election at once; the others wait for it a moment.
@@ -148,7 +148,7 @@ impl Group {
         name: String,
         id: GroupId,
         target: Target,
-        founders: Option<Founders>,
+        founders: Option<InitialMembers>,
     ) -> Result<Arc<Self>, ReplicationError> {
         check_log(&context.log, id, &target, &name)?;
         let (machine, applied) =
@@ -156,12 +156,12 @@ impl Group {
         let log = GroupLog::new(Arc::clone(&context.log), id);
         let times = context.times;
         let config = settings(&name, &times)?;
-        let cuts: Arc<Cuts> = Arc::default();
+        let cuts: Arc<ForcedPurges> = Arc::default();
         let network = Network {
             peers: Arc::clone(&context.peers),
             full_disks: Arc::clone(&context.full_disks),
             cuts: Arc::clone(&cuts),
-            thrift: Arc::new(Thrift::new(applied.clone())),
+            thrift: Arc::new(LazyReplication::new(applied.clone())),
             times,
             from: id.0,
         };
@@ -170,7 +170,7 @@ impl Group {
         let start = context.control.spawn(async move {
             let raft =
                 Raft::new(id.0, config, network, log, machine).await.map_err(|error| error.to_string())?;
-            if let Some(Founders { voters, first }) = founders {
+            if let Some(InitialMembers { voters, first }) = founders {
                 // All founders write the same first entry; whoever has it already has been here before.
                 if !raft.is_initialized().await.map_err(|error| error.to_string())? {
                     raft.initialize(voters).await.map_err(|error| error.to_string())?;
@@ -394,7 +394,7 @@ impl Group {
 }
 
 /// The log must reach at least as far as the durable state, and be whole above it.
-fn check_log(log: &NodeLog, id: GroupId, target: &Target, name: &str) -> Result<(), ReplicationError> {
+fn check_log(log: &Wal, id: GroupId, target: &Target, name: &str) -> Result<(), ReplicationError> {
     let durable = target.durable()?;
     let Some(durable) = durable.last else {
         log.state(id)?;

@@ -19,14 +19,14 @@ const FULL: (usize, usize) = (32, 128 << 10);
 
 /// Who pauses in a group that is led here.
 #[derive(Debug)]
-pub(crate) struct Thrift {
+pub(crate) struct LazyReplication {
     applied: watch::Receiver<Option<RaftLogId>>,
     /// The replica, and until when.
     pausing: Mutex<Option<(u64, Instant)>>,
     hurried: Notify,
 }
 
-impl Thrift {
+impl LazyReplication {
     /// `applied` tells how far the leader has applied.
     pub(crate) fn new(applied: watch::Receiver<Option<RaftLogId>>) -> Self {
         Self { applied, pausing: Mutex::default(), hurried: Notify::new() }
@@ -61,7 +61,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_follower_pauses_and_only_while_it_is_not_needed() {
-        let thrift = Thrift::new(watch::channel(Some(log_id(1, 10))).1);
+        let thrift = LazyReplication::new(watch::channel(Some(log_id(1, 10))).1);
         let pause = async |replica, first, entries, bytes| {
             let begun = Instant::now();
             thrift.answered(replica, first, entries, bytes);

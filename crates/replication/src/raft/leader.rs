@@ -12,12 +12,12 @@ use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, R
 use openraft::impls::ProgressResponder;
 use openraft::rt::WatchReceiver as _;
 use openraft::{ChangeMembers, Instant as _, ReadPolicy};
-use storage::log::NodeLog;
+use storage::log::Wal;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::RETRY;
 use crate::metrics::Metrics;
-use crate::raft::group::{Group, LAG, LeadError, READ_QUEUE, ReadAnswer};
+use crate::raft::group::{Group, LAG, LeadError, READ_QUEUE, ReadIndexResponse};
 use crate::raft::hibernate::Position;
 use crate::raft::machine::Raft;
 use crate::raft::types::{Applied, Peer, Proposal, RaftLogId};
@@ -247,10 +247,10 @@ impl Group {
 /// Answers linearizable reads: one probe of leadership for all that wait.
 pub(super) async fn answer_reads(
     raft: Raft,
-    mut queue: mpsc::Receiver<ReadAnswer>,
+    mut queue: mpsc::Receiver<ReadIndexResponse>,
     metrics: Arc<Metrics>,
     #[cfg_attr(not(feature = "seeded_bugs"), expect(unused_variables, reason = "for seeded bugs"))] log: Arc<
-        NodeLog,
+        Wal,
     >,
 ) {
     let mut waiting = Vec::new();

@@ -13,7 +13,7 @@ use futures::Stream;
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
-use storage::log::{Flushed, GroupId, LogEntry, LogError, LogId, NodeLog, Vote};
+use storage::log::{FlushCallback, GroupId, LogEntry, LogError, LogId, Vote, Wal};
 
 use super::encoding::{self, decode_membership, encode_membership, term_of};
 use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
@@ -29,12 +29,12 @@ const READ_BYTES: usize = 1 << 20;
 /// The log of one group.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupLog {
-    log: Arc<NodeLog>,
+    log: Arc<Wal>,
     group: GroupId,
 }
 
 impl GroupLog {
-    pub(crate) fn new(log: Arc<NodeLog>, group: GroupId) -> Self {
+    pub(crate) fn new(log: Arc<Wal>, group: GroupId) -> Self {
         Self { log, group }
     }
 
@@ -114,9 +114,9 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 /// A callback of the node log and the future that it completes.
-pub(crate) fn flushed() -> (Flushed, impl Future<Output = io::Result<()>>) {
+pub(crate) fn flushed() -> (FlushCallback, impl Future<Output = io::Result<()>>) {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    let call: Flushed = Box::new(move |result| {
+    let call: FlushCallback = Box::new(move |result| {
         // Nobody waits any more when the group has stopped.
         let _ = sender.send(result);
     });
@@ -215,7 +215,7 @@ impl RaftLogStorage<Types> for GroupLog {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(to_stored).collect();
-        let call: Flushed = Box::new(move |result| callback.io_completed(result.map_err(other)));
+        let call: FlushCallback = Box::new(move |result| callback.io_completed(result.map_err(other)));
         self.log.enqueue(self.group, entries, call).map_err(other)?;
         let log = Arc::clone(&self.log);
         tokio::spawn(async move {

@@ -12,13 +12,13 @@ use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use storage::StorageError;
-use storage::log::NodeLog;
+use storage::log::Wal;
 use tokio::sync::watch;
 
-use super::encoding::{Mark, term_of};
+use super::encoding::{AppliedMark, term_of};
 use crate::ReplicationError;
-use crate::raft::apply::{ApplyPool, Job, Unapplied};
-use crate::raft::install::Fetched;
+use crate::raft::apply::{ApplyFailure, ApplyPool, Job};
+use crate::raft::install::FetchedSnapshot;
 use crate::raft::log_store::flushed;
 use crate::raft::target::Target;
 use crate::raft::types::{RaftLogId, SnapshotMeta, StoredMembership, Types};
@@ -35,9 +35,9 @@ pub(crate) type Raft = openraft::Raft<Types, Machine>;
 pub(crate) struct Machine {
     key: u64,
     target: Target,
-    mark: Mark,
+    mark: AppliedMark,
     pool: Arc<ApplyPool>,
-    log: Arc<NodeLog>,
+    log: Arc<Wal>,
     applied: watch::Sender<Option<RaftLogId>>,
 }
 
@@ -53,7 +53,7 @@ impl Machine {
         key: u64,
         target: Target,
         pool: Arc<ApplyPool>,
-        log: Arc<NodeLog>,
+        log: Arc<Wal>,
     ) -> Result<(Self, watch::Receiver<Option<RaftLogId>>), StorageError> {
         let mark = target.applied()?;
         let (applied, watch) = watch::channel(mark.last);
@@ -106,11 +106,11 @@ impl RaftStateMachine<Types> for Machine {
                 self.pool.submit(self.key, job);
                 match wait.await.map_err(|_| io::Error::other("the apply threads have stopped"))? {
                     Ok(mark) => self.mark = mark,
-                    Err(Unapplied { error, rest: Some((mark, rest)) }) => {
+                    Err(ApplyFailure { error, rest: Some((mark, rest)) }) => {
                         (self.mark, chunk) = (mark, rest);
                         wait_for_space(self.key, &error).await;
                     }
-                    Err(Unapplied { error, rest: None }) => return Err(error),
+                    Err(ApplyFailure { error, rest: None }) => return Err(error),
                 }
                 self.applied.send_replace(self.mark.last);
             }
@@ -165,7 +165,7 @@ impl RaftStateMachine<Types> for Machine {
 
 /// A snapshot without data: whoever needs it fetches the state itself. With what was fetched once it was.
 #[derive(Debug)]
-pub(crate) struct VirtualSnapshot(pub(crate) Option<Fetched>);
+pub(crate) struct VirtualSnapshot(pub(crate) Option<FetchedSnapshot>);
 
 /// Builds virtual snapshots.
 pub(crate) struct Builder(Target);
@@ -181,7 +181,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-fn virtual_snapshot(mark: Mark) -> openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot> {
+fn virtual_snapshot(mark: AppliedMark) -> openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot> {
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership };
     Snapshot { meta, snapshot: VirtualSnapshot(None) }
 }

@@ -27,14 +27,14 @@ use openraft::{AnyError, OptionalSend};
 use rpc::{Lane, PeerError};
 use tokio::time::Instant;
 
-use super::lazy_replication::Thrift;
-use crate::peer_calls::Calls;
+use super::lazy_replication::LazyReplication;
+use crate::peer_calls::PeerCalls;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::machine::VirtualSnapshot;
-use crate::raft::purge::Cuts;
+use crate::raft::purge::ForcedPurges;
 use crate::raft::types::{Peer, RaftLogId, RaftVote, Types};
-use crate::raft::wire::{self, Answer, Message};
-use crate::timeouts::Times;
+use crate::raft::wire::{self, Message, RaftResponse};
+use crate::timeouts::Timeouts;
 
 /// Bytes a second that the way to a peer carries at least, with its disk: entries have as much longer to get there. A slow
 /// way must not look like a dead peer, and never get an entry across; heartbeats tell those apart.
@@ -55,11 +55,11 @@ const COMMIT_WAIT: Duration = Duration::from_millis(20);
 /// Makes connections of one group.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
-    pub(crate) peers: Arc<dyn Calls>,
+    pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) full_disks: Arc<FullDisks>,
-    pub(crate) cuts: Arc<Cuts>,
-    pub(crate) thrift: Arc<Thrift>,
-    pub(crate) times: Times,
+    pub(crate) cuts: Arc<ForcedPurges>,
+    pub(crate) thrift: Arc<LazyReplication>,
+    pub(crate) times: Timeouts,
     /// The replica here.
     pub(crate) from: u64,
 }
@@ -88,7 +88,7 @@ impl Connection {
         patient: bool,
         limit: Duration,
         action: RPCTypes,
-    ) -> Result<Answer, RPCError<Types>> {
+    ) -> Result<RaftResponse, RPCError<Types>> {
         let peers = &self.network.peers;
         let answer = peers.raft(self.node, lane, self.to, message.encode(), patient, limit).await;
         let answer = answer.map_err(|error| match error {
@@ -97,7 +97,7 @@ impl Connection {
             }
             error => self.unreachable(&error),
         })?;
-        Answer::decode(answer).map_err(|error| self.unreachable(&error))
+        RaftResponse::decode(answer).map_err(|error| self.unreachable(&error))
     }
 
     fn unreachable(&self, error: &dyn std::fmt::Display) -> RPCError<Types> {
@@ -195,15 +195,15 @@ impl RaftNetworkV2<Types> for Connection {
             self.ask(Message::Append(request), lane, patient, limit, RPCTypes::AppendEntries).await?;
         match answer {
             // Nothing comes before the beginning, so nothing can differ there.
-            Answer::Append(AppendEntriesResponse::Conflict) if at_beginning => Err(self.unexpected()),
-            Answer::Append(answer) => {
+            RaftResponse::Append(AppendEntriesResponse::Conflict) if at_beginning => Err(self.unexpected()),
+            RaftResponse::Append(answer) => {
                 if has_entries {
                     self.network.full_disks.clear(self.to);
                     self.network.thrift.answered(self.to, first, entries, bytes);
                 }
                 Ok(answer)
             }
-            Answer::NoSpace => {
+            RaftResponse::NoSpace => {
                 self.network.full_disks.note(self.to);
                 Err(self.unreachable(&"its disk is full, its WAL accepts no entries"))
             }
@@ -218,7 +218,7 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let message = Message::Vote(request);
         match self.ask(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
-            Answer::Vote(answer) => Ok(answer),
+            RaftResponse::Vote(answer) => Ok(answer),
             _ => Err(self.unexpected()),
         }
     }
@@ -230,7 +230,7 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let message = Message::PreVote(request);
         match self.ask(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
-            Answer::Vote(answer) => Ok(answer),
+            RaftResponse::Vote(answer) => Ok(answer),
             _ => Err(self.unexpected()),
         }
     }
@@ -249,7 +249,7 @@ impl RaftNetworkV2<Types> for Connection {
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         match answer {
-            Answer::Snapshot(answer) => Ok(answer),
+            RaftResponse::Snapshot(answer) => Ok(answer),
             _ => Err(self.unexpected().into()),
         }
     }
@@ -261,7 +261,7 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let message = Message::Transfer(request);
         match self.ask(message, Lane::Control, false, option.soft_ttl(), RPCTypes::TransferLeader).await? {
-            Answer::Transfer(answer) => Ok(answer),
+            RaftResponse::Transfer(answer) => Ok(answer),
             _ => Err(self.unexpected()),
         }
     }

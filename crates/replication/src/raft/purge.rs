@@ -2,7 +2,7 @@
 //!
 //! A leader keeps the entries that a member still lacks until the log is too long; then the member gets a snapshot. openraft
 //! purges nothing that it is sending, and the stream to a responsive member never ends, however slow it is. A lagging member
-//! would make the leader's log grow without bound, so such streams are cut here ([`Cuts`]) at the member's next entries.
+//! would make the leader's log grow without bound, so such streams are cut here ([`ForcedPurges`]) at the member's next entries.
 
 use std::time::Duration;
 
@@ -23,9 +23,9 @@ const HOLDS: Duration = Duration::from_secs(5);
 
 /// Up to where a group's log is being given up although members lack some of it, and until when that holds.
 #[derive(Debug, Default)]
-pub(crate) struct Cuts(Mutex<Option<(u64, Instant)>>);
+pub(crate) struct ForcedPurges(Mutex<Option<(u64, Instant)>>);
 
-impl Cuts {
+impl ForcedPurges {
     fn below(&self, upto: u64) {
         *self.0.lock() = Some((upto, Instant::now() + HOLDS));
     }
@@ -84,7 +84,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_cut_holds_for_what_is_given_up_and_not_for_long() {
-        let cuts = Cuts::default();
+        let cuts = ForcedPurges::default();
         assert!(!cuts.forbid(0));
         cuts.below(100);
         assert!(cuts.forbid(0) && cuts.forbid(99) && !cuts.forbid(100), "what follows entry 100 is there");

@@ -7,14 +7,14 @@ use model::LogIndex;
 use model::seam::SeriesSource;
 use model::seam::fake::MemorySource;
 use openraft::rt::WatchReceiver as _;
-use storage::log::{NodeLog, SeededBug};
+use storage::log::{SeededBug, Wal};
 
 use crate::raft::log_store::place;
 use crate::raft::machine::Raft;
 use crate::raft::target::Target;
 
 /// `UnprovenReads`: the index that a replica that takes itself for the leader has applied.
-pub(crate) fn unproven_read(log: &NodeLog, raft: &Raft) -> Option<LogIndex> {
+pub(crate) fn unproven_read(log: &Wal, raft: &Raft) -> Option<LogIndex> {
     if log.seeded_bug() != Some(SeededBug::UnprovenReads) || !raft.is_leader() {
         return None;
     }
@@ -24,12 +24,12 @@ pub(crate) fn unproven_read(log: &NodeLog, raft: &Raft) -> Option<LogIndex> {
 }
 
 /// `PartialAnswers`: an empty source in place of a shard that cannot be read.
-pub(crate) fn nothing(log: &NodeLog) -> Option<Arc<dyn SeriesSource>> {
+pub(crate) fn nothing(log: &Wal) -> Option<Arc<dyn SeriesSource>> {
     (log.seeded_bug() == Some(SeededBug::PartialAnswers)).then(|| Arc::new(MemorySource::new()) as _)
 }
 
 /// `EarlyPurge`: purges what is applied, stored or not.
-pub(crate) fn purge_applied(log: &NodeLog, group: storage::log::GroupId, target: &Target) {
+pub(crate) fn purge_applied(log: &Wal, group: storage::log::GroupId, target: &Target) {
     if log.seeded_bug() == Some(SeededBug::EarlyPurge)
         && let Ok(mark) = target.applied()
         && let Some(applied) = mark.last

@@ -15,16 +15,16 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{EntryPayload, OptionalSend, StorageError};
 use prometheus_client::registry::Registry;
-use storage::log::{FaultyFiles, GroupId, LogConfig, NodeLog};
+use storage::log::{FaultyFiles, GroupId, LogConfig, Wal};
 
-use super::encoding::Mark;
+use super::encoding::AppliedMark;
 use crate::raft::log_store::GroupLog;
 use crate::raft::types::{Applied, RaftLogId, SnapshotMeta, StoredMembership, Types};
 
 #[derive(Clone, Default)]
 struct MemoryMachine {
-    mark: Mark,
-    snapshot: Option<Mark>,
+    mark: AppliedMark,
+    snapshot: Option<AppliedMark>,
 }
 
 impl RaftSnapshotBuilder<Types> for MemoryMachine {
@@ -35,7 +35,7 @@ impl RaftSnapshotBuilder<Types> for MemoryMachine {
     }
 }
 
-fn snapshot(mark: &Mark) -> SnapshotOf<Types, BTreeMap<u64, u64>> {
+fn snapshot(mark: &AppliedMark) -> SnapshotOf<Types, BTreeMap<u64, u64>> {
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership.clone() };
     Snapshot { meta, snapshot: BTreeMap::new() }
 }
@@ -75,7 +75,7 @@ impl RaftStateMachine<Types> for MemoryMachine {
         meta: &SnapshotMeta,
         _data: Self::SnapshotData,
     ) -> Result<(), io::Error> {
-        self.mark = Mark { last: meta.last_log_id, membership: meta.last_membership.clone() };
+        self.mark = AppliedMark { last: meta.last_log_id, membership: meta.last_membership.clone() };
         self.snapshot = Some(self.mark.clone());
         Ok(())
     }
@@ -93,7 +93,7 @@ impl StoreBuilder<Types, GroupLog, MemoryMachine, ()> for Builder {
     async fn build(&self) -> Result<((), GroupLog, MemoryMachine), StorageError<Types>> {
         let files = Arc::new(FaultyFiles::new());
         let config = LogConfig { segment_bytes: 64 << 10, cache_bytes: 256, ..LogConfig::default() };
-        let log = NodeLog::open(files, config, Arc::new(ManualClock::default()), &mut Registry::default());
+        let log = Wal::open(files, config, Arc::new(ManualClock::default()), &mut Registry::default());
         Ok(((), GroupLog::new(log.expect("opens"), GroupId(7)), MemoryMachine::default()))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::LogIndex;
 use storage::{Shard, StorageError, Store, Subject};
 
-use super::encoding::Mark;
+use super::encoding::AppliedMark;
 use crate::raft::command;
 use crate::raft::types::Applied;
 
@@ -40,7 +40,7 @@ impl Target {
     }
 
     /// The mark that survives a crash.
-    pub(crate) fn durable(&self) -> Result<Mark, StorageError> {
+    pub(crate) fn durable(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
             Self::Shard(shard) => shard.durable(),
             Self::Meta(store) => store.meta().durable(),
@@ -49,7 +49,7 @@ impl Target {
     }
 
     /// The mark of what is applied.
-    pub(crate) fn applied(&self) -> Result<Mark, StorageError> {
+    pub(crate) fn applied(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
             Self::Shard(shard) => shard.applied(),
             Self::Meta(store) => store.meta().mark(),
@@ -66,8 +66,8 @@ impl Target {
     }
 }
 
-fn decode(index: LogIndex, bytes: &[u8]) -> Result<Mark, StorageError> {
-    Mark::decode(bytes).ok_or_else(|| {
+fn decode(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
+    AppliedMark::decode(bytes).ok_or_else(|| {
         StorageError::corrupt("replication's mark", format!("failed to decode at log index {index}"))
     })
 }

@@ -49,7 +49,7 @@ pub(crate) enum Message {
 
 /// The answer to a message.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum RaftResponse {
     Append(AppendEntriesResponse<Types>),
     Vote(VoteResponse<Types>),
     Transfer(TransferLeaderResponse<Types>),
@@ -276,7 +276,7 @@ fn vote_request(kind: u8, request: &VoteRequest<Types>) -> Writer {
     out
 }
 
-impl Answer {
+impl RaftResponse {
     /// Its bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let out = match self {
@@ -427,23 +427,23 @@ mod tests {
         ]
     }
 
-    fn answer() -> impl Strategy<Value = Answer> {
+    fn answer() -> impl Strategy<Value = RaftResponse> {
         prop_oneof![
-            Just(Answer::Append(AppendEntriesResponse::Success)),
-            Just(Answer::Append(AppendEntriesResponse::Conflict)),
-            id().prop_map(|upto| Answer::Append(AppendEntriesResponse::PartialSuccess(upto))),
-            vote().prop_map(|vote| Answer::Append(AppendEntriesResponse::HigherVote(vote))),
+            Just(RaftResponse::Append(AppendEntriesResponse::Success)),
+            Just(RaftResponse::Append(AppendEntriesResponse::Conflict)),
+            id().prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
+            vote().prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
             (vote(), id(), any::<bool>())
-                .prop_map(|(vote, last, granted)| Answer::Vote(VoteResponse::new(vote, last, granted))),
-            Just(Answer::Transfer(Ok(()))),
+                .prop_map(|(vote, last, granted)| RaftResponse::Vote(VoteResponse::new(vote, last, granted))),
+            Just(RaftResponse::Transfer(Ok(()))),
             (vote(), vote()).prop_map(|(expected, actual)| {
-                Answer::Transfer(Err(TransferLeaderError::VoteChanged { expected, actual }))
+                RaftResponse::Transfer(Err(TransferLeaderError::VoteChanged { expected, actual }))
             }),
             (id(), id()).prop_map(|(expected, actual)| {
-                Answer::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
+                RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
             }),
-            vote().prop_map(|vote| Answer::Snapshot(SnapshotResponse::new(vote))),
-            Just(Answer::NoSpace),
+            vote().prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse::new(vote))),
+            Just(RaftResponse::NoSpace),
         ]
     }
 
@@ -478,22 +478,22 @@ mod tests {
         fn answers_come_back(answer in answer()) {
             let expected = format!("{answer:?}");
             let bytes = Bytes::from(answer.encode());
-            prop_assert_eq!(format!("{:?}", Answer::decode(bytes.clone()).unwrap()), expected);
+            prop_assert_eq!(format!("{:?}", RaftResponse::decode(bytes.clone()).unwrap()), expected);
             for cut in 0..bytes.len() {
-                prop_assert!(Answer::decode(bytes.slice(..cut)).is_err(), "cut at {}", cut);
+                prop_assert!(RaftResponse::decode(bytes.slice(..cut)).is_err(), "cut at {}", cut);
             }
         }
 
         #[test]
         fn garbage_is_an_error_or_a_value(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..7_u8) {
             let _ = Message::decode(bytes.clone().into());
-            let _ = Answer::decode(bytes.clone().into());
+            let _ = RaftResponse::decode(bytes.clone().into());
             if bytes.len() > 1 {
                 bytes[0] = VERSION;
                 bytes[1] = kind;
             }
             let _ = Message::decode(bytes.clone().into());
-            let _ = Answer::decode(bytes.into());
+            let _ = RaftResponse::decode(bytes.into());
         }
     }
 

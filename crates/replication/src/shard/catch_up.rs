@@ -16,7 +16,7 @@ use model::{Failure, NodeId, ReplicaId, ShardId};
 use openraft::raft::SnapshotResponse;
 use openraft::storage::Snapshot;
 use storage::log::GroupId;
-use storage::{Incoming, StorageError, Subject};
+use storage::{IncomingState, StorageError, Subject};
 
 use crate::ReplicationError;
 use crate::codec::{Reader, Writer};
@@ -24,7 +24,7 @@ use crate::context::Context;
 use crate::error::RETRY;
 use crate::messages::{Request, Response};
 use crate::raft::group::Group;
-use crate::raft::install::{Fetched, mark_of, place_of};
+use crate::raft::install::{FetchedSnapshot, mark_of, place_of};
 use crate::raft::machine::VirtualSnapshot;
 use crate::raft::target::Target;
 use crate::raft::types::{RaftVote, SnapshotMeta, Types};
@@ -46,7 +46,7 @@ pub(crate) fn finish(
     if !dir.try_exists().map_err(ReplicationError::io(dir.display().to_string(), "check existence"))? {
         return Ok(());
     }
-    let incoming = Incoming::open(&dir, subject)?;
+    let incoming = IncomingState::open(&dir, subject)?;
     let new = place_of(&incoming)?;
     // The log is given up first: as long as it is not, the old state is whole, and the pieces wait for another offer.
     let begun = incoming.is_complete() && context.log.state(GroupId(replica.0))?.purged == new;
@@ -55,7 +55,7 @@ pub(crate) fn finish(
     }
     tracing::info!(replica = replica.0, "completing the installation of fetched state");
     let (store, log) = (Arc::clone(&context.store), Arc::clone(&context.log));
-    Fetched { store, log, subject, replica, incoming }.install()
+    FetchedSnapshot { store, log, subject, replica, incoming }.install()
 }
 
 /// The group's state as peers ask for it; with the pieces that the asker has.
@@ -125,7 +125,7 @@ pub(crate) async fn receive(
     let mark = mark_of(&incoming)?.unwrap_or_default();
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership };
     let (store, log) = (Arc::clone(&local.context.store), Arc::clone(&local.context.log));
-    let fetched = Fetched { store, log, subject, replica, incoming };
+    let fetched = FetchedSnapshot { store, log, subject, replica, incoming };
     let snapshot = Snapshot { meta, snapshot: VirtualSnapshot(Some(fetched)) };
     let installed = group.raft().install_full_snapshot(vote, snapshot).await;
     let response = installed.map_err(|error| Failure::internal(format!("{}: {error}", group.name)))?;
@@ -142,7 +142,7 @@ pub(crate) async fn fetch(
     name: &str,
     dir: &Path,
     from: NodeId,
-) -> Result<Incoming, Failure> {
+) -> Result<IncomingState, Failure> {
     tracing::info!(group = %name, from = context.name_of(from), "fetching state from another node");
     let Subject::Shard(shard) = subject else { return fetch_all(context, subject, name, dir, from).await };
     // Who does not say how much it is sends it all the same.
@@ -164,12 +164,12 @@ async fn fetch_all(
     name: &str,
     dir: &Path,
     from: NodeId,
-) -> Result<Incoming, Failure> {
+) -> Result<IncomingState, Failure> {
     let started = context.clock.monotonic();
     let dir = dir.to_path_buf();
     let pool = &context.raft.pool;
     let opened = pool.run_blocking(move || {
-        let mut incoming = Incoming::open(&dir, subject)?;
+        let mut incoming = IncomingState::open(&dir, subject)?;
         incoming.restart()?;
         Ok::<_, StorageError>(incoming)
     });

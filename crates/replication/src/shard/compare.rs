@@ -15,7 +15,7 @@ use model::{Failure, LogIndex, NodeId};
 use parking_lot::Mutex;
 
 use crate::context::Context;
-use crate::messages::{Compared, Judged, Request, Response, Verdict};
+use crate::messages::{ComparisonRequest, ComparisonResult, Request, Response, Verdict};
 use crate::raft::group::Group;
 use crate::raft::target::Target;
 use crate::shard::{LocalShards, contents, quarantine};
@@ -38,9 +38,9 @@ pub(crate) fn judge(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u64>) -> Verd
 
 /// Replicas here that differed from others when they were last compared, and nobody knows which is right.
 #[derive(Debug, Default)]
-pub(crate) struct Differing(Mutex<BTreeSet<u64>>);
+pub(crate) struct DivergedReplicas(Mutex<BTreeSet<u64>>);
 
-impl Differing {
+impl DivergedReplicas {
     pub(crate) fn contains(&self, replica: u64) -> bool {
         self.0.lock().contains(&replica)
     }
@@ -75,7 +75,10 @@ pub(crate) fn others(group: &Group) -> BTreeMap<u64, NodeId> {
 
 /// Asks nodes for the states of their replicas; the hashes of those that have got there in time. Who cannot be asked now is
 /// asked the next time.
-pub(crate) async fn ask(context: &Context, asked: BTreeMap<NodeId, Vec<Compared>>) -> BTreeMap<u64, u64> {
+pub(crate) async fn ask(
+    context: &Context,
+    asked: BTreeMap<NodeId, Vec<ComparisonRequest>>,
+) -> BTreeMap<u64, u64> {
     let answers = asked.into_iter().map(|(node, replicas)| async move {
         context.request(node, &Request::Compare(replicas), ANSWER * 2).await
     });
@@ -88,7 +91,7 @@ pub(crate) async fn ask(context: &Context, asked: BTreeMap<NodeId, Vec<Compared>
 
 async fn compare(local: &Arc<LocalShards>) {
     let context = &local.context;
-    let mut asked: BTreeMap<NodeId, Vec<Compared>> = BTreeMap::new();
+    let mut asked: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
     let mut led = Vec::new();
     for (_, handle) in local.ready_shards() {
         if handle.group.leading().is_none() {
@@ -97,13 +100,13 @@ async fn compare(local: &Arc<LocalShards>) {
         let (index, hash) = handle.shard.state_hash();
         let members = others(&handle.group);
         for (replica, node) in &members {
-            asked.entry(*node).or_default().push(Compared { replica: *replica, index: index.0 });
+            asked.entry(*node).or_default().push(ComparisonRequest { replica: *replica, index: index.0 });
         }
         led.push((Arc::clone(&handle.group), index.0, hash, members));
     }
     let told = ask(context, asked).await;
     context.metrics.compared.inc_by(told.len() as u64);
-    let mut judged: BTreeMap<NodeId, Vec<Judged>> = BTreeMap::new();
+    let mut judged: BTreeMap<NodeId, Vec<ComparisonResult>> = BTreeMap::new();
     for (group, index, hash, members) in led {
         let of_members = members.keys().filter_map(|id| Some((*id, *told.get(id)?)));
         let hashes: BTreeMap<u64, u64> = of_members.chain([(group.id.0, hash)]).collect();
@@ -114,7 +117,7 @@ async fn compare(local: &Arc<LocalShards>) {
         for replica in hashes.keys() {
             let node = members.get(replica).copied().unwrap_or(context.node);
             let verdict = verdict.clone();
-            judged.entry(node).or_default().push(Judged { replica: *replica, index, verdict });
+            judged.entry(node).or_default().push(ComparisonResult { replica: *replica, index, verdict });
         }
     }
     let own = judged.remove(&context.node).unwrap_or_default();
@@ -130,7 +133,7 @@ async fn compare(local: &Arc<LocalShards>) {
 
 /// Gives the hashes of replicas here at the entries asked for. Those that have not got there in time, or have gone on for
 /// long, are left out.
-pub(crate) async fn answer(context: &Context, asked: &[Compared]) -> Response {
+pub(crate) async fn answer(context: &Context, asked: &[ComparisonRequest]) -> Response {
     let answers = asked.iter().map(|compared| async move {
         let group = context.groups.read().get(&compared.replica).cloned()?;
         group.wait_applied(LogIndex(compared.index), ANSWER).await.ok()?;
@@ -141,8 +144,8 @@ pub(crate) async fn answer(context: &Context, asked: &[Compared]) -> Response {
 }
 
 /// Does what leaders judged of replicas here.
-pub(crate) async fn take(local: &Arc<LocalShards>, judged: Vec<Judged>) {
-    for Judged { replica, index, verdict } in judged {
+pub(crate) async fn take(local: &Arc<LocalShards>, judged: Vec<ComparisonResult>) {
+    for ComparisonResult { replica, index, verdict } in judged {
         let undecided = verdict == Verdict::Undecided;
         {
             let mut differing = local.differing.0.lock();
@@ -158,7 +161,7 @@ pub(crate) async fn take(local: &Arc<LocalShards>, judged: Vec<Judged>) {
         // What was compared may be gone by now: only what still differs there is wrong.
         let here = shard.hash_at(LogIndex(index));
         if let Some(here) = here.filter(|here| *here != hash) {
-            let note = quarantine::Note {
+            let note = quarantine::QuarantineRecord {
                 shard: shard.id(),
                 replica,
                 index,
@@ -187,9 +190,9 @@ pub(crate) fn note_metrics(local: &LocalShards) {
 pub(crate) async fn is_right(context: &Context, group: &Group) -> Result<bool, Failure> {
     let Target::Shard(shard) = group.target() else { return Ok(true) };
     let (index, own) = shard.state_hash();
-    let mut asked: BTreeMap<NodeId, Vec<Compared>> = BTreeMap::new();
+    let mut asked: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
     for (replica, node) in others(group) {
-        asked.entry(node).or_default().push(Compared { replica, index: index.0 });
+        asked.entry(node).or_default().push(ComparisonRequest { replica, index: index.0 });
     }
     let mut hashes = ask(context, asked).await;
     hashes.insert(group.id.0, own);

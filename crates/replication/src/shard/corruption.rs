@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// A copy that is damaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Damaged {
+pub(crate) struct CorruptReplica {
     pub(crate) shard: ShardId,
     /// What is wrong with it.
     pub(crate) reason: String,
@@ -17,20 +17,20 @@ pub(crate) struct Damaged {
 
 /// Those that are known, by replica.
 #[derive(Debug, Default)]
-pub(crate) struct Damages {
-    copies: Mutex<BTreeMap<u64, Damaged>>,
+pub(crate) struct CorruptReplicas {
+    copies: Mutex<BTreeMap<u64, CorruptReplica>>,
     /// What is wrong with a file that all copies share, and what that waits for.
     file: Mutex<Option<(String, String)>>,
     /// Shards whose copy was found to differ from others in this life of the process.
     differed: Mutex<BTreeSet<ShardId>>,
 }
 
-impl Damages {
+impl CorruptReplicas {
     /// Takes note of a damaged copy; of what is wrong with it the first stays.
     pub(crate) fn note(&self, replica: u64, shard: ShardId, reason: &str) {
         self.copies.lock().entry(replica).or_insert_with(|| {
             tracing::error!(shard = shard.0, replica, %reason, "a local shard replica is corrupt");
-            Damaged { shard, reason: reason.to_owned(), waits: String::new() }
+            CorruptReplica { shard, reason: reason.to_owned(), waits: String::new() }
         });
     }
 
@@ -53,7 +53,7 @@ impl Damages {
         self.copies.lock().retain(|replica, _| keep(*replica));
     }
 
-    pub(crate) fn all(&self) -> Vec<(u64, Damaged)> {
+    pub(crate) fn all(&self) -> Vec<(u64, CorruptReplica)> {
         self.copies.lock().iter().map(|(replica, damaged)| (*replica, damaged.clone())).collect()
     }
 
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn what_is_told_names_the_first_damage_and_what_it_waits_for() {
-        let damages = Damages::default();
+        let damages = CorruptReplicas::default();
         damages.note(7, ShardId(3), "a page");
         damages.note(7, ShardId(3), "another page");
         assert_eq!(

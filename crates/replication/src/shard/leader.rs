@@ -11,7 +11,7 @@ use crate::error::RETRY;
 use crate::messages::{Deletion, Request, Response};
 use crate::raft::group::LeadError;
 use crate::shard::LocalShards;
-use crate::shard::route::{Tried, no_leader};
+use crate::shard::route::{AttemptOutcome, no_leader};
 
 /// How long the leader of a shard may take for what it is asked to do.
 const LED_ANSWER: Duration = Duration::from_secs(5);
@@ -127,15 +127,15 @@ pub(crate) async fn ask_leader(
             context.request(node, request, left.min(LED_ANSWER)).await
         };
         match response {
-            Ok(Response::Done) => Tried::Done(Ok(())),
-            Ok(Response::NotLeader(leader)) => Tried::Elsewhere(leader, no_leader(shard)),
-            Ok(Response::Refused(reason)) => Tried::Done(Err(Failure::unavailable(reason, RETRY))),
+            Ok(Response::Done) => AttemptOutcome::Done(Ok(())),
+            Ok(Response::NotLeader(leader)) => AttemptOutcome::Elsewhere(leader, no_leader(shard)),
+            Ok(Response::Refused(reason)) => AttemptOutcome::Done(Err(Failure::unavailable(reason, RETRY))),
             Ok(_) => {
                 let reason = format!("node {} returned an unexpected response", context.name_of(node));
-                Tried::Done(Err(Failure::internal(reason)))
+                AttemptOutcome::Done(Err(Failure::internal(reason)))
             }
-            Err(failure) if failure.code == Code::Invalid => Tried::Done(Err(failure)),
-            Err(failure) => Tried::Elsewhere(None, failure),
+            Err(failure) if failure.code == Code::Invalid => AttemptOutcome::Done(Err(failure)),
+            Err(failure) => AttemptOutcome::Elsewhere(None, failure),
         }
     });
     done.await?

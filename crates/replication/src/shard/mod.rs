@@ -15,15 +15,15 @@ use tokio::sync::{Semaphore, watch};
 use crate::ReplicationError;
 use crate::context::Context;
 use crate::error::RETRY;
-use crate::shard::compare::Differing;
+use crate::shard::compare::DivergedReplicas;
 use crate::shard::contents::Digests;
 use crate::shard::quarantine::Quarantine;
-use crate::shard::ready::Behind;
+use crate::shard::ready::LaggingReplicas;
 use crate::shard::restarts::Restarts;
 use crate::shard::route::Router;
 use crate::shard::status::Connectivity;
-use crate::shard::write::{ShardHandle, Waiting};
-use corruption::Damages;
+use crate::shard::write::{PendingBytes, ShardHandle};
+use corruption::CorruptReplicas;
 
 pub(crate) mod catch_up;
 pub(crate) mod compare;
@@ -100,12 +100,12 @@ pub(crate) struct LocalShards {
     pub(crate) changed: watch::Sender<u64>,
     /// Shards that replay at the same time.
     turns: Semaphore,
-    pub(crate) waiting: Arc<Waiting>,
+    pub(crate) waiting: Arc<PendingBytes>,
     pub(crate) router: Router,
-    pub(crate) behind: Behind,
-    pub(crate) differing: Differing,
+    pub(crate) behind: LaggingReplicas,
+    pub(crate) differing: DivergedReplicas,
     pub(crate) digests: Digests,
-    pub(crate) damages: Damages,
+    pub(crate) damages: CorruptReplicas,
     pub(crate) quarantine: Quarantine,
     pub(crate) connectivity: Connectivity,
     pub(crate) restarts: Restarts,
@@ -122,12 +122,12 @@ impl LocalShards {
             shards: RwLock::default(),
             changed: watch::channel(0).0,
             turns: Semaphore::new(REPLAYS),
-            waiting: Waiting::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
+            waiting: PendingBytes::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
             router: Router::default(),
-            behind: Behind::default(),
-            differing: Differing::default(),
+            behind: LaggingReplicas::default(),
+            differing: DivergedReplicas::default(),
             digests: Digests::default(),
-            damages: Damages::default(),
+            damages: CorruptReplicas::default(),
             quarantine,
             connectivity: Connectivity::default(),
             restarts: Restarts::default(),

@@ -20,7 +20,7 @@ use std::time::Duration;
 use model::{Failure, NodeId, ReplicaId, ShardId};
 use parking_lot::Mutex;
 use storage::log::{GroupId, LogId};
-use storage::{Incoming, Shard, Subject};
+use storage::{IncomingState, Shard, Subject};
 
 use crate::ReplicationError;
 use crate::context::Context;
@@ -42,7 +42,7 @@ const KEPT: usize = 3;
 
 /// Why a replica is in quarantine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Note {
+pub(crate) struct QuarantineRecord {
     pub(crate) shard: ShardId,
     pub(crate) replica: u64,
     /// The entry at which it differed.
@@ -59,7 +59,7 @@ pub(crate) struct Note {
     pub(crate) fetched: bool,
 }
 
-impl Note {
+impl QuarantineRecord {
     /// What people are told.
     fn reason(&self) -> String {
         format!(
@@ -104,7 +104,7 @@ impl Note {
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
     dir: PathBuf,
-    notes: Mutex<BTreeMap<u64, Note>>,
+    notes: Mutex<BTreeMap<u64, QuarantineRecord>>,
 }
 
 impl Quarantine {
@@ -117,7 +117,7 @@ impl Quarantine {
             let path = dir.join(&name);
             let text = std::fs::read_to_string(&path).map_err(failed("read quarantine record"))?;
             let damaged = || ReplicationError::Meta(format!("{} is corrupt; remove it", path.display()));
-            let note = Note::decode(&text).ok_or_else(damaged)?;
+            let note = QuarantineRecord::decode(&text).ok_or_else(damaged)?;
             notes.insert(note.replica, note);
         }
         Ok(Self { dir, notes: Mutex::new(notes) })
@@ -133,12 +133,12 @@ impl Quarantine {
 
     /// Why that replica serves nothing, if it is in here.
     pub(crate) fn reason(&self, replica: u64) -> Option<String> {
-        self.notes.lock().get(&replica).map(Note::reason)
+        self.notes.lock().get(&replica).map(QuarantineRecord::reason)
     }
 
     /// Why one of them serves nothing.
     pub(crate) fn any(&self) -> Option<String> {
-        self.notes.lock().values().next().map(Note::reason)
+        self.notes.lock().values().next().map(QuarantineRecord::reason)
     }
 
     /// Whether this node's replica of the shard is in here.
@@ -161,13 +161,13 @@ impl Quarantine {
         self.dir.join(format!("note-{replica:016x}"))
     }
 
-    fn write(&self, note: &Note) -> std::io::Result<()> {
+    fn write(&self, note: &QuarantineRecord) -> std::io::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
         write_synced(&self.dir, &self.note_path(note.replica), note.encode().as_bytes())
     }
 
     /// Where the state is kept that was found wrong: of one that was found later the name comes later.
-    fn kept_dir(&self, note: &Note) -> PathBuf {
+    fn kept_dir(&self, note: &QuarantineRecord) -> PathBuf {
         self.dir.join(format!("state-{:015}-shard-{}-replica-{}", note.found_ms, note.shard, note.replica))
     }
 
@@ -194,7 +194,12 @@ fn names(dir: &Path) -> std::io::Result<Vec<String>> {
 }
 
 /// Takes a replica out of service whose state is wrong, and has it made right in the background.
-pub(crate) async fn begin(local: &Arc<LocalShards>, group: &Arc<Group>, shard: &Arc<Shard>, note: Note) {
+pub(crate) async fn begin(
+    local: &Arc<LocalShards>,
+    group: &Arc<Group>,
+    shard: &Arc<Shard>,
+    note: QuarantineRecord,
+) {
     let (id, replica, reason) = (note.shard, note.replica, note.reason());
     if local.quarantine.notes.lock().insert(replica, note.clone()).is_some() {
         return;
@@ -327,7 +332,12 @@ async fn is_right(context: &Context, group: &Group) -> Result<bool, ReplicationE
 }
 
 /// The node to fetch from: the leader's if it is known to be right, else another one after the other.
-fn source(group: &Group, others: &BTreeMap<u64, NodeId>, note: &Note, attempt: usize) -> Option<NodeId> {
+fn source(
+    group: &Group,
+    others: &BTreeMap<u64, NodeId>,
+    note: &QuarantineRecord,
+    attempt: usize,
+) -> Option<NodeId> {
     let leader = group.leader().map(|(replica, _)| replica.0);
     let mut healthy: Vec<u64> = others.keys().copied().filter(|id| note.healthy.contains(id)).collect();
     healthy.sort_by_key(|id| Some(*id) != leader);
@@ -336,7 +346,7 @@ fn source(group: &Group, others: &BTreeMap<u64, NodeId>, note: &Note, attempt: u
 }
 
 /// Gives up the log up to the place of the state that follows. Fails when the log begins above it. Blocks.
-fn give_up_below(log: &storage::log::NodeLog, group: GroupId, at: LogId) -> Result<(), ReplicationError> {
+fn give_up_below(log: &storage::log::Wal, group: GroupId, at: LogId) -> Result<(), ReplicationError> {
     if log.state(group)?.purged.is_some_and(|purged| purged.index > at.index) {
         return Err(ReplicationError::group("the log", "it begins after the fetched state"));
     }
@@ -344,12 +354,12 @@ fn give_up_below(log: &storage::log::NodeLog, group: GroupId, at: LogId) -> Resu
 }
 
 /// Keeps the state as it is beside, once, where there is space; of earlier ones the newest stay.
-async fn keep(local: &Arc<LocalShards>, shard: &Arc<Shard>, note: &Note) {
+async fn keep(local: &Arc<LocalShards>, shard: &Arc<Shard>, note: &QuarantineRecord) {
     let (shard, note, keeping) = (Arc::clone(shard), note.clone(), Arc::clone(local));
     let kept = local.context.raft.pool.run_blocking(move || {
         let quarantine = &keeping.quarantine;
         let dir = quarantine.kept_dir(&note);
-        let mut incoming = Incoming::open(&dir, Subject::Shard(note.shard))?;
+        let mut incoming = IncomingState::open(&dir, Subject::Shard(note.shard))?;
         if incoming.is_complete() {
             return Ok(());
         }
@@ -390,7 +400,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("quarantine");
         assert_eq!(Quarantine::open(dir.clone()).unwrap().len(), 0);
-        let note = Note {
+        let note = QuarantineRecord {
             shard: ShardId(3),
             replica: 9,
             index: 100,

@@ -21,9 +21,9 @@ const TOLERATED: Duration = Duration::from_secs(10);
 
 /// Since when replicas are behind, by group id, as of the looks so far.
 #[derive(Debug, Default)]
-pub(crate) struct Behind(Mutex<HashMap<u64, Duration>>);
+pub(crate) struct LaggingReplicas(Mutex<HashMap<u64, Duration>>);
 
-impl Behind {
+impl LaggingReplicas {
     /// Takes note of the groups that are behind at `now`.
     fn note(&self, now: Duration, behind: impl Iterator<Item = u64>) {
         let mut since = self.0.lock();
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn only_who_is_behind_without_a_break_is_unready() {
-        let behind = Behind::default();
+        let behind = LaggingReplicas::default();
         let second = Duration::from_secs;
         behind.note(second(1), [7, 8].into_iter());
         behind.note(second(5), [7].into_iter());

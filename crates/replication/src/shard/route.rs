@@ -18,8 +18,8 @@ use std::time::Duration;
 use model::seam::{MAX_ENTRY_BYTES, ReadLevel, SeriesSource, ShardBatch, ShardReport, ShardWriteError};
 use model::{Code, Epoch, Failure, LogIndex, NodeId, ShardId};
 use parking_lot::Mutex;
-use rpc::{Need, ReadRefusal};
-use storage::Pieces;
+use rpc::{ReadRejection, ReadRequirement};
+use storage::BatchPieces;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -80,7 +80,7 @@ impl Router {
 }
 
 /// What became of one try.
-pub(super) enum Tried<T> {
+pub(super) enum AttemptOutcome<T> {
     Done(T),
     /// Go on at that node, or wherever the leader is next; and why this try failed.
     Elsewhere(Option<NodeId>, Failure),
@@ -108,7 +108,7 @@ impl LocalShards {
         batch: Arc<ShardBatch>,
         max_bytes: usize,
     ) -> Result<ShardReport, ShardWriteError> {
-        let Some(mut pieces) = Pieces::of(&batch, max_bytes) else {
+        let Some(mut pieces) = BatchPieces::of(&batch, max_bytes) else {
             return self.route_piece(shard, batch).await;
         };
         while let Some(piece) = pieces.next() {
@@ -132,12 +132,14 @@ impl LocalShards {
                 } else {
                     match this.context.peers.write(node, shard, batch, left).await {
                         Ok(answer) => answer,
-                        Err(error) => return Tried::Elsewhere(None, error.into()),
+                        Err(error) => return AttemptOutcome::Elsewhere(None, error.into()),
                     }
                 };
                 match answer {
-                    Err(ShardWriteError::NotLeader { leader }) => Tried::Elsewhere(leader, no_leader(shard)),
-                    answer => Tried::Done(answer),
+                    Err(ShardWriteError::NotLeader { leader }) => {
+                        AttemptOutcome::Elsewhere(leader, no_leader(shard))
+                    }
+                    answer => AttemptOutcome::Done(answer),
                 }
             }
         });
@@ -206,7 +208,7 @@ impl LocalShards {
                 {
                     return Ok(handle.shard.reader());
                 }
-                Need::MaxStaleness(age)
+                ReadRequirement::MaxStaleness(age)
             }
             ReadLevel::Linearizable => {
                 if let Some(handle) = &local
@@ -225,7 +227,7 @@ impl LocalShards {
                 {
                     return Ok(handle.shard.reader());
                 }
-                Need::Applied(index)
+                ReadRequirement::Applied(index)
             }
         };
         let others = self.others(shard);
@@ -233,10 +235,10 @@ impl LocalShards {
             // The only replica is here, and is not as far yet.
             let handle = self.ready(shard).await?;
             match need {
-                Need::Applied(index) => {
+                ReadRequirement::Applied(index) => {
                     handle.group.wait_applied(index, self.context.config.leader_wait).await?
                 }
-                Need::MaxStaleness(age) => self.fresh_within(shard, &handle, age).await?,
+                ReadRequirement::MaxStaleness(age) => self.fresh_within(shard, &handle, age).await?,
             }
             return Ok(handle.shard.reader());
         }
@@ -296,9 +298,9 @@ impl LocalShards {
                     this.read_index_of(node, shard, left).await
                 };
                 match index {
-                    Ok(index) => Tried::Done(index),
-                    Err(LeadError::NotLeader(leader)) => Tried::Elsewhere(leader, no_leader(shard)),
-                    Err(LeadError::Failed(failure)) => Tried::Elsewhere(None, failure),
+                    Ok(index) => AttemptOutcome::Done(index),
+                    Err(LeadError::NotLeader(leader)) => AttemptOutcome::Elsewhere(leader, no_leader(shard)),
+                    Err(LeadError::Failed(failure)) => AttemptOutcome::Elsewhere(None, failure),
                 }
             }
         })
@@ -352,8 +354,8 @@ impl LocalShards {
                     let at = shards.binary_search(&shard).unwrap_or(usize::MAX);
                     match indexes.get(at) {
                         Some(Ok(index)) => Ok(*index),
-                        Some(Err(ReadRefusal::NotLeader(leader))) => Err(LeadError::NotLeader(*leader)),
-                        Some(Err(ReadRefusal::Failed(failure))) => Err(LeadError::Failed(failure.clone())),
+                        Some(Err(ReadRejection::NotLeader(leader))) => Err(LeadError::NotLeader(*leader)),
+                        Some(Err(ReadRejection::Failed(failure))) => Err(LeadError::Failed(failure.clone())),
                         None => Err(LeadError::NotLeader(None)),
                     }
                 }
@@ -375,7 +377,7 @@ impl LocalShards {
         attempt: impl Fn(NodeId, Duration) -> F,
     ) -> Result<T, Failure>
     where
-        F: Future<Output = Tried<T>>,
+        F: Future<Output = AttemptOutcome<T>>,
     {
         let deadline = Instant::now() + limit;
         let mut named = None;
@@ -403,16 +405,16 @@ impl LocalShards {
             let result = tokio::select! {
                 result = attempt(node, one) => result,
                 leader = self.led_by_another(here.as_deref(), node) => {
-                    Tried::Elsewhere(Some(leader), no_leader(shard))
+                    AttemptOutcome::Elsewhere(Some(leader), no_leader(shard))
                 }
                 failure = &mut quorum_lost => return Err(failure),
             };
             match result {
-                Tried::Done(done) => {
+                AttemptOutcome::Done(done) => {
                     self.router.heard(shard, Some(node));
                     return Ok(done);
                 }
-                Tried::Elsewhere(leader, why) => {
+                AttemptOutcome::Elsewhere(leader, why) => {
                     failure = why;
                     self.router.heard(shard, leader.filter(|leader| *leader != node));
                     // The node named is tried at once, unless the two name each other.

@@ -7,7 +7,7 @@ use storage::Shard;
 use storage::log::GroupId;
 
 use crate::ReplicationError;
-use crate::raft::group::{Founders, Group};
+use crate::raft::group::{Group, InitialMembers};
 use crate::raft::target::Target;
 use crate::shard::write::ShardHandle;
 use crate::shard::{LocalShards, ShardState, catch_up, quarantine};
@@ -17,7 +17,7 @@ pub(crate) async fn start_shard(
     local: &Arc<LocalShards>,
     shard: ShardId,
     replica: ReplicaId,
-    founders: Option<Founders>,
+    founders: Option<InitialMembers>,
 ) -> Result<(), ReplicationError> {
     let (group, opened) = start_replica(local, shard, replica, founders).await?;
     match local.quarantine.reason(replica.0) {
@@ -36,7 +36,7 @@ pub(crate) async fn start_replica(
     local: &Arc<LocalShards>,
     shard: ShardId,
     replica: ReplicaId,
-    founders: Option<Founders>,
+    founders: Option<InitialMembers>,
 ) -> Result<(Arc<Group>, Arc<Shard>), ReplicationError> {
     let name = format!("shard {shard}");
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&name, reason);

@@ -9,7 +9,7 @@ use model::{Failure, ShardId, TenantId};
 use storage::StatusSum;
 
 use crate::codec::{Reader, Writer};
-use crate::coordination::{Duties, Responder};
+use crate::coordination::{Coordinator, Responder};
 use crate::error::RETRY;
 use crate::shard::LocalShards;
 
@@ -22,7 +22,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENCY: usize = 8;
 
 /// Has this node answer for its replicas.
-pub(crate) fn serve(local: &Arc<LocalShards>, duties: &Duties) {
+pub(crate) fn serve(local: &Arc<LocalShards>, duties: &Coordinator) {
     duties.answer(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
 }
 
@@ -53,7 +53,7 @@ impl Responder for StatusResponder {
 /// The status of `tenant` over all shards, each list cut to `limit`; a warning names each shard that is missing.
 pub(crate) async fn gather(
     local: &LocalShards,
-    duties: &Duties,
+    duties: &Coordinator,
     tenant: &TenantId,
     limit: usize,
 ) -> Result<StorageStatus, Failure> {
@@ -79,7 +79,7 @@ pub(crate) async fn gather(
 /// The response of the first replica that gives one, this node's first.
 async fn of_shard(
     local: &LocalShards,
-    duties: &Duties,
+    duties: &Coordinator,
     shard: ShardId,
     tenant: &TenantId,
 ) -> Result<Vec<u8>, String> {

@@ -14,7 +14,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{BoxFuture, Clock, MAX_ENTRY_BYTES, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use model::{Code, Failure, ShardId};
-use storage::{Plan, Planned, Shard};
+use storage::{Plan, PlannedBatch, Shard};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -37,7 +37,7 @@ type Answer = Result<ShardReport, ShardWriteError>;
 
 /// Bytes that wait over all shards, with their bound.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingBytes {
     used: AtomicUsize,
     limit: usize,
     idle: Notify,
@@ -50,7 +50,7 @@ impl std::fmt::Debug for Metrics {
     }
 }
 
-impl Waiting {
+impl PendingBytes {
     pub(crate) fn new(limit: usize, metrics: Arc<Metrics>) -> Arc<Self> {
         Arc::new(Self { used: AtomicUsize::new(0), limit, idle: Notify::new(), metrics })
     }
@@ -88,11 +88,11 @@ impl Waiting {
     }
 }
 
-/// A share of [`Waiting`], given back when dropped.
+/// A share of [`PendingBytes`], given back when dropped.
 #[derive(Debug)]
 struct Held {
     bytes: usize,
-    of: Arc<Waiting>,
+    of: Arc<PendingBytes>,
 }
 
 impl Drop for Held {
@@ -161,7 +161,7 @@ pub(crate) struct ShardHandle {
     pub(crate) group: Arc<Group>,
     pub(crate) shard: Arc<Shard>,
     queue: mpsc::Sender<Queued>,
-    waiting: Arc<Waiting>,
+    waiting: Arc<PendingBytes>,
 }
 
 impl ShardHandle {
@@ -171,7 +171,7 @@ impl ShardHandle {
         group: Arc<Group>,
         shard: Arc<Shard>,
         config: &ReplicationConfig,
-        waiting: Arc<Waiting>,
+        waiting: Arc<PendingBytes>,
         clock: Arc<dyn Clock>,
         data: &tokio::runtime::Handle,
     ) -> Arc<Self> {
@@ -380,12 +380,12 @@ impl Proposer {
         let mut waiters = Vec::new();
         for (queued, verdict) in queued.into_iter().zip(verdicts) {
             match verdict {
-                Planned::InEntry(position) => waiters.push((position, queued)),
+                PlannedBatch::InEntry(position) => waiters.push((position, queued)),
                 // A writer that went away does not matter, here and below.
-                Planned::Nothing(report) => {
+                PlannedBatch::Nothing(report) => {
                     let _ = queued.answer.send(Ok(report));
                 }
-                Planned::Refused(error) => {
+                PlannedBatch::Refused(error) => {
                     let _ = queued.answer.send(Err(error));
                 }
             }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use storage::log::{GroupId, Vote};
 
 use super::entropy::fold;
-use crate::node::Parts;
+use crate::node::NodeParts;
 use crate::raft::group::Group;
 use crate::raft::target::Target;
 
@@ -41,7 +41,7 @@ pub(crate) struct Checker {
 
 impl Checker {
     /// Looks at the node at `at` in its life number `life`.
-    pub(crate) fn look(&mut self, at: usize, life: u64, parts: &Parts) -> Result<(), String> {
+    pub(crate) fn look(&mut self, at: usize, life: u64, parts: &NodeParts) -> Result<(), String> {
         let mut groups: Vec<_> = parts.context.groups.read().values().cloned().collect();
         groups.sort_by_key(|group| group.id);
         groups.iter().try_for_each(|group| {
@@ -55,7 +55,7 @@ impl Checker {
         self.leaders.len()
     }
 
-    fn look_at(&mut self, at: usize, life: u64, parts: &Parts, group: &Group) -> Result<(), String> {
+    fn look_at(&mut self, at: usize, life: u64, parts: &NodeParts, group: &Group) -> Result<(), String> {
         use openraft::rt::WatchReceiver as _;
         let log = &parts.context.log;
         let id = GroupId(group.id.0);

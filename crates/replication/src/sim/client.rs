@@ -13,10 +13,10 @@ use model::{Failure, ShardId};
 use crate::node_test::{START, batch, value};
 
 /// A sample: its series and its step.
-pub(crate) type Place = (usize, i64);
+pub(crate) type SampleKey = (usize, i64);
 
 /// What is read of a shard: samples in the order of series and time, with the bits of their values.
-pub(crate) type Shown = Vec<(Place, u64)>;
+pub(crate) type VisibleSamples = Vec<(SampleKey, u64)>;
 
 /// A batch that clients have sent and that is not acknowledged yet.
 #[derive(Clone, Debug)]
@@ -35,12 +35,12 @@ impl Write {
 }
 
 /// Since when a sample must be shown; `None` = it may be.
-type Known = BTreeMap<Place, Option<u64>>;
+type VisibleSince = BTreeMap<SampleKey, Option<u64>>;
 
 /// All that clients know.
 #[derive(Default)]
 pub(crate) struct History {
-    shards: BTreeMap<ShardId, Known>,
+    shards: BTreeMap<ShardId, VisibleSince>,
     /// Writes that are not acknowledged.
     pub(crate) open: BTreeMap<u64, Write>,
     next: u64,
@@ -88,7 +88,7 @@ impl History {
         shard: ShardId,
         began: u64,
         now: u64,
-        shown: &Shown,
+        shown: &VisibleSamples,
     ) -> Result<(), String> {
         self.reads += 1;
         let known = self.shards.entry(shard).or_default();
@@ -127,8 +127,8 @@ impl History {
 }
 
 /// Everything that `source` holds, sorted.
-pub(crate) fn read_all(source: &dyn SeriesSource) -> Result<Shown, Failure> {
-    let mut shown = Shown::new();
+pub(crate) fn read_all(source: &dyn SeriesSource) -> Result<VisibleSamples, Failure> {
+    let mut shown = VisibleSamples::new();
     let mut iter = source.select(&crate::node_test::everything())?;
     let mut data = SeriesData::default();
     while iter.next_series(&mut data)? {

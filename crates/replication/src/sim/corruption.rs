@@ -2,12 +2,12 @@
 
 use storage::kv::Family;
 
-use super::node::{End, SimNode};
+use super::node::{ShutdownKind, SimNode};
 use super::world::World;
 
 /// What of a copy.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Lost {
+pub(super) enum LostPart {
     /// An entry of the log that was acknowledged and that the database does not have.
     Entry,
     /// A page, which nothing that has a checksum tells.
@@ -18,7 +18,7 @@ pub(super) enum Lost {
     State,
 }
 
-impl Lost {
+impl LostPart {
     pub(super) const ALL: [Self; 4] = [Self::Entry, Self::Page, Self::Pages, Self::State];
 }
 
@@ -40,18 +40,18 @@ impl World {
     }
 
     /// Loses `part` of what a node has. Fails unless its copies are whole again, and only one was made anew.
-    pub(super) fn lose(&mut self, part: Lost) -> Result<(), String> {
+    pub(super) fn lose(&mut self, part: LostPart) -> Result<(), String> {
         self.form()?;
         self.settle()?;
         let net = self.net.clone();
         match part {
-            Lost::Entry => {
+            LostPart::Entry => {
                 self.let_pass(1000)?;
-                self.nodes[VICTIM].end(&net, End::Kill);
+                self.nodes[VICTIM].end(&net, ShutdownKind::Kill);
                 self.nodes[VICTIM].flip_entry();
                 self.start(VICTIM)?;
             }
-            Lost::Page | Lost::Pages | Lost::State => {
+            LostPart::Page | LostPart::Pages | LostPart::State => {
                 self.nodes.iter().for_each(|node| node.jump_wall(LATER));
                 // What is written now tells the shards that the day is over.
                 self.settle()?;
@@ -67,10 +67,10 @@ impl World {
                     return Err("equal copies were taken for different".to_owned());
                 }
                 match part {
-                    Lost::Page => self.nodes[VICTIM].lose_page(),
-                    Lost::Pages => self.nodes[VICTIM].flip_records(Family::Pages),
-                    Lost::State | Lost::Entry => {
-                        self.nodes[VICTIM].end(&net, End::Kill);
+                    LostPart::Page => self.nodes[VICTIM].lose_page(),
+                    LostPart::Pages => self.nodes[VICTIM].flip_records(Family::Pages),
+                    LostPart::State | LostPart::Entry => {
+                        self.nodes[VICTIM].end(&net, ShutdownKind::Kill);
                         self.nodes[VICTIM].flip_records(Family::State);
                         self.start(VICTIM)?;
                     }

@@ -1,7 +1,7 @@
 //! The fault schedule of a run: what breaks, when and for how long, as determined by the seed.
 
 use super::entropy::Rng;
-use super::node::{End, Pace};
+use super::node::{ClockDrift, ShutdownKind};
 use super::world::World;
 
 /// Everything that can be broken, with the name under which it is counted.
@@ -113,7 +113,7 @@ impl Kind {
 
 /// A fault to end.
 #[derive(Clone, Debug)]
-pub(crate) struct Ends {
+pub(crate) struct FaultEnd {
     pub(crate) at: u64,
     pub(crate) what: Undo,
 }
@@ -139,10 +139,10 @@ pub(crate) fn strike(world: &mut World, kind: Kind, rng: &mut Rng) {
     let short = rng.between(100, 2500);
     let away = rng.between(100, 5000);
     match kind {
-        Kind::Kill => end(world, one, End::Kill, away),
-        Kind::PowerCut => end(world, one, End::PowerCut, away),
+        Kind::Kill => end(world, one, ShutdownKind::Kill, away),
+        Kind::PowerCut => end(world, one, ShutdownKind::PowerCut, away),
         Kind::KillAll | Kind::PowerCutAll => {
-            let how = if kind == Kind::KillAll { End::Kill } else { End::PowerCut };
+            let how = if kind == Kind::KillAll { ShutdownKind::Kill } else { ShutdownKind::PowerCut };
             for at in 0..count {
                 let away = rng.between(100, 1500);
                 end(world, at, how, away);
@@ -152,7 +152,7 @@ pub(crate) fn strike(world: &mut World, kind: Kind, rng: &mut Rng) {
             // It counts when there was a vote: `voted`.
             world.net.watch_for_vote();
             if let Some(leader) = world.a_leader() {
-                end(world, leader, End::Kill, rng.between(100, 1000));
+                end(world, leader, ShutdownKind::Kill, rng.between(100, 1000));
             }
             return;
         }
@@ -208,7 +208,7 @@ pub(crate) fn strike(world: &mut World, kind: Kind, rng: &mut Rng) {
         }
         Kind::Drift => {
             let monotonic = rng.pick(&[30, 60, 150, 300, 1000]).unwrap_or(100);
-            world.nodes[one].pace = Pace { monotonic, wall: i64::try_from(monotonic).unwrap_or(100) };
+            world.nodes[one].pace = ClockDrift { monotonic, wall: i64::try_from(monotonic).unwrap_or(100) };
             world.undo(away, Undo::Clocks(one));
         }
         Kind::Stop => {
@@ -237,14 +237,14 @@ pub(crate) fn strike(world: &mut World, kind: Kind, rng: &mut Rng) {
 /// Cuts the power of the node at `voter`, whose vote has just arrived at `candidate`, before anything else makes it sync
 /// its log; and cuts off `candidate`, so that others stand for election in that term, too.
 pub(crate) fn voted(world: &mut World, (voter, candidate): (usize, usize), rng: &mut Rng) {
-    end(world, voter, End::PowerCut, rng.between(50, 500));
+    end(world, voter, ShutdownKind::PowerCut, rng.between(50, 500));
     let others = (0..world.nodes.len()).filter(|at| *at != candidate);
     let cut = others.flat_map(|at| [(at, candidate), (candidate, at)]).collect();
     cut_off(world, cut, rng.between(1000, 5000));
     world.counted(Kind::PowerCutVoter);
 }
 
-pub(crate) fn end(world: &mut World, at: usize, how: End, away: u64) {
+pub(crate) fn end(world: &mut World, at: usize, how: ShutdownKind, away: u64) {
     if world.nodes[at].life.is_some() {
         world.nodes[at].end(&world.net.clone(), how);
         world.undo(away, Undo::Start(at));

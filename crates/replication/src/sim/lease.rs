@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::coordination::{Duties, Refused, State};
+use crate::coordination::{Coordinator, LeaseWriteError, State};
 
 const NAME: &str = "count";
 const KEY: &[u8] = b"count";
@@ -18,7 +18,7 @@ const PAUSES: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(400), Duration::from_millis(1500)];
 
 /// What was acknowledged.
-pub(crate) type Counted = Arc<Mutex<Count>>;
+pub(crate) type AcknowledgedCounts = Arc<Mutex<Count>>;
 
 /// The numbers that were acknowledged, with the turn of the duty in which.
 #[derive(Default)]
@@ -59,8 +59,8 @@ impl Count {
 }
 
 /// Has a node count whenever it is its turn, as long as it runs.
-pub(crate) async fn count(state: std::sync::Weak<State>, counted: Counted) {
-    let duties = Duties(state);
+pub(crate) async fn count(state: std::sync::Weak<State>, counted: AcknowledgedCounts) {
+    let duties = Coordinator(state);
     let mut offered = duties.offer(NAME);
     loop {
         let lease = offered.wait_for(Option::is_some).await.map(|lease| lease.clone());
@@ -75,9 +75,9 @@ pub(crate) async fn count(state: std::sync::Weak<State>, counted: Counted) {
                     counted.lock().add(next, lease.number());
                     next += 1;
                 }
-                Err(Refused::Lost) => break,
+                Err(LeaseWriteError::Lost) => break,
                 // It may have been made; the same once more changes nothing.
-                Err(Refused::Failed(_)) => {}
+                Err(LeaseWriteError::Failed(_)) => {}
             }
             tokio::time::sleep(PAUSES[next as usize % PAUSES.len()]).await;
         }

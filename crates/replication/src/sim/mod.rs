@@ -208,7 +208,7 @@ fn copies_of_a_dead_node_come_back_by_themselves_unless_somebody_asked_for_quiet
 #[test]
 fn what_one_copy_has_lost_comes_back_from_the_others() {
     std::thread::scope(|scope| {
-        for part in corruption::Lost::ALL {
+        for part in corruption::LostPart::ALL {
             scope.spawn(move || {
                 let folder = scratch();
                 assert_eq!(World::new(Options::calm(), folder.path()).lose(part), Ok(()), "{part:?}");

@@ -2,7 +2,7 @@
 
 use model::{NodeId, ReplicaId, ShardId};
 
-use super::node::{End, SimNode};
+use super::node::{ShutdownKind, SimNode};
 use super::world::World;
 use crate::meta::{Cluster, set_settings};
 use crate::node::moves;
@@ -126,7 +126,7 @@ impl World {
         };
         let net = self.net.clone();
         for at in &victims {
-            self.nodes[*at].end(&net, End::PowerCut);
+            self.nodes[*at].end(&net, ShutdownKind::PowerCut);
         }
         self.let_pass(500)?;
         for at in victims {
@@ -155,7 +155,7 @@ impl World {
             self.let_pass(2000)?;
         }
         let net = self.net.clone();
-        self.nodes[2].end(&net, End::PowerCut);
+        self.nodes[2].end(&net, ShutdownKind::PowerCut);
         let target = self.nodes[3].node().ok_or("it has ended")?;
         if quiet {
             self.let_pass(20_000)?;

@@ -15,16 +15,16 @@ use futures::{FutureExt as _, StreamExt as _};
 use model::seam::{BoxFuture, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch};
 use model::{Failure, Labels, MetricMetadata, NodeId, ShardId, TenantId};
 use parking_lot::Mutex;
-use rpc::convert::report::WriteAnswer;
-use rpc::{Entry, Lane, Need, PeerError, PeerService};
+use rpc::convert::report::WriteResponse;
+use rpc::{AdmissionKind, Lane, PeerError, PeerService, ReadRequirement};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::entropy::{Rng, fold};
-use crate::node::peer_service::Answerer;
-use crate::peer_calls::{Calls, Pieces, ReadIndexes};
-use crate::raft::wire::{Answer, Message};
+use crate::node::peer_service::PeerHandler;
+use crate::peer_calls::{PeerCalls, ReadIndexes, SnapshotPieces};
+use crate::raft::wire::{Message, RaftResponse};
 
 /// How long a connection over which nothing arrives is kept, ms.
 const TORN_AFTER: u64 = 1000;
@@ -55,7 +55,7 @@ enum Question {
 /// What it answers.
 enum Reply {
     Bytes(Bytes),
-    Write(WriteAnswer),
+    Write(WriteResponse),
     Indexes(ReadIndexes),
     Pieces(Vec<Bytes>),
 }
@@ -98,9 +98,9 @@ struct Site {
 }
 
 struct Running {
-    service: Arc<Answerer>,
+    service: Arc<PeerHandler>,
     handle: Handle,
-    me: rpc::Me,
+    me: rpc::LocalIdentity,
 }
 
 #[derive(Default)]
@@ -139,7 +139,7 @@ impl Net {
     }
 
     /// The calls of node `from` in its present life.
-    pub(crate) fn calls(self: &Arc<Self>, from: usize, me: rpc::Me) -> Arc<SimCalls> {
+    pub(crate) fn calls(self: &Arc<Self>, from: usize, me: rpc::LocalIdentity) -> Arc<SimCalls> {
         let life = self.state.lock().sites[from].life;
         let (net, born) = (Arc::clone(self), Instant::now());
         let (addresses, answered) = (Mutex::default(), Mutex::default());
@@ -154,7 +154,13 @@ impl Net {
     }
 
     /// From now on node `at` answers.
-    pub(crate) fn listen(&self, at: usize, service: Arc<Answerer>, handle: Handle, me: rpc::Me) {
+    pub(crate) fn listen(
+        &self,
+        at: usize,
+        service: Arc<PeerHandler>,
+        handle: Handle,
+        me: rpc::LocalIdentity,
+    ) {
         let site = &mut self.state.lock().sites[at];
         site.running = Some(Running { service, handle, me });
         site.silent = false;
@@ -327,15 +333,15 @@ impl Net {
 
     async fn answer(
         &self,
-        service: &Answerer,
+        service: &PeerHandler,
         from: &rpc::Identity,
         question: Question,
         is_vote: &mut bool,
     ) -> CallResult {
         let entry = match question {
             Question::Meta(_) => None,
-            Question::Raft { .. } => Some(Entry::Raft),
-            _ => Some(Entry::Data),
+            Question::Raft { .. } => Some(AdmissionKind::Raft),
+            _ => Some(AdmissionKind::Data),
         };
         if let Some(entry) = entry {
             service.admits(from.node, entry).map_err(PeerError::Failed)?;
@@ -372,7 +378,9 @@ impl Net {
     /// A replica votes once a term, whatever happened to it in between (I8). Gives whether this is a vote that is given.
     fn watch_vote(&self, group: u64, message: &Bytes, answer: &[u8]) -> bool {
         let Ok(Message::Vote(request)) = Message::decode(message.clone()) else { return false };
-        let Ok(Answer::Vote(answer)) = Answer::decode(Bytes::copy_from_slice(answer)) else { return false };
+        let Ok(RaftResponse::Vote(answer)) = RaftResponse::decode(Bytes::copy_from_slice(answer)) else {
+            return false;
+        };
         let leader = request.vote.leader_id();
         let mut state = self.state.lock();
         let own = ((leader.voted_for, leader.term), leader.voted_for);
@@ -458,7 +466,7 @@ pub(crate) struct SimCalls {
     net: Arc<Net>,
     from: usize,
     life: u64,
-    me: rpc::Me,
+    me: rpc::LocalIdentity,
     addresses: Mutex<BTreeMap<NodeId, Arc<str>>>,
     born: Instant,
     /// When each site last answered anything.
@@ -518,7 +526,7 @@ impl SimCalls {
     }
 }
 
-impl Calls for SimCalls {
+impl PeerCalls for SimCalls {
     fn set_address(&self, node: NodeId, address: &str) {
         self.addresses.lock().insert(node, address.into());
     }
@@ -565,7 +573,7 @@ impl Calls for SimCalls {
         shard: ShardId,
         batch: Arc<ShardBatch>,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<WriteAnswer, PeerError>> {
+    ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
         Box::pin(async move {
             let to = self.site(node)?;
             let question = Question::Write { shard, batch, limit };
@@ -637,7 +645,7 @@ impl Calls for SimCalls {
         node: NodeId,
         what: Bytes,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<Pieces, PeerError>> {
+    ) -> BoxFuture<'_, Result<SnapshotPieces, PeerError>> {
         Box::pin(async move {
             let to = self.site(node)?;
             let told = self.call(to, number(Lane::Request), Question::Snapshot(what), limit).await?;
@@ -665,7 +673,7 @@ impl Calls for SimCalls {
         self: Arc<Self>,
         nodes: &[NodeId],
         shard: ShardId,
-        need: Need,
+        need: ReadRequirement,
         _silence: Duration,
     ) -> Arc<dyn SeriesSource> {
         for node in nodes {

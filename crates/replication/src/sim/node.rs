@@ -12,22 +12,22 @@ use model::NodeId;
 use model::seam::Clock;
 use prometheus_client::registry::Registry;
 use storage::kv::{Batch, Family, Faults, Kv as _, MemoryKv};
-use storage::log::{Fault, FaultyFiles, LogFiles, NodeLog};
+use storage::log::{Fault, FaultyFiles, LogFiles, Wal};
 use storage::{Store, StoreConfig};
 use tokio::runtime::Runtime;
 
 use super::entropy::Rng;
-use super::lease::{self, Counted};
+use super::lease::{self, AcknowledgedCounts};
 use super::net::Net;
 use crate::context::Setup;
-use crate::data_dir::{DataFolder, Standing};
+use crate::data_dir::{DataDir, MembershipState};
 use crate::maintenance::Flushes;
 use crate::metrics::Metrics;
-use crate::node::Parts;
-use crate::node::peer_service::{Answerer, Fragments};
+use crate::node::NodeParts;
+use crate::node::peer_service::{Fragments, PeerHandler};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
-use crate::timeouts::Times;
+use crate::timeouts::Timeouts;
 use crate::{ReplicationConfig, membership};
 
 /// The clocks of a node, set by the simulation.
@@ -49,14 +49,14 @@ impl Clock for SimClock {
 
 /// How a node's clocks go wrong.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct ClockDrift {
     /// Per cent of real time that its monotonic clock makes.
     pub(crate) monotonic: u64,
     /// The same of its wall clock; 0 = it is frozen.
     pub(crate) wall: i64,
 }
 
-impl Default for Pace {
+impl Default for ClockDrift {
     fn default() -> Self {
         Self { monotonic: 100, wall: 100 }
     }
@@ -64,7 +64,7 @@ impl Default for Pace {
 
 /// How a life of a node ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum ShutdownKind {
     /// SIGKILL: what was written to files stays, synced or not.
     Kill,
     /// Power is cut: of what was not synced nothing is sure.
@@ -72,9 +72,9 @@ pub(crate) enum End {
 }
 
 /// What runs of a node.
-pub(crate) struct Life {
+pub(crate) struct Incarnation {
     runtime: Runtime,
-    pub(crate) parts: Arc<Parts>,
+    pub(crate) parts: Arc<NodeParts>,
     flushes: Flushes,
     /// When the disk is done with what waits.
     disk_due: Option<u64>,
@@ -108,7 +108,7 @@ pub(crate) struct SimNode {
     files: FaultyFiles,
     kv: Arc<MemoryKv>,
     pub(crate) clock: Arc<SimClock>,
-    pub(crate) pace: Pace,
+    pub(crate) pace: ClockDrift,
     /// Hundredths of a millisecond of its monotonic clock that are owed.
     owed: u64,
     /// Milliseconds that a sync takes at least and at most.
@@ -118,12 +118,12 @@ pub(crate) struct SimNode {
     full: bool,
     /// Monotonic time that passed while it was frozen, ms.
     missed: u64,
-    pub(crate) life: Option<Life>,
+    pub(crate) life: Option<Incarnation>,
     pub(crate) lives: u64,
     /// How often it took its disk for an older one, in lives that have ended.
     renewals: u64,
     /// Where it notes what it counted, if the nodes have that duty.
-    pub(crate) counted: Option<Counted>,
+    pub(crate) counted: Option<AcknowledgedCounts>,
     /// Whether it takes whatever is on its disk for the latest: a defect that runs must find.
     pub(crate) trusts: bool,
     port: u16,
@@ -145,7 +145,7 @@ impl SimNode {
             files: FaultyFiles::new(),
             kv: Arc::new(MemoryKv::new()),
             clock,
-            pace: Pace::default(),
+            pace: ClockDrift::default(),
             owed: 0,
             disk: (0, 5),
             frozen: false,
@@ -182,7 +182,8 @@ impl SimNode {
         self.lives += 1;
         self.frozen = false;
         let upkeep_due = now + self.rng.between(200, 1200);
-        self.life = Some(Life { runtime, parts, flushes: Flushes::default(), disk_due: None, upkeep_due });
+        self.life =
+            Some(Incarnation { runtime, parts, flushes: Flushes::default(), disk_due: None, upkeep_due });
         Ok(())
     }
 
@@ -191,23 +192,24 @@ impl SimNode {
         net: &Arc<Net>,
         runtime: &Runtime,
         address: String,
-    ) -> Result<Arc<Parts>, crate::ReplicationError> {
+    ) -> Result<Arc<NodeParts>, crate::ReplicationError> {
         let config = self.config.clone();
-        let folder = DataFolder::open(&config.data_dir, config.cluster_name.as_deref())?;
+        let folder = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
         let mut registry = Registry::default();
         let kv = Arc::clone(&self.kv);
         let clock: Arc<dyn Clock> = self.clock.clone();
         let files = Arc::new(self.files.clone());
-        let log = NodeLog::open_stepped(files, config.log.clone(), Arc::clone(&clock), &mut registry)?;
+        let log = Wal::open_stepped(files, config.log.clone(), Arc::clone(&clock), &mut registry)?;
         let stored = StoreConfig { log: Some(Arc::clone(&log)), ..StoreConfig::default() };
         let store = Store::with_kv(kv, stored, &mut registry)?;
         let known = folder.identity();
         let cluster_id = match known.standing {
-            Standing::Member { cluster_id, .. } => cluster_id,
-            Standing::Empty | Standing::Forming(_) => 0,
+            MembershipState::Member { cluster_id, .. } => cluster_id,
+            MembershipState::Empty | MembershipState::Forming(_) => 0,
         };
         let (node, cluster_name) = (known.node, known.cluster_name);
-        let me: rpc::Me = Arc::new(ArcSwap::from_pointee(rpc::Identity { cluster_name, cluster_id, node }));
+        let me: rpc::LocalIdentity =
+            Arc::new(ArcSwap::from_pointee(rpc::Identity { cluster_name, cluster_id, node }));
         let handle = runtime.handle().clone();
         let raft = GroupContext {
             log,
@@ -217,25 +219,25 @@ impl SimNode {
             control: handle.clone(),
             data: handle.clone(),
             metrics: Arc::new(Metrics::new(&mut registry)),
-            times: Times::of(config.round_trip),
+            times: Timeouts::of(config.round_trip),
         };
         let identity = Arc::clone(&me);
-        let parts = Parts::new(Setup { config, folder, store, clock, raft, identity, address })?;
-        let service = Arc::new(Answerer::new(&parts, Arc::new(Fragments::default())));
+        let parts = NodeParts::new(Setup { config, folder, store, clock, raft, identity, address })?;
+        let service = Arc::new(PeerHandler::new(&parts, Arc::new(Fragments::default())));
         net.listen(self.at, service, handle, me);
         Ok(parts)
     }
 
     /// Ends its life.
-    pub(crate) fn end(&mut self, net: &Net, how: End) {
+    pub(crate) fn end(&mut self, net: &Net, how: ShutdownKind) {
         let Some(life) = self.life.take() else { return };
-        net.leave(self.at, how == End::PowerCut);
-        let Life { runtime, parts, .. } = life;
+        net.leave(self.at, how == ShutdownKind::PowerCut);
+        let Incarnation { runtime, parts, .. } = life;
         self.renewals += parts.membership.renewals.load(Ordering::Relaxed);
         parts.context.log.abandon();
         self.files = match how {
-            End::Kill => self.files.killed(),
-            End::PowerCut => {
+            ShutdownKind::Kill => self.files.killed(),
+            ShutdownKind::PowerCut => {
                 let seed = self.rng.next();
                 let share = self.rng.below(4);
                 self.files.power_cut(seed, |random| random % 4 < share)
@@ -379,7 +381,7 @@ impl SimNode {
         self.clock.wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    pub(crate) fn parts(&self) -> Option<&Arc<Parts>> {
+    pub(crate) fn parts(&self) -> Option<&Arc<NodeParts>> {
         self.life.as_ref().map(|life| &life.parts)
     }
 
@@ -422,7 +424,7 @@ impl SimNode {
         }
         let woken = std::mem::take(&mut self.missed);
         passes += woken;
-        let Life { runtime, parts, flushes, upkeep_due, .. } = life;
+        let Incarnation { runtime, parts, flushes, upkeep_due, .. } = life;
         if now >= *upkeep_due {
             *upkeep_due = now + 1000;
             let _entered = runtime.enter();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use model::seam::Fence;
 use parking_lot::Mutex;
 
-use super::node::{End, SimNode};
+use super::node::{ShutdownKind, SimNode};
 use super::world::World;
 use crate::node::moves;
 use crate::shard::leader::fence;
@@ -59,7 +59,7 @@ impl World {
                 return Err(format!("something new was written before all know it: {told}"));
             }
             self.let_pass(2000)?;
-            self.nodes[at].end(&net, End::Kill);
+            self.nodes[at].end(&net, ShutdownKind::Kill);
             self.nodes[at].set_older(false);
             self.start(at)?;
             self.settle()?;

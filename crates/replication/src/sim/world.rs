@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 use storage::log::SeededBug;
 
 use super::check::Checker;
-use super::client::{History, Shown, read_all};
+use super::client::{History, VisibleSamples, read_all};
 use super::entropy::Rng;
-use super::faults::{self, Ends, Kind, Undo, strike};
-use super::lease::Counted;
+use super::faults::{self, FaultEnd, Kind, Undo, strike};
+use super::lease::AcknowledgedCounts;
 use super::net::Net;
-use super::node::{Backup, End, Pace, SimNode, config};
+use super::node::{Backup, ClockDrift, ShutdownKind, SimNode, config};
 use crate::messages::Request;
 use crate::meta::Cluster;
 use crate::node::moves;
@@ -122,7 +122,7 @@ impl Options {
 /// What came back to a client.
 enum Back {
     Write(u64, bool),
-    Read { shard: ShardId, began: u64, shown: Option<Shown> },
+    Read { shard: ShardId, began: u64, shown: Option<VisibleSamples> },
 }
 
 /// Where a client's call is under way.
@@ -141,7 +141,7 @@ pub(crate) struct World {
     pub(crate) nodes: Vec<SimNode>,
     options: Options,
     rng: Rng,
-    ends: Vec<Ends>,
+    ends: Vec<FaultEnd>,
     /// Nodes that hand over and then end: when, and for how long.
     pub(crate) stops: Vec<(u64, usize, u64)>,
     back: Arc<Mutex<Vec<(u64, Back)>>>,
@@ -150,7 +150,7 @@ pub(crate) struct World {
     history: History,
     checker: Checker,
     /// What the nodes counted, if they have that duty.
-    counted: Counted,
+    counted: AcknowledgedCounts,
     seen: BTreeMap<&'static str, u64>,
     /// A copy of a node's disk, and whether it was put back.
     backup: Option<(usize, Option<Backup>)>,
@@ -159,7 +159,7 @@ pub(crate) struct World {
     astray: bool,
 }
 
-pub(super) type Checked = Result<(), String>;
+pub(super) type CheckResult = Result<(), String>;
 
 impl World {
     pub(crate) fn new(options: Options, dir: &Path) -> Self {
@@ -171,7 +171,7 @@ impl World {
             SimNode::new(at, config, Rng::new(options.seed.wrapping_mul(31).wrapping_add(at as u64)))
         };
         let mut nodes: Vec<SimNode> = (0..options.nodes).map(node).collect();
-        let counted = Counted::default();
+        let counted = AcknowledgedCounts::default();
         if options.duty {
             nodes.iter_mut().for_each(|node| node.counted = Some(Arc::clone(&counted)));
         }
@@ -205,7 +205,7 @@ impl World {
         self.expect_no_damage()?;
         // All at once, once more: what was acknowledged is on every disk that promised it.
         for node in &mut self.nodes {
-            node.end(&self.net, End::PowerCut);
+            node.end(&self.net, ShutdownKind::PowerCut);
         }
         for at in 0..self.nodes.len() {
             self.start(at)?;
@@ -244,7 +244,7 @@ impl World {
 
     /// Leaderships are spread over nodes of which each sees some of the shards, and then stay where they are; fails unless they
     /// do.
-    pub(crate) fn spread_leaders(&mut self) -> Checked {
+    pub(crate) fn spread_leaders(&mut self) -> CheckResult {
         self.form()?;
         self.settle()?;
         let leaders = |world: &Self| {
@@ -276,7 +276,7 @@ impl World {
 
     /// One replica, the leader or another, applies an entry that no other has. Fails unless it goes into quarantine and is
     /// as the others afterwards, also when its node ends in between.
-    pub(crate) fn let_one_differ(&mut self, leader: bool) -> Checked {
+    pub(crate) fn let_one_differ(&mut self, leader: bool) -> CheckResult {
         self.form()?;
         self.settle()?;
         self.astray = true;
@@ -326,7 +326,7 @@ impl World {
         if differing != 1 {
             return Err(format!("{differing} replicas differ by the metric"));
         }
-        self.nodes[at].end(&self.net, End::PowerCut);
+        self.nodes[at].end(&self.net, ShutdownKind::PowerCut);
         self.start(at)?;
         self.settle()?;
         if quarantined(self) {
@@ -347,13 +347,13 @@ impl World {
     pub(crate) fn old_disk(&mut self, at: usize, away: u64) -> bool {
         match self.backup.take() {
             None => {
-                faults::end(self, at, End::PowerCut, away);
+                faults::end(self, at, ShutdownKind::PowerCut, away);
                 // One that never ran has nothing to forget.
                 self.backup = (self.nodes[at].lives > 0).then(|| (at, Some(self.nodes[at].back_up())));
                 false
             }
             Some((at, Some(backup))) => {
-                faults::end(self, at, End::PowerCut, away);
+                faults::end(self, at, ShutdownKind::PowerCut, away);
                 self.nodes[at].put_back(backup);
                 self.backup = Some((at, None));
                 true
@@ -367,16 +367,16 @@ impl World {
 
     /// A node is put back to a state from before what it acknowledged with a second one, while the third was away; then the
     /// second goes and the third comes. Fails when anything acknowledged is missing then, or afterwards.
-    pub(crate) fn forget_with_the_witness_away(&mut self, trusts: bool) -> Checked {
+    pub(crate) fn forget_with_the_witness_away(&mut self, trusts: bool) -> CheckResult {
         self.form()?;
         self.settle()?;
         let [old, witness, behind] = [0, 1, 2];
         self.nodes[old].trusts = trusts;
-        self.nodes[old].end(&self.net, End::PowerCut);
+        self.nodes[old].end(&self.net, ShutdownKind::PowerCut);
         let backup = self.nodes[old].back_up();
         self.start(old)?;
         self.settle()?;
-        self.nodes[behind].end(&self.net, End::PowerCut);
+        self.nodes[behind].end(&self.net, ShutdownKind::PowerCut);
         let acked = self.history.acked;
         self.let_pass(10_000)?;
         if self.history.acked < acked + 10 {
@@ -385,10 +385,10 @@ impl World {
                 self.history.acked - acked
             ));
         }
-        self.nodes[old].end(&self.net, End::PowerCut);
+        self.nodes[old].end(&self.net, ShutdownKind::PowerCut);
         self.nodes[old].put_back(backup);
         self.backup = Some((old, None));
-        self.nodes[witness].end(&self.net, End::PowerCut);
+        self.nodes[witness].end(&self.net, ShutdownKind::PowerCut);
         self.start(old)?;
         self.start(behind)?;
         // Long enough for two of three to elect each other, and to be read.
@@ -401,7 +401,7 @@ impl World {
         }
     }
 
-    pub(super) fn form(&mut self) -> Checked {
+    pub(super) fn form(&mut self) -> CheckResult {
         for at in 0..self.options.expect {
             let pause = self.rng.between(0, 300);
             self.let_pass(pause)?;
@@ -426,7 +426,7 @@ impl World {
         Ok(())
     }
 
-    fn break_things(&mut self) -> Checked {
+    fn break_things(&mut self) -> CheckResult {
         let until = self.now + self.options.faults_ms;
         let mut late = (self.options.expect..self.options.nodes).collect::<Vec<_>>();
         let joins_at = self.now + self.rng.below(self.options.faults_ms / 2);
@@ -445,7 +445,7 @@ impl World {
     }
 
     /// Lets some time pass, with one fault at its end.
-    fn maybe_break(&mut self, until: u64) -> Checked {
+    fn maybe_break(&mut self, until: u64) -> CheckResult {
         let (least, most) = self.options.between;
         let pause = self.rng.between(least, most).min(until.saturating_sub(self.now).max(TICK));
         self.let_pass(pause)?;
@@ -464,28 +464,29 @@ impl World {
     }
 
     pub(crate) fn undo(&mut self, after: u64, what: Undo) {
-        self.ends.push(Ends { at: self.now + after, what });
+        self.ends.push(FaultEnd { at: self.now + after, what });
     }
 
-    fn end_faults(&mut self) -> Checked {
+    fn end_faults(&mut self) -> CheckResult {
         let now = self.now;
         let due: Vec<(u64, usize, u64)> = self.stops.iter().filter(|(at, ..)| *at <= now).copied().collect();
         self.stops.retain(|(at, ..)| *at > now);
         for (_, at, away) in due {
             if self.nodes[at].life.is_some() {
-                self.nodes[at].end(&self.net, End::Kill);
+                self.nodes[at].end(&self.net, ShutdownKind::Kill);
                 self.undo(away, Undo::Start(at));
             }
         }
-        let (due, rest) = std::mem::take(&mut self.ends).into_iter().partition(|ends: &Ends| ends.at <= now);
+        let (due, rest) =
+            std::mem::take(&mut self.ends).into_iter().partition(|ends: &FaultEnd| ends.at <= now);
         self.ends = rest;
-        let due: Vec<Ends> = due;
+        let due: Vec<FaultEnd> = due;
         due.into_iter().try_for_each(|ends| self.end_fault(ends.what))
     }
 
-    fn end_fault(&mut self, what: Undo) -> Checked {
+    fn end_fault(&mut self, what: Undo) -> CheckResult {
         match what {
-            Undo::End(at, away) => faults::end(self, at, End::PowerCut, away),
+            Undo::End(at, away) => faults::end(self, at, ShutdownKind::PowerCut, away),
             Undo::Start(at) => return self.start(at),
             Undo::Thaw(at) => {
                 self.nodes[at].frozen = false;
@@ -498,16 +499,16 @@ impl World {
                 self.nodes[at].heal_disk();
                 if self.nodes[at].has_failed() {
                     *self.seen.entry("logs that failed").or_default() += 1;
-                    self.nodes[at].end(&self.net, End::PowerCut);
+                    self.nodes[at].end(&self.net, ShutdownKind::PowerCut);
                     self.undo(500, Undo::Start(at));
                 }
             }
-            Undo::Clocks(at) => self.nodes[at].pace = Pace::default(),
+            Undo::Clocks(at) => self.nodes[at].pace = ClockDrift::default(),
         }
         Ok(())
     }
 
-    pub(super) fn start(&mut self, at: usize) -> Checked {
+    pub(super) fn start(&mut self, at: usize) -> CheckResult {
         if self.nodes[at].life.is_some() {
             return Ok(());
         }
@@ -522,7 +523,7 @@ impl World {
     }
 
     /// Ends all faults and has everything run.
-    fn heal(&mut self) -> Checked {
+    fn heal(&mut self) -> CheckResult {
         self.ends.clear();
         self.stops.clear();
         self.net.heal();
@@ -531,11 +532,11 @@ impl World {
             let node = &mut self.nodes[at];
             node.frozen = false;
             node.heal_disk();
-            node.pace = Pace::default();
+            node.pace = ClockDrift::default();
             node.fill(false);
             if node.has_failed() {
                 *self.seen.entry("logs that failed").or_default() += 1;
-                node.end(&self.net, End::PowerCut);
+                node.end(&self.net, ShutdownKind::PowerCut);
             }
             if self.nodes[at].lives > 0 {
                 self.start(at)?;
@@ -555,7 +556,7 @@ impl World {
 
     /// Without faults: everything is ready, every write is acknowledged in the end, fresh ones too, all replicas are
     /// equal, and every sample is there once, whichever node is asked.
-    pub(super) fn settle(&mut self) -> Checked {
+    pub(super) fn settle(&mut self) -> CheckResult {
         let count = self.nodes.len();
         self.wait("all nodes are ready", |world| (0..count).all(|at| world.is_ready(at)))?;
         for shard in self.shards() {
@@ -661,7 +662,7 @@ impl World {
         &mut self,
         at: Option<usize>,
         write: Option<u64>,
-        work: impl FnOnce(Arc<crate::node::Parts>) -> F,
+        work: impl FnOnce(Arc<crate::node::NodeParts>) -> F,
     ) -> bool
     where
         F: Future<Output = Back> + Send + 'static,
@@ -681,7 +682,7 @@ impl World {
     }
 
     /// Takes in what came back, and what never will.
-    fn take_in(&mut self) -> Checked {
+    fn take_in(&mut self) -> CheckResult {
         let back = std::mem::take(&mut *self.back.lock());
         for (flight, back) in back {
             self.flights.remove(&flight);
@@ -740,7 +741,7 @@ impl World {
     }
 
     /// One tick of everything, and the checks after it.
-    fn tick(&mut self) -> Checked {
+    fn tick(&mut self) -> CheckResult {
         self.now += TICK;
         self.net.deliver(self.now);
         if let Some(vote) = self.net.vote() {
@@ -760,7 +761,7 @@ impl World {
         self.net.violations().into_iter().next().map_or(Ok(()), Err)
     }
 
-    pub(super) fn let_pass(&mut self, ms: u64) -> Checked {
+    pub(super) fn let_pass(&mut self, ms: u64) -> CheckResult {
         let until = self.now + ms;
         while self.now < until {
             self.tick()?;
@@ -772,7 +773,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn wait(&mut self, what: &str, look: impl Fn(&mut Self) -> bool) -> Checked {
+    pub(super) fn wait(&mut self, what: &str, look: impl Fn(&mut Self) -> bool) -> CheckResult {
         self.wait_doing(what, look, |_| {})
     }
 
@@ -782,7 +783,7 @@ impl World {
         what: &str,
         look: impl Fn(&mut Self) -> bool,
         mut each: impl FnMut(&mut Self),
-    ) -> Checked {
+    ) -> CheckResult {
         let until = self.now + PATIENCE;
         while !look(self) {
             if self.now >= until {

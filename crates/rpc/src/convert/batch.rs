@@ -9,7 +9,7 @@
 use model::seam::{FencingToken, ScrapeMark, ShardBatch, ShardSeries};
 use model::{Epoch, Exemplar, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId};
 
-use super::encoding::{ABSENT, In, Malformed, Out};
+use super::encoding::{ABSENT, Malformed, WireDecoder, WireEncoder};
 
 const VERSION: u8 = 1;
 
@@ -23,7 +23,7 @@ const IGNORES_WINDOW: u8 = 64;
 
 /// The bytes of `batch`.
 pub fn encode(batch: &ShardBatch) -> Vec<u8> {
-    let mut out = Out(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
+    let mut out = WireEncoder(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
     out.byte(VERSION);
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
     out.byte(
@@ -107,7 +107,7 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     out.0
 }
 
-fn samples(out: &mut Out, batch: &ShardBatch) {
+fn samples(out: &mut WireEncoder, batch: &ShardBatch) {
     let (mut time, mut at) = (0_i64, 0);
     for &(end, _) in &batch.ends {
         let mut value = 0;
@@ -124,7 +124,7 @@ fn samples(out: &mut Out, batch: &ShardBatch) {
 /// Reads [`encode`]'s bytes back. What it gives adds up: every series has an end, the ends cover all samples, exemplars
 /// point at series.
 pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
-    let mut bytes = In(bytes);
+    let mut bytes = WireDecoder(bytes);
     bytes.version(VERSION)?;
     let flags = bytes.byte()?;
     if flags & !(TENANT | SCRAPE | UNTRACKED | STARTS | HISTOGRAM_STARTS | TOKEN | IGNORES_WINDOW) != 0 {
@@ -201,7 +201,7 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     Ok(batch)
 }
 
-fn series(bytes: &mut In<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
+fn series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
     let count = bytes.count(2)?;
     batch.series.reserve_exact(count);
     let mut before = 0;
@@ -216,7 +216,7 @@ fn series(bytes: &mut In<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
 }
 
 /// The ends, and how many floats and histograms there are.
-fn ends(bytes: &mut In<'_>, batch: &mut ShardBatch) -> Result<(usize, usize), Malformed> {
+fn ends(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(usize, usize), Malformed> {
     let too_many = || Malformed("a batch has more than 2^32 samples");
     let mut done = (0_u32, 0_u32);
     batch.ends.reserve_exact(batch.series.len());
@@ -239,7 +239,7 @@ pub(crate) fn labels(bytes: &[u8]) -> Result<Labels, Malformed> {
     Labels::from_canonical(bytes).map_err(|_| Malformed("labels are not canonical"))
 }
 
-impl Out {
+impl WireEncoder {
     fn metadata(&mut self, metadata: &MetricMetadata) {
         self.bytes(metadata.family.as_bytes());
         self.byte(metadata.kind as u8);
@@ -248,7 +248,7 @@ impl Out {
     }
 }
 
-impl In<'_> {
+impl WireDecoder<'_> {
     fn metadata(&mut self) -> Result<MetricMetadata, Malformed> {
         Ok(MetricMetadata {
             family: self.text()?.to_owned(),

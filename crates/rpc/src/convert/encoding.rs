@@ -11,9 +11,9 @@ type Result<T> = std::result::Result<T, Malformed>;
 
 /// Appends values.
 #[derive(Debug, Default)]
-pub(crate) struct Out(pub(crate) Vec<u8>);
+pub(crate) struct WireEncoder(pub(crate) Vec<u8>);
 
-impl Out {
+impl WireEncoder {
     pub(crate) fn byte(&mut self, byte: u8) {
         self.0.push(byte);
     }
@@ -56,9 +56,9 @@ impl Out {
 
 /// Takes values off the front.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct In<'a>(pub(crate) &'a [u8]);
+pub(crate) struct WireDecoder<'a>(pub(crate) &'a [u8]);
 
-impl<'a> In<'a> {
+impl<'a> WireDecoder<'a> {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -150,7 +150,7 @@ pub(crate) const ABSENT: u8 = 0;
 pub(crate) const NEXT: u8 = 1;
 pub(crate) const STEP: u8 = 2;
 
-impl Out {
+impl WireEncoder {
     pub(crate) fn reference(&mut self, before: &mut u64, reference: u64) {
         let step = reference.wrapping_sub(*before);
         *before = reference;
@@ -163,7 +163,7 @@ impl Out {
     }
 }
 
-impl In<'_> {
+impl WireDecoder<'_> {
     /// `None` where [`ABSENT`] stands.
     pub(crate) fn reference(&mut self, before: &mut u64) -> Result<Option<u64>> {
         let step = match self.byte()? {
@@ -186,7 +186,7 @@ mod tests {
     proptest! {
         #[test]
         fn numbers_come_back(a: u64, b: i64, c: u64, before: u64, text in ".{0,20}", r in prop::collection::vec(any::<u64>(), 0..20)) {
-            let mut out = Out::default();
+            let mut out = WireEncoder::default();
             out.varint(a);
             out.zigzag(b);
             out.float(before, c);
@@ -197,7 +197,7 @@ mod tests {
             for reference in &r {
                 out.reference(&mut at, *reference);
             }
-            let mut bytes = In(&out.0);
+            let mut bytes = WireDecoder(&out.0);
             prop_assert_eq!(bytes.varint().unwrap(), a);
             prop_assert_eq!(bytes.zigzag().unwrap(), b);
             prop_assert_eq!(bytes.float(before).unwrap(), c);
@@ -214,10 +214,10 @@ mod tests {
 
     #[test]
     fn what_is_too_long_is_refused() {
-        assert!(In(&[0xff; 11]).varint().is_err());
-        assert!(In(&[0xff, 0xff]).varint().is_err());
-        assert!(In(&[5, 1, 2]).count(1).is_err(), "five bytes are not there");
-        assert!(In(&[0x17, 1, 2, 3, 4, 5, 6]).float(0).is_err(), "one byte is missing");
-        assert!(In(&[0x28; 20]).float(0).is_err(), "2 zero bytes and 8 others do not fit");
+        assert!(WireDecoder(&[0xff; 11]).varint().is_err());
+        assert!(WireDecoder(&[0xff, 0xff]).varint().is_err());
+        assert!(WireDecoder(&[5, 1, 2]).count(1).is_err(), "five bytes are not there");
+        assert!(WireDecoder(&[0x17, 1, 2, 3, 4, 5, 6]).float(0).is_err(), "one byte is missing");
+        assert!(WireDecoder(&[0x28; 20]).float(0).is_err(), "2 zero bytes and 8 others do not fit");
     }
 }

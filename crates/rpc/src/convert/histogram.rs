@@ -5,12 +5,12 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use super::encoding::{In, Malformed, Out};
+use super::encoding::{Malformed, WireDecoder, WireEncoder};
 
 const INTEGER: u8 = 1;
 const CUSTOM: u8 = 2;
 
-impl Out {
+impl WireEncoder {
     pub(crate) fn histogram(&mut self, histogram: &Histogram) {
         let custom = histogram.custom_values.as_deref();
         let flags = if histogram.integer { INTEGER } else { 0 } | if custom.is_some() { CUSTOM } else { 0 };
@@ -44,7 +44,7 @@ impl Out {
     }
 }
 
-impl In<'_> {
+impl WireDecoder<'_> {
     pub(crate) fn histogram(&mut self) -> Result<Arc<Histogram>, Malformed> {
         let flags = self.byte()?;
         if flags & !(INTEGER | CUSTOM) != 0 {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::seam::{Counts, RejectReason, ShardReport, ShardWriteError};
 use model::{Epoch, NodeId, SeriesRef};
 
-use super::encoding::{ABSENT, In, Malformed, Out};
+use super::encoding::{ABSENT, Malformed, WireDecoder, WireEncoder};
 use super::status;
 
 const VERSION: u8 = 1;
@@ -32,11 +32,11 @@ const REASONS: [RejectReason; 12] = [
 ];
 
 /// The answer to a batch.
-pub type WriteAnswer = Result<ShardReport, ShardWriteError>;
+pub type WriteResponse = Result<ShardReport, ShardWriteError>;
 
 /// The bytes of `answer`.
-pub fn encode(answer: &WriteAnswer) -> Vec<u8> {
-    let mut out = Out(vec![VERSION]);
+pub fn encode(answer: &WriteResponse) -> Vec<u8> {
+    let mut out = WireEncoder(vec![VERSION]);
     match answer {
         Ok(report) => {
             out.byte(REPORT);
@@ -60,8 +60,8 @@ pub fn encode(answer: &WriteAnswer) -> Vec<u8> {
 }
 
 /// Reads [`encode`]'s bytes back.
-pub fn decode(bytes: &[u8]) -> Result<WriteAnswer, Malformed> {
-    let mut bytes = In(bytes);
+pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
+    let mut bytes = WireDecoder(bytes);
     bytes.version(VERSION)?;
     let answer = match bytes.byte()? {
         REPORT => Ok(take_report(&mut bytes)?),
@@ -78,7 +78,7 @@ pub fn decode(bytes: &[u8]) -> Result<WriteAnswer, Malformed> {
     Ok(answer)
 }
 
-fn put_report(out: &mut Out, report: &ShardReport) {
+fn put_report(out: &mut WireEncoder, report: &ShardReport) {
     out.varint(report.incarnation);
     out.varint(report.refs.len() as u64);
     let mut before = 0;
@@ -105,7 +105,7 @@ fn put_report(out: &mut Out, report: &ShardReport) {
     }
 }
 
-fn take_report(bytes: &mut In<'_>) -> Result<ShardReport, Malformed> {
+fn take_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> {
     let incarnation = bytes.varint()?;
     let count = bytes.count(1)?;
     let mut refs = Vec::with_capacity(count);

@@ -6,7 +6,7 @@
 use model::seam::SeriesData;
 
 use super::batch::labels;
-use super::encoding::{In, Malformed, Out};
+use super::encoding::{Malformed, WireDecoder, WireEncoder};
 
 const BEGINS: u8 = 1;
 const ENDS: u8 = 2;
@@ -29,7 +29,7 @@ pub fn encode(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize
     histograms = &histograms[..histograms.partition_point(|(at, _)| (*at as usize) < to)];
     let ends = to == data.stamps.len();
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    let mut put = Out(std::mem::take(out));
+    let mut put = WireEncoder(std::mem::take(out));
     put.byte(
         flag(from == 0, BEGINS)
             | flag(ends, ENDS)
@@ -75,7 +75,7 @@ pub fn encode(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize
 /// Takes records off the front of `part` into `data` until the series ends (true) or the part does (false: the next
 /// part goes on with the same series). `within` tells whether `data` holds the beginning already.
 pub fn decode(part: &mut &[u8], within: bool, data: &mut SeriesData) -> Result<bool, Malformed> {
-    let mut bytes = In(part);
+    let mut bytes = WireDecoder(part);
     let mut within = within;
     while !bytes.is_empty() {
         let flags = bytes.byte()?;
@@ -96,7 +96,7 @@ pub fn decode(part: &mut &[u8], within: bool, data: &mut SeriesData) -> Result<b
     Ok(false)
 }
 
-fn record(bytes: &mut In<'_>, flags: u8, data: &mut SeriesData) -> Result<(), Malformed> {
+fn record(bytes: &mut WireDecoder<'_>, flags: u8, data: &mut SeriesData) -> Result<(), Malformed> {
     let from = data.stamps.len();
     let count = bytes.count(2)?;
     let (mut stamp, mut step) = (0_i64, 0_i64);

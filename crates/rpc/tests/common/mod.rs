@@ -13,8 +13,8 @@ use model::seam::fake::MemorySource;
 use model::seam::{BoxFuture, Counts, SeriesSource, ShardBatch, ShardReport, ShardWriteError};
 use model::{Code, Failure, Labels, LogIndex, NodeId, SeriesRef, ShardId};
 use rpc::{
-    Entry, GivePart, Identity, Me, Metrics, Need, PeerService, Peers, PeersConfig, ReadRefusal, Runtimes,
-    Secret, Security, ServeConfig, Serving, SnapshotParts,
+    AdmissionKind, Identity, LocalIdentity, Metrics, PeerService, Peers, PeersConfig, ReadRejection,
+    ReadRequirement, Runtimes, Secret, Security, ServeConfig, ServerHandle, SnapshotPartSink, SnapshotParts,
 };
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -50,7 +50,7 @@ impl Drop for Cancelled {
 }
 
 impl PeerService for Echo {
-    fn admits(&self, from: NodeId, _entry: Entry) -> Result<(), Failure> {
+    fn admits(&self, from: NodeId, _entry: AdmissionKind) -> Result<(), Failure> {
         if from.0 == self.removed.load(Ordering::SeqCst) {
             return Err(Failure::unavailable("it was removed", Duration::from_secs(1)));
         }
@@ -91,19 +91,25 @@ impl PeerService for Echo {
         })
     }
 
-    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRefusal>>> {
+    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         let index = |shard: ShardId| match shard.0 {
             1 => Ok(LogIndex(1234)),
-            2 => Err(ReadRefusal::NotLeader(None)),
-            _ => Err(ReadRefusal::Failed(Failure::internal("no such shard"))),
+            2 => Err(ReadRejection::NotLeader(None)),
+            _ => Err(ReadRejection::Failed(Failure::internal("no such shard"))),
         };
         Box::pin(async move { shards.into_iter().map(index).collect() })
     }
 
-    fn replica(&self, shard: ShardId, need: Need) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+    fn replica(
+        &self,
+        shard: ShardId,
+        need: ReadRequirement,
+    ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         Box::pin(async move {
             match (&self.series, need) {
-                (Some(series), Need::Applied(LogIndex(7))) if shard.0 == 1 => Ok(Arc::clone(series) as _),
+                (Some(series), ReadRequirement::Applied(LogIndex(7))) if shard.0 == 1 => {
+                    Ok(Arc::clone(series) as _)
+                }
                 _ => Err(Failure::new(Code::NotFound, format!("shard {shard} at {need:?} is not here"))),
             }
         })
@@ -132,7 +138,7 @@ impl PeerService for Echo {
     /// Numbered parts; `damaged` has three, then a failure.
     fn snapshot(&self, _from: NodeId, what: Bytes) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
         Box::pin(async move {
-            Ok(Box::new(move |give: &mut GivePart<'_>| {
+            Ok(Box::new(move |give: &mut SnapshotPartSink<'_>| {
                 for number in 0..PARTS {
                     if &*what == b"damaged" && number == 3 {
                         return Err(Failure::new(Code::Corrupt, "part 3 is damaged"));
@@ -149,11 +155,11 @@ impl PeerService for Echo {
 
 /// A node that runs.
 pub(crate) struct Node {
-    pub(crate) me: Me,
+    pub(crate) me: LocalIdentity,
     pub(crate) service: Arc<Echo>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) address: String,
-    pub(crate) serving: Option<Serving>,
+    pub(crate) serving: Option<ServerHandle>,
     pub(crate) security: Security,
 }
 
@@ -161,7 +167,7 @@ pub(crate) fn plain() -> Security {
     Security { secret: Secret::new(b"a secret of 16+ bytes").unwrap(), tls: None }
 }
 
-pub(crate) fn identity(node: u64) -> Me {
+pub(crate) fn identity(node: u64) -> LocalIdentity {
     Arc::new(ArcSwap::from_pointee(Identity { cluster_name: "eu".into(), cluster_id: 9, node: NodeId(node) }))
 }
 

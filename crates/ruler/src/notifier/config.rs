@@ -8,7 +8,7 @@ use model::relabel::Rule;
 
 /// Who is told of alerts outside: the section `alerting`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Outside {
+pub struct AlertingSection {
     /// Rules for all alerts.
     pub relabel: Vec<Rule>,
     /// Alertmanagers, by what they have in common.

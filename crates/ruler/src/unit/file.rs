@@ -63,12 +63,12 @@ pub struct ExprTest {
     /// Since the start.
     pub at: i64,
     /// The samples, in any order.
-    pub expected: Vec<Expected>,
+    pub expected: Vec<ExpectedSample>,
 }
 
 /// An expected sample.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Expected {
+pub struct ExpectedSample {
     /// The metric.
     pub labels: String,
     /// The value, unless there is a histogram.
@@ -233,9 +233,9 @@ fn expr_test(decoder: &mut Decoder, node: &Node) -> ExprTest {
     test
 }
 
-fn expected_sample(decoder: &mut Decoder, node: &Node) -> Expected {
+fn expected_sample(decoder: &mut Decoder, node: &Node) -> ExpectedSample {
     const TYPE: &str = "main.sample";
-    let mut sample = Expected::default();
+    let mut sample = ExpectedSample::default();
     for (key, value) in decoder.pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
             "labels" => sample.labels = decoder.text(value),

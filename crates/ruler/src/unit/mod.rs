@@ -14,14 +14,14 @@ use model::{Histogram, Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRang
 use promql::series::SeriesValue;
 use promql::{ParseOptions, parse_metric, parse_series};
 
-pub use file::{AlertTest, Expected, ExprTest, TestFile, TestGroup, parse};
+pub use file::{AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse};
 pub use text::histogram_literal;
 
 use crate::restore::GroupState;
 use crate::rule::{Defaults, Group};
 use crate::sample::{Sample, SampleValue};
-use crate::step::{AlertState, Moment, Step, step};
-use crate::templates::{Answers, Surroundings};
+use crate::step::{AlertState, EvaluationTime, Step, step};
+use crate::templates::{TemplateEnvironment, TemplateQueryResults};
 
 /// Evaluates expressions over series in memory.
 pub trait Engine {
@@ -40,14 +40,14 @@ pub trait Engine {
 }
 
 /// What came of a test group: its name (or its number), and everything that failed.
-pub type Tested = (String, Vec<String>);
+pub type TestGroupResult = (String, Vec<String>);
 
 /// A clock, and what takes lines about what is going on.
-pub type Debugging<'a> = (&'a dyn Clock, &'a dyn Fn(String));
+pub type DebugOutput<'a> = (&'a dyn Clock, &'a dyn Fn(String));
 
 /// Which tests are run, and how is told what came of them.
 #[derive(Clone, Copy)]
-pub struct Choice<'a> {
+pub struct TestOptions<'a> {
     /// Whether the test group of this name is run.
     pub selected: &'a dyn Fn(&str) -> bool,
     /// Fields of rule files that are not known are passed over.
@@ -55,7 +55,7 @@ pub struct Choice<'a> {
     /// Alerts that are not as expected are shown as one text in which the differences have colours.
     pub diff: bool,
     /// Takes what is going on, and the clock for that.
-    pub debug: Option<Debugging<'a>>,
+    pub debug: Option<DebugOutput<'a>>,
 }
 
 /// Runs the tests of a file. `read` gives the text of a rule file.
@@ -63,10 +63,10 @@ pub fn run(
     tests: &TestFile,
     files: &[PathBuf],
     read: &dyn Fn(&PathBuf) -> Result<String, String>,
-    choice: Choice<'_>,
+    choice: TestOptions<'_>,
     engine: &dyn Engine,
     options: &ParseOptions,
-) -> Vec<Tested> {
+) -> Vec<TestGroupResult> {
     let mut tested = Vec::new();
     for (at, group) in tests.groups.iter().enumerate().filter(|(_, group)| (choice.selected)(&group.name)) {
         let name = if group.name.is_empty() { format!("unnamed#{at}") } else { group.name.clone() };
@@ -140,7 +140,7 @@ struct Bench<'a> {
     newest: BTreeMap<Labels, Arc<Histogram>>,
     /// Latest first.
     waiting: Vec<Waiting>,
-    around: Surroundings,
+    around: TemplateEnvironment,
     errors: Vec<String>,
     diff: bool,
 }
@@ -181,7 +181,7 @@ impl<'a> Bench<'a> {
             data: MemorySource::new(),
             newest: BTreeMap::new(),
             waiting,
-            around: Surroundings {
+            around: TemplateEnvironment {
                 external_url: group.external_url.clone(),
                 external_labels: group.external_labels.clone(),
                 show_histogram: Some(histogram_literal),
@@ -288,8 +288,8 @@ impl<'a> Bench<'a> {
         let spec = &self.groups[group];
         let result =
             self.engine.instant(&self.data, &spec.rules[rule].expr, time - spec.query_offset, every)?;
-        let moment = Moment { slot: time, resend_delay: 0 };
-        let mut answers = Answers::new();
+        let moment = EvaluationTime { slot: time, resend_delay: 0 };
+        let mut answers = TemplateQueryResults::new();
         let outcome = loop {
             let state = &self.states[group].rules[rule];
             match step(spec, &spec.rules[rule], state, moment, &result, &self.around, &answers) {
@@ -380,7 +380,7 @@ impl<'a> Bench<'a> {
         }
     }
 
-    fn expected(&self, sample: &Expected) -> Result<Sample, String> {
+    fn expected(&self, sample: &ExpectedSample) -> Result<Sample, String> {
         let named = |error: String| format!("labels {}: {error}", golang::quote(&sample.labels));
         let labels = match sample.labels.trim() {
             "" | "{}" => Labels::empty(),

@@ -43,7 +43,7 @@ impl Engine for Promql {
     }
 }
 
-const ALL: Choice<'_> = Choice { selected: &|_| true, lenient: false, diff: false, debug: None };
+const ALL: TestOptions<'_> = TestOptions { selected: &|_| true, lenient: false, diff: false, debug: None };
 
 const RULES: &str = r#"
 groups:
@@ -150,7 +150,7 @@ tests:
     let tests = parse(tests).unwrap();
     let (said, clock) = (std::cell::RefCell::new(Vec::new()), model::seam::fake::ManualClock::new(0));
     let say = |text| said.borrow_mut().push(text);
-    let choice = Choice { diff: true, debug: Some((&clock, &say)), ..ALL };
+    let choice = TestOptions { diff: true, debug: Some((&clock, &say)), ..ALL };
     let read = |_: &PathBuf| Ok(RULES.to_owned());
     let tested = run(&tests, &["r.yml".into()], &read, choice, &Promql, &ParseOptions::default());
     let shown = &tested[0].1[0];

@@ -33,7 +33,7 @@ impl Check {
 
     /// Lines `series value` of a scrape, then `scraped/after/added` and what went wrong.
     fn scrape(&mut self, body: impl AsRef<[u8]>) -> Vec<String> {
-        let scraped = Scraped {
+        let scraped = ScrapeInput {
             body: body.as_ref(),
             format: self.format,
             timestamp: NOW,
@@ -284,7 +284,7 @@ fn protobuf_with_native_histograms() {
     check.histograms = Histograms { native: true, keep_classic: false, convert: true };
     check.cache.begin();
     let body = [family(&hundred_buckets()), family(&[0x08, 1])].concat();
-    let scraped = Scraped {
+    let scraped = ScrapeInput {
         body: &body,
         format: Protobuf,
         timestamp: NOW,
@@ -304,7 +304,7 @@ fn start_timestamps_stand_beside_their_samples() {
     let mut check = Check::new(|_| ());
     check.cache.begin();
     let body = family(&hundred_buckets());
-    let scraped = Scraped {
+    let scraped = ScrapeInput {
         body: &body,
         format: Protobuf,
         timestamp: NOW,

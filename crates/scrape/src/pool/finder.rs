@@ -14,10 +14,12 @@ use model::{Code, Failure, NodeId};
 use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
-use super::target_updates::{self, Changes, Ended, Reply, Wanted, hash_own, sum};
+use super::target_updates::{
+    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse, hash_own, sum,
+};
 use super::{Pool, State};
-use crate::peer_request::{Question, VERSION};
-use crate::share::Board;
+use crate::peer_request::{PeerRequest, VERSION};
+use crate::share::CoordinationStore;
 use crate::target::found_again;
 use crate::wire::decode;
 
@@ -46,7 +48,7 @@ enum Finder {
 
 impl Pool {
     /// Has the targets found, here or by another node, until the job ends.
-    pub(super) async fn follow_finder(self: Arc<Self>, board: Arc<dyn Board>) {
+    pub(super) async fn follow_finder(self: Arc<Self>, board: Arc<dyn CoordinationStore>) {
         let (mut table, mut reloads) = (board.changes(), self.reloads.subscribe());
         let mut holds = self.shared.share.follow();
         let mut lacking: Option<Instant> = None;
@@ -92,7 +94,7 @@ impl Pool {
     }
 
     /// All nodes that have the job, in the order in which they are to find its targets; `None` while that is not settled.
-    fn order(&self, board: &dyn Board) -> Option<Vec<NodeId>> {
+    fn order(&self, board: &dyn CoordinationStore) -> Option<Vec<NodeId>> {
         let (first, me) = (board.assigner()?, board.me());
         let holds = self.shared.share.holds();
         let holders = holds.holders(self.id);
@@ -108,7 +110,7 @@ impl Pool {
     }
 
     /// Asks all nodes before this one, until one says what there is.
-    async fn finder(&self, board: &dyn Board) -> Finder {
+    async fn finder(&self, board: &dyn CoordinationStore) -> Finder {
         let Some(order) = self.order(board) else { return Finder::NotYet };
         let mut is_settled = true;
         for node in order.into_iter().take_while(|node| *node != board.me()) {
@@ -126,7 +128,7 @@ impl Pool {
 
     /// Where this node begins to find targets and does not know those of others: whoever knows them tells it, so that nothing
     /// has to wait for the services.
-    async fn complete(&self, board: &dyn Board) {
+    async fn complete(&self, board: &dyn CoordinationStore) {
         let order = self.order(board).unwrap_or_default();
         for node in order.into_iter().skip_while(|node| *node != board.me()).skip(1) {
             if self.state.lock().is_whole || self.learn(board, node).await == Some(true) {
@@ -136,7 +138,7 @@ impl Pool {
     }
 
     /// What this node wants to know of `node`.
-    fn wanted(&self, board: &dyn Board, node: NodeId, patience: Duration) -> Wanted {
+    fn wanted(&self, board: &dyn CoordinationStore, node: NodeId, patience: Duration) -> TargetsRequest {
         let order = self.order(board).unwrap_or_default();
         let is_next = order.iter().skip_while(|other| **other != node).nth(1) == Some(&board.me());
         let state = self.state.lock();
@@ -145,7 +147,7 @@ impl Pool {
             let is_mine = |bucket: &u16| holds.owner(self.id, *bucket) == Some(board.me());
             (0..BUCKETS as u16).filter(is_mine).collect()
         };
-        Wanted {
+        TargetsRequest {
             job: self.id,
             fingerprint: self.fingerprint(),
             buckets: (!is_next && state.finds.is_none()).then(mine),
@@ -156,7 +158,7 @@ impl Pool {
     }
 
     /// Has `node` say what this one shall know. False when it cannot; `None` when it may know before long.
-    async fn learn(&self, board: &dyn Board, node: NodeId) -> Option<bool> {
+    async fn learn(&self, board: &dyn CoordinationStore, node: NodeId) -> Option<bool> {
         {
             let mut state = self.state.lock();
             if state.finds.is_some() {
@@ -173,15 +175,17 @@ impl Pool {
                 Err(_) => return None,
             };
             match told {
-                Reply::Cannot => return Some(false),
-                Reply::NotYet => return None,
-                Reply::Same => {
+                TargetsResponse::Cannot => return Some(false),
+                TargetsResponse::NotYet => return None,
+                TargetsResponse::Same => {
                     let mut state = self.state.lock();
                     state.is_whole = wanted.buckets.is_none();
                     return Some(true);
                 }
-                Reply::Differs => wanted.known = Some(self.state.lock().told.keys().copied().collect()),
-                Reply::Changes(changes) => {
+                TargetsResponse::Differs => {
+                    wanted.known = Some(self.state.lock().told.keys().copied().collect())
+                }
+                TargetsResponse::Changes(changes) => {
                     self.take(changes, wanted.buckets.is_none());
                     return Some(true);
                 }
@@ -189,28 +193,33 @@ impl Pool {
         }
     }
 
-    async fn ask(&self, board: &dyn Board, node: NodeId, wanted: &Wanted) -> Result<Reply, Failure> {
+    async fn ask(
+        &self,
+        board: &dyn CoordinationStore,
+        node: NodeId,
+        wanted: &TargetsRequest,
+    ) -> Result<TargetsResponse, Failure> {
         let late = || Failure::unavailable("the node that discovers the targets does not respond", SOON);
         let limit = ANSWER + Duration::from_millis(wanted.patience);
-        let answer = tokio::time::timeout(limit, board.ask(node, Question::Found.with(wanted))).await;
+        let answer = tokio::time::timeout(limit, board.ask(node, PeerRequest::Found.with(wanted))).await;
         decode(VERSION, &answer.map_err(|_| late())??)
             .ok_or_else(|| Failure::invalid("the response has an unsupported version"))
     }
 
     /// Answers another node, at once or as soon as there is something to say.
-    pub(crate) async fn answer(&self, wanted: &Wanted) -> Reply {
+    pub(crate) async fn answer(&self, wanted: &TargetsRequest) -> TargetsResponse {
         let until = Instant::now() + Duration::from_millis(wanted.patience).min(WAIT);
         let mut changes = self.changes.subscribe();
         loop {
             changes.borrow_and_update();
             let told = self.tell(wanted);
-            if !matches!(told, Reply::Same) {
+            if !matches!(told, TargetsResponse::Same) {
                 return told;
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = self.ended.cancelled() => return Reply::Cannot,
-                () = self.shared.shutdown.cancelled() => return Reply::Cannot,
+                () = self.ended.cancelled() => return TargetsResponse::Cannot,
+                () = self.shared.shutdown.cancelled() => return TargetsResponse::Cannot,
                 () = tokio::time::sleep_until(until) => return told,
             }
         }
@@ -250,8 +259,8 @@ impl Pool {
     }
 
     /// Takes over what another node says; `is_whole` when that is everything.
-    fn take(&self, changes: Changes, is_whole: bool) {
-        let Changes { over, gone, own, new, vanished } = changes;
+    fn take(&self, changes: TargetChanges, is_whole: bool) {
+        let TargetChanges { over, gone, own, new, vanished } = changes;
         let (job, now) = (self.job(), self.shared.clock.monotonic());
         let mut guard = self.state.lock();
         let state: &mut State = &mut guard;
@@ -281,7 +290,7 @@ impl Pool {
         self.vanish(state, |key, known| !ends(key, known.hash));
         for target in vanished {
             let Some(bucket) = self.bucket_of(&target) else { continue };
-            let one = Ended::new(&target, bucket, now);
+            let one = RemovedTarget::new(&target, bucket, now);
             state.told.insert(one.hash, None);
             state.vanished.push(one);
             if !ended.contains(&target.key) {

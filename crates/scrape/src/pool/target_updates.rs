@@ -26,7 +26,7 @@ const TROUBLE: Duration = Duration::from_secs(15);
 
 /// What a node wants to know of a job's targets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct TargetsRequest {
     /// The job, see [`crate::share::job_id`].
     pub(crate) job: u64,
     /// What its configuration says.
@@ -41,7 +41,7 @@ pub(crate) struct Wanted {
     pub(crate) patience: u64,
 }
 
-impl Wire for Wanted {
+impl Wire for TargetsRequest {
     fn put(&self, out: &mut Vec<u8>) {
         (self.job, self.fingerprint, self.sum).put(out);
         self.buckets.put(out);
@@ -58,7 +58,7 @@ impl Wire for Wanted {
 
 /// The answer.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub(crate) enum TargetsResponse {
     /// Not this node: it has no such job, or cannot find its targets.
     Cannot,
     /// It does not know all targets yet.
@@ -68,12 +68,12 @@ pub(crate) enum Reply {
     /// Something has.
     Differs,
     /// That is it.
-    Changes(Changes),
+    Changes(TargetChanges),
 }
 
 /// What has changed.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct TargetChanges {
     /// Why all scrapes of the job fail just now; empty when they need not.
     pub(crate) over: String,
     /// Hashes of what is not there any more.
@@ -86,7 +86,7 @@ pub(crate) struct Changes {
     pub(crate) vanished: Vec<Arc<Target>>,
 }
 
-impl Wire for Reply {
+impl Wire for TargetsResponse {
     fn put(&self, out: &mut Vec<u8>) {
         let kind: u8 = match self {
             Self::Cannot => 0,
@@ -96,7 +96,7 @@ impl Wire for Reply {
             Self::Changes(_) => 4,
         };
         kind.put(out);
-        if let Self::Changes(Changes { over, gone, own, new, vanished }) = self {
+        if let Self::Changes(TargetChanges { over, gone, own, new, vanished }) = self {
             over.put(out);
             gone.put(out);
             own.put(out);
@@ -114,7 +114,7 @@ impl Wire for Reply {
             4 => {
                 let (over, gone, own) = Wire::take(input)?;
                 let (new, vanished) = Wire::take(input)?;
-                Self::Changes(Changes { over, gone, own, new, vanished })
+                Self::Changes(TargetChanges { over, gone, own, new, vanished })
             }
             _ => return None,
         })
@@ -174,7 +174,7 @@ pub(super) fn hash_own(discovered: &Labels) -> u64 {
 }
 
 /// A target that has vanished.
-pub(super) struct Ended {
+pub(super) struct RemovedTarget {
     pub(super) target: Arc<Target>,
     pub(super) bucket: u16,
     pub(super) hash: u64,
@@ -182,7 +182,7 @@ pub(super) struct Ended {
     pub(super) until: Duration,
 }
 
-impl Ended {
+impl RemovedTarget {
     pub(super) fn new(target: &Arc<Target>, bucket: u16, now: Duration) -> Self {
         let until = now + 3 * target.interval + FAREWELL;
         Self { target: Arc::clone(target), bucket, hash: !hash(target), until }
@@ -196,15 +196,15 @@ pub(super) fn sum(hashes: impl Iterator<Item = u64>, over: &str) -> u64 {
 
 impl Pool {
     /// What another node is told.
-    pub(super) fn tell(&self, wanted: &Wanted) -> Reply {
+    pub(super) fn tell(&self, wanted: &TargetsRequest) -> TargetsResponse {
         let state = self.state.lock();
         if wanted.fingerprint != self.fingerprint()
             || state.conditions.iter().any(|condition| condition.is_bad_for(TROUBLE))
         {
-            return Reply::Cannot;
+            return TargetsResponse::Cannot;
         }
         if !state.is_whole {
-            return Reply::NotYet;
+            return TargetsResponse::NotYet;
         }
         let mut has = vec![wanted.buckets.is_none(); BUCKETS];
         for bucket in wanted.buckets.iter().flatten() {
@@ -218,13 +218,16 @@ impl Pool {
         let hashes = || known().map(|known| known.hash).chain(vanished().map(|ended| ended.hash));
         let over = self.common.forced_error().unwrap_or_default();
         if sum(hashes(), &over) == wanted.sum {
-            return Reply::Same;
+            return TargetsResponse::Same;
         }
-        let Some(there) = &wanted.known else { return Reply::Differs };
+        let Some(there) = &wanted.known else { return TargetsResponse::Differs };
         let there: HashSet<u64> = there.iter().copied().collect();
         let here: HashSet<u64> = hashes().collect();
-        let mut changes =
-            Changes { over, gone: there.difference(&here).copied().collect(), ..Changes::default() };
+        let mut changes = TargetChanges {
+            over,
+            gone: there.difference(&here).copied().collect(),
+            ..TargetChanges::default()
+        };
         for known in known().filter(|known| !there.contains(&known.hash)) {
             match known.bucket {
                 Some(_) => changes.new.push(Arc::clone(&known.target)),
@@ -233,6 +236,6 @@ impl Pool {
         }
         let vanished = vanished().filter(|ended| !there.contains(&ended.hash));
         changes.vanished = vanished.map(|ended| Arc::clone(&ended.target)).collect();
-        Reply::Changes(changes)
+        TargetsResponse::Changes(changes)
     }
 }

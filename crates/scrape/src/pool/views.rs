@@ -7,8 +7,8 @@ use model::relabel::{NameScheme, RelabelConfig, Rule};
 use model::seam::TargetStatus;
 use model::{Labels, MetricMetadata, NodeId};
 
-use super::{Active, Known, Pool};
-use crate::share::Whose;
+use super::{Active, DiscoveredTarget, Pool};
+use crate::share::Ownership;
 use crate::target::{Target, shown_labels};
 use crate::target_loop::Health;
 
@@ -40,10 +40,10 @@ impl Pool {
     pub(crate) fn owned(&self) -> Vec<TargetStatus> {
         let (state, holds) = (self.state.lock(), self.shared.share.holds());
         let others = holds.holders(self.id).map(|holders| holders.len());
-        let one = |(key, Known { target, bucket, .. }): (&u64, &Known)| {
+        let one = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let status = match state.active.get(key) {
                 Some(active) => self.status(active),
-                None if bucket.is_some_and(|bucket| holds.whose(self.id, bucket) == Whose::Unsettled) => {
+                None if bucket.is_some_and(|bucket| holds.whose(self.id, bucket) == Ownership::Unsettled) => {
                     self.status_of(target, &Health::default())
                 }
                 None => return None,
@@ -64,7 +64,7 @@ impl Pool {
     pub(crate) fn of_others(&self) -> Vec<(Option<NodeId>, TargetStatus)> {
         let (state, holds) = (self.state.lock(), self.shared.share.holds());
         let others = state.known.iter().filter(|(key, _)| !state.active.contains_key(*key));
-        let one = |(_, Known { target, bucket, .. }): (&u64, &Known)| {
+        let one = |(_, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let owner = holds.owner(self.id, (*bucket)?);
             Some((owner, self.status_of(target, &Health::default())))
         };
@@ -74,11 +74,11 @@ impl Pool {
     /// What the targets of each bucket cost that are scraped here, samples a minute; a guess while one was not scraped yet.
     pub(crate) fn loads(&self) -> Vec<(u16, Result<u64, u64>)> {
         let (state, holds) = (self.state.lock(), self.shared.share.holds());
-        let one = |(key, Known { target, bucket, .. }): (&u64, &Known)| {
+        let one = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let samples = match state.active.get(key) {
                 Some(active) => active.health.lock().samples,
                 // On its way here.
-                None if holds.whose(self.id, (*bucket)?) == Whose::Unsettled => None,
+                None if holds.whose(self.id, (*bucket)?) == Ownership::Unsettled => None,
                 None => return None,
             };
             let scrapes_an_hour = 3_600_000 / target.interval.as_millis().clamp(1, 3_600_000) as u64;

@@ -8,9 +8,9 @@ use futures::future::join_all;
 use model::{Failure, NodeId};
 use topology::buckets::BUCKETS;
 
-use super::table::{Jobs, Table};
-use super::{Board, GATHER, JOBS, TABLE, VERSION};
-use crate::peer_request::Question;
+use super::table::{AssignmentTable, Jobs};
+use super::{CoordinationStore, GATHER, JOBS, TABLE, VERSION};
+use crate::peer_request::PeerRequest;
 use crate::shared::Shared;
 use crate::wire::decode;
 
@@ -24,7 +24,7 @@ const ANSWER: Duration = Duration::from_secs(2);
 pub(crate) type Loads = Vec<(u16, u64, u8)>;
 
 /// Divides the targets whenever this node is the one to do it, until the scraper is shut down.
-pub(crate) async fn divide(shared: Arc<Shared>, board: Arc<dyn Board>) {
+pub(crate) async fn divide(shared: Arc<Shared>, board: Arc<dyn CoordinationStore>) {
     let mut changes = board.changes();
     let mut loads = vec![0; BUCKETS];
     let mut looked = None;
@@ -63,11 +63,15 @@ pub(crate) async fn divide(shared: Arc<Shared>, board: Arc<dyn Board>) {
 }
 
 /// Publishes the table that follows from who is there, if it is another one. True when it is.
-pub(super) async fn publish(shared: &Shared, board: &dyn Board, loads: &[u64]) -> Result<bool, Failure> {
+pub(super) async fn publish(
+    shared: &Shared,
+    board: &dyn CoordinationStore,
+    loads: &[u64],
+) -> Result<bool, Failure> {
     let jobs = jobs(board)?;
     let known = board.read(TABLE)?.into_iter().next().map(|(_, bytes)| bytes);
     // One that cannot be read is replaced.
-    let table = known.as_deref().and_then(Table::decode).unwrap_or_default();
+    let table = known.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
     let Some(next) = table.next(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
     // One that follows from an outdated table would give buckets epochs that storage refuses for good.
     if !board.publish(TABLE.to_owned(), known, next.encode()).await? {
@@ -78,7 +82,7 @@ pub(super) async fn publish(shared: &Shared, board: &dyn Board, loads: &[u64]) -
 }
 
 /// The jobs of those who take part: they answer and have some.
-fn jobs(board: &dyn Board) -> Result<Jobs, Failure> {
+fn jobs(board: &dyn CoordinationStore) -> Result<Jobs, Failure> {
     let peers = board.peers();
     let mut all = Jobs::new();
     for (key, value) in board.read(JOBS)? {
@@ -95,10 +99,10 @@ fn jobs(board: &dyn Board) -> Result<Jobs, Failure> {
 }
 
 /// What each bucket costs, as its nodes tell; `None` when one does not.
-async fn told(board: &dyn Board, before: &[u64]) -> Option<Vec<u64>> {
+async fn told(board: &dyn CoordinationStore, before: &[u64]) -> Option<Vec<u64>> {
     let asks = board.peers().into_iter().map(|node| async move {
         let answer =
-            tokio::time::timeout(ANSWER, board.ask(node, Question::Loads.encode())).await.ok()?.ok()?;
+            tokio::time::timeout(ANSWER, board.ask(node, PeerRequest::Loads.encode())).await.ok()?.ok()?;
         decode::<Loads>(crate::peer_request::VERSION, &answer)
     });
     let all: Vec<Loads> = join_all(asks).await.into_iter().collect::<Option<_>>()?;

@@ -5,7 +5,7 @@ use model::{Failure, NodeId};
 use tokio::sync::watch;
 
 /// Where the scrapers of a cluster meet: a small table that is the same on all nodes, who takes part, and questions.
-pub trait Board: Send + Sync {
+pub trait CoordinationStore: Send + Sync {
     /// This node.
     fn me(&self) -> NodeId;
 
@@ -30,7 +30,7 @@ pub trait Board: Send + Sync {
     /// Writes a key of this node alone.
     fn tell(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Writes a key of who divides the targets, if its value is still `before`; false when it is not. What [`Board::read`] gives
+    /// Writes a key of who divides the targets, if its value is still `before`; false when it is not. What [`CoordinationStore::read`] gives
     /// may lack even what this node has published.
     fn publish(
         &self,
@@ -39,7 +39,7 @@ pub trait Board: Send + Sync {
         value: Vec<u8>,
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
-    /// Counts on whenever [`Board::read`], [`Board::peers`] or [`Board::assigns`] may give something else.
+    /// Counts on whenever [`CoordinationStore::read`], [`CoordinationStore::peers`] or [`CoordinationStore::assigns`] may give something else.
     fn changes(&self) -> watch::Receiver<u64>;
 
     /// Has storage refuse what older owners write; `Ok` once every shard does.

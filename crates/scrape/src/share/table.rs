@@ -19,7 +19,7 @@ pub(crate) const LEAD_MS: i64 = 500;
 
 /// Since when a bucket has its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Since {
+pub(crate) struct OwnedSince {
     /// Counts owners.
     pub(crate) epoch: u64,
     /// Its first moment, ms.
@@ -34,18 +34,18 @@ type Holders<'a> = Option<&'a Vec<NodeId>>;
 
 /// Who scrapes what.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Table {
+pub(crate) struct AssignmentTable {
     /// Who takes part, ascending.
     nodes: Vec<NodeId>,
     /// By bucket; empty before the first assignment.
     owners: Vec<NodeId>,
     /// By bucket. Where some nodes lack a job it also moves when only the owner of that job does.
-    since: Vec<Since>,
+    since: Vec<OwnedSince>,
     /// Who has a job, where not all do.
     partial: BTreeMap<u64, Vec<NodeId>>,
 }
 
-impl Table {
+impl AssignmentTable {
     /// Who scrapes the targets of `job` in `bucket`; `None` before the first assignment.
     pub(crate) fn owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
         self.owner_among(self.partial.get(&job), bucket)
@@ -60,7 +60,7 @@ impl Table {
     }
 
     /// Since when `bucket` is as it is.
-    pub(crate) fn since(&self, bucket: u16) -> Option<Since> {
+    pub(crate) fn since(&self, bucket: u16) -> Option<OwnedSince> {
         self.since.get(usize::from(bucket)).copied()
     }
 
@@ -100,7 +100,7 @@ impl Table {
         let epoch = (newest + 1).max(now_ms.unsigned_abs());
         // The first owners take nothing from anybody.
         let from = if self.owners.is_empty() { now_ms } else { now_ms + LEAD_MS };
-        let since = vec![Since { epoch, from }; BUCKETS];
+        let since = vec![OwnedSince { epoch, from }; BUCKETS];
         let mut next = Self { nodes, owners, since, partial };
         let jobs: BTreeSet<&u64> = self.partial.keys().chain(next.partial.keys()).collect();
         let cases = jobs.into_iter().map(|job| (self.partial.get(job), next.partial.get(job)));
@@ -111,7 +111,7 @@ impl Table {
             };
             cases.iter().all(same)
         };
-        let kept: Vec<(usize, Since)> = (0..)
+        let kept: Vec<(usize, OwnedSince)> = (0..)
             .zip(&self.since)
             .filter(|(at, _)| stays(*at as u16))
             .map(|(at, since)| (at, *since))
@@ -123,7 +123,8 @@ impl Table {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let times: Vec<Since> = self.since.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
+        let times: Vec<OwnedSince> =
+            self.since.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
         let rows = self.owners.iter().zip(&self.since).map(|(owner, since)| {
             let node = self.nodes.binary_search(owner).unwrap_or(0) as u16;
             (node, times.binary_search(since).unwrap_or(0) as u16)
@@ -141,7 +142,7 @@ impl Table {
         for (node, time) in rows {
             let (epoch, from) = *times.get(usize::from(time))?;
             table.owners.push(*table.nodes.get(usize::from(node))?);
-            table.since.push(Since { epoch, from });
+            table.since.push(OwnedSince { epoch, from });
         }
         (table.owners.len() == BUCKETS).then_some(table)
     }
@@ -159,35 +160,39 @@ mod tests {
         has.iter().map(|(node, jobs)| (*node, jobs.iter().copied().collect())).collect()
     }
 
-    fn count(table: &Table, job: u64, node: NodeId) -> usize {
+    fn count(table: &AssignmentTable, job: u64, node: NodeId) -> usize {
         (0..BUCKETS as u16).filter(|bucket| table.owner(job, *bucket) == Some(node)).count()
     }
 
     #[test]
     fn only_what_moves_gets_another_epoch() {
-        let first = Table::default().next(&jobs(&[(A, &[1]), (B, &[1])]), &[], 1000).unwrap();
-        assert_eq!(first.since(5), Some(Since { epoch: 1000, from: 1000 }));
+        let first = AssignmentTable::default().next(&jobs(&[(A, &[1]), (B, &[1])]), &[], 1000).unwrap();
+        assert_eq!(first.since(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
         assert_eq!(first.next(&jobs(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
         // A clock that is behind changes nothing about the order of epochs.
         let second = first.next(&jobs(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
         for bucket in 0..BUCKETS as u16 {
             let moved = first.owner(1, bucket) != second.owner(1, bucket);
             assert!(!moved || second.owner(1, bucket) == Some(C), "only the new node takes something");
-            let since =
-                if moved { Since { epoch: 1001, from: 500 + LEAD_MS } } else { first.since(bucket).unwrap() };
+            let since = if moved {
+                OwnedSince { epoch: 1001, from: 500 + LEAD_MS }
+            } else {
+                first.since(bucket).unwrap()
+            };
             assert_eq!(second.since(bucket), Some(since));
         }
         assert!((1200..1500).contains(&count(&second, 1, C)));
-        assert_eq!(Table::decode(&second.encode()), Some(second.clone()));
+        assert_eq!(AssignmentTable::decode(&second.encode()), Some(second.clone()));
         assert_eq!(second.next(&Jobs::new(), &[], 3000), None, "without anybody it stays");
         let bytes = second.encode();
-        assert!((0..bytes.len()).all(|cut| Table::decode(&bytes[..cut]).is_none()));
+        assert!((0..bytes.len()).all(|cut| AssignmentTable::decode(&bytes[..cut]).is_none()));
     }
 
     #[test]
     fn who_has_a_job_scrapes_it() {
-        let table =
-            Table::default().next(&jobs(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0).unwrap();
+        let table = AssignmentTable::default()
+            .next(&jobs(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
+            .unwrap();
         assert_eq!((count(&table, 2, B), count(&table, 3, C)), (0, BUCKETS));
         assert!(count(&table, 2, A) > 1500 && count(&table, 2, C) > 1500);
         assert_eq!(table.holders(2), Some(&[A, C][..]));
@@ -199,6 +204,6 @@ mod tests {
             assert_eq!(is_new, next.owner(2, bucket) == Some(B));
             assert_eq!(next.owner(1, bucket), table.owner(1, bucket));
         }
-        assert_eq!(Table::decode(&next.encode()), Some(next));
+        assert_eq!(AssignmentTable::decode(&next.encode()), Some(next));
     }
 }

@@ -42,7 +42,7 @@ impl Common {
 
 struct Seat(Arc<Common>, NodeId);
 
-impl Board for Seat {
+impl CoordinationStore for Seat {
     fn me(&self) -> NodeId {
         self.1
     }
@@ -275,7 +275,7 @@ async fn no_epoch_goes_back_while_the_assigner_does_not_see_its_own_table_yet() 
     check.until_shared(&NODES).await;
     let common = Arc::clone(&check.common);
     let (shared, seat) = (check.nodes[0].shared_for_tests(), Seat(Arc::clone(&common), NODES[0]));
-    let table = || Table::decode(&common.table.lock()[TABLE]).unwrap();
+    let table = || AssignmentTable::decode(&common.table.lock()[TABLE]).unwrap();
     *common.lagging.lock() = Some(common.table.lock().clone());
     let rest = [NODES[0], NODES[2]];
     for peers in [&NODES[..2], &rest] {

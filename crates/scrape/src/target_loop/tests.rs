@@ -34,7 +34,7 @@ impl Check {
         let manager = Manager::new(Options::default(), sink.clone(), clock, &mut Registry::default());
         let shared = manager.shared_for_tests();
         let pool = PoolShared::for_tests(&job, &shared);
-        let tenure = Arc::new(Tenure::own());
+        let tenure = Arc::new(OwnershipPeriod::own());
         let target_loop = TargetLoop {
             shared,
             pool,

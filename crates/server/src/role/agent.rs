@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use api::web::WebSource;
-use api::{ApiMetrics, ApiState, Notifications, Readiness, ReadyState, RuntimeInfo, WritePlaces};
+use api::{ApiMetrics, ApiState, Notifications, Readiness, ReadyState, RuntimeInfo, WritePermits};
 use arc_swap::ArcSwap;
-use config::Loaded;
+use config::LoadedConfig;
 use config::flags::ServeFlags;
 use model::seam::{Clock, SystemClock};
 use prometheus_client::registry::Registry;
@@ -23,17 +23,17 @@ use super::node::{
 };
 use super::operator::{self, Operator};
 use super::process::{ProcessMetrics, ReloadState};
-use super::remote_write::Sending;
-use super::start::{self, Opened, load};
-use super::storeless::Storeless;
+use super::remote_write::RemoteWriteRole;
+use super::start::{self, OpenedNode, load};
+use super::storeless::NoStore;
 use super::{notify, web};
 
 /// The configuration in force, and how another takes its place.
 struct Agent {
     flags: ServeFlags,
-    current: ArcSwap<Loaded>,
+    current: ArcSwap<LoadedConfig>,
     scraper: Arc<scrape::Manager>,
-    sending: Sending,
+    sending: RemoteWriteRole,
     operator: Operator,
     state: Arc<ReloadState>,
     notifications: Arc<Notifications>,
@@ -100,7 +100,7 @@ impl Agent {
 pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let start_ms = clock.now_ms();
-    let Opened { enabled, web, listeners, first_seen, loaded } = start::open(&mut flags)?;
+    let OpenedNode { enabled, web, listeners, first_seen, loaded } = start::open(&mut flags)?;
     config::check_agent(&loaded).map_err(anyhow::Error::msg)?;
     let mut settings = settings(&flags, &path_of(&flags.external_url), &loaded)?;
     settings.type_and_unit_labels = enabled.engine.type_and_unit_labels;
@@ -108,7 +108,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let _lock = lock(&flags)?;
 
     let mut registry = Registry::default();
-    let sending = Sending::new(&flags, (flags.agent_dir.join("queue"), None), &clock, &mut registry);
+    let sending = RemoteWriteRole::new(&flags, (flags.agent_dir.join("queue"), None), &clock, &mut registry);
     let sink = sending.tap(None, settings.default_tenant.clone());
     let complete: Arc<OnceLock<Arc<Registry>>> = Arc::default();
     let options = scrape::Options {
@@ -124,7 +124,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
         Arc::new(scrape::Manager::new(options, Arc::clone(&sink), Arc::clone(&clock), &mut registry));
     let mut queries = query_config(&flags, enabled);
     queries.active_file = None;
-    let frontend = Frontend::new(Arc::new(Storeless), queries, Arc::clone(&clock), &mut registry);
+    let frontend = Frontend::new(Arc::new(NoStore), queries, Arc::clone(&clock), &mut registry);
     let agent = Arc::new(Agent {
         flags: flags.clone(),
         current: ArcSwap::from_pointee(loaded),
@@ -151,12 +151,12 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let (stop, readiness) = (CancellationToken::new(), Arc::new(Readiness::default()));
     let state = ApiState {
         own: frontend.clone(),
-        federation: Arc::new(query::Federation::new(Arc::new(Storeless))),
+        federation: Arc::new(query::Federation::new(Arc::new(NoStore))),
         frontend,
         sink,
         targets: Arc::clone(&agent.scraper) as _,
-        storage: Arc::new(Storeless),
-        cluster: Arc::new(Storeless),
+        storage: Arc::new(NoStore),
+        cluster: Arc::new(NoStore),
         rules: None,
         registry,
         metrics: metrics.clone(),
@@ -174,7 +174,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
         web: Arc::clone(&web),
         notifications: Arc::clone(&agent.notifications),
         reads: Arc::new(tokio::sync::Semaphore::new(1)),
-        writes: WritePlaces::default(),
+        writes: WritePermits::default(),
         rejections: Arc::default(),
         otlp: {
             let typed = enabled.engine.type_and_unit_labels;
@@ -230,7 +230,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
 /// A callback that reads the configuration in force.
 fn from<T>(
     agent: &Arc<Agent>,
-    read: impl Fn(&Loaded) -> T + Send + Sync + 'static,
+    read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {
     let agent = Arc::clone(agent);
     Arc::new(move || read(&agent.current.load()))

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use api::{Notifications, Readiness};
-use config::Loaded;
+use config::LoadedConfig;
 use config::flags::ServeFlags;
 use futures::future::join_all;
 use model::seam::{BoxFuture, Clock};
@@ -22,7 +22,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::Replication;
-use replication::coordination::{Duties, Participant, Responder};
+use replication::coordination::{Coordinator, Participant, Responder};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -39,9 +39,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's part in the comparison.
-pub(super) struct Agreement {
+pub(super) struct ConfigComparison {
     replication: Weak<Replication>,
-    duties: Duties,
+    duties: Coordinator,
     node: NodeId,
     up: watch::Receiver<Vec<Participant>>,
     roles: Roles,
@@ -69,7 +69,7 @@ pub(super) fn digest(text: &str) -> String {
 
 /// A digest of the Alertmanager configuration of `loaded` with the files that match `templates`; `None` without one. The files
 /// were read a moment ago; one that cannot be read any more counts as empty until the next reload.
-pub(super) fn alertmanager_digest(loaded: &Loaded, templates: &[String]) -> Option<String> {
+pub(super) fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Option<String> {
     let file = loaded.isobar.alertmanager_file.clone();
     if file.is_none() && loaded.alerting_parts.is_empty() {
         return None;
@@ -83,7 +83,7 @@ pub(super) fn alertmanager_digest(loaded: &Loaded, templates: &[String]) -> Opti
     Some(digest(&format!("{:?}", (texts, &loaded.alerting_parts, &loaded.isobar.alerting))))
 }
 
-impl Agreement {
+impl ConfigComparison {
     /// Publishes nothing yet. Rejections go to `readiness` and banners to `notifications`.
     pub(super) fn new(
         replication: &Arc<Replication>,
@@ -179,7 +179,7 @@ impl Agreement {
     }
 
     /// Takes this node's settings from the configuration in force.
-    pub(super) fn update(&self, loaded: &Loaded, rules: &Rules) {
+    pub(super) fn update(&self, loaded: &LoadedConfig, rules: &Rules) {
         let Roles { store, scrape, rule, alert, .. } = self.roles;
         let window = loaded.storage.out_of_order_window_ms.map(model::time::format_duration);
         let (summary, none) = (rules.summary(), || "none".to_owned());
@@ -323,7 +323,7 @@ fn of_work(flags: [bool; 3]) -> BTreeSet<String> {
 }
 
 /// Responds to a node that starts, once this one has acted on its settings.
-struct Refresher(Weak<Agreement>);
+struct Refresher(Weak<ConfigComparison>);
 
 impl Responder for Refresher {
     fn answer(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

@@ -11,27 +11,27 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use alert::{Alert, Around, Config, Texts};
+use alert::{Alert, AlertingDependencies, Config, NotificationTemplates};
 use arc_swap::ArcSwapOption;
-use config::Loaded;
+use config::LoadedConfig;
 use config::flags::ServeFlags;
 use model::seam::Clock;
 use model::{Failure, Labels, NodeId};
 use prometheus_client::registry::Registry;
-use replication::coordination::Duties;
+use replication::coordination::Coordinator;
 use tokio_util::sync::CancellationToken;
 
-use self::cluster::There;
+use self::cluster::RemoteLeaseHolder;
 use self::inbox::Inbox;
-use self::senders::{Callers, Senders};
-use self::state_store::Replicated;
+use self::senders::{ClientsByConfig, Senders};
+use self::state_store::ReplicatedStateStore;
 
 /// The alerting of this node; cloning shares it.
 #[derive(Clone)]
 pub(super) struct Alerting {
     alerting: alert::Alerting,
     senders: Arc<Senders>,
-    duties: Duties,
+    duties: Coordinator,
     inbox: Arc<Inbox>,
     stop: CancellationToken,
     /// Whether this node has the role.
@@ -43,10 +43,10 @@ pub(super) struct Alerting {
 }
 
 /// Everything read and checked; nothing of it is in force yet.
-pub(super) struct Prepared {
+pub(super) struct PreparedAlerting {
     config: Config,
-    texts: Texts,
-    callers: Callers,
+    texts: NotificationTemplates,
+    callers: ClientsByConfig,
     /// What nodes compare it by; `None` without a configuration.
     pub(super) digest: Option<String>,
     external_labels: Labels,
@@ -59,14 +59,14 @@ impl Alerting {
         flags: &ServeFlags,
         has_role: bool,
         may: tokio::sync::watch::Receiver<bool>,
-        duties: Duties,
+        duties: Coordinator,
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
         let senders = Arc::new(Senders::new(Arc::clone(clock)));
-        let around = Around {
+        let around = AlertingDependencies {
             transport: Arc::clone(&senders) as _,
-            memory: Arc::new(Replicated::new(duties.clone(), may)),
+            memory: Arc::new(ReplicatedStateStore::new(duties.clone(), may)),
             clock: Arc::clone(clock),
             external_url: external_url(flags),
             #[cfg(feature = "seeded_bugs")]
@@ -74,7 +74,7 @@ impl Alerting {
         };
         let alerting = alert::Alerting::new(&around, registry);
         let (inbox, stop) = (Arc::new(Inbox::default()), CancellationToken::new());
-        let there = There(duties.clone());
+        let there = RemoteLeaseHolder(duties.clone());
         tokio::spawn(
             stop.clone().run_until_cancelled_owned(Arc::clone(&inbox).deliver(alerting.clone(), there)),
         );
@@ -91,17 +91,17 @@ impl Alerting {
     }
 
     /// The node that the API asks when alerting is done there.
-    pub(super) fn holder(&self) -> Arc<dyn api::Holder> {
-        Arc::new(There(self.duties.clone()))
+    pub(super) fn holder(&self) -> Arc<dyn api::AlertingLeaseHolder> {
+        Arc::new(RemoteLeaseHolder(self.duties.clone()))
     }
 
     /// Has `desk` answer the other nodes.
-    pub(super) fn answer(&self, desk: api::Desk) {
+    pub(super) fn answer(&self, desk: api::ForwardedRequestHandler) {
         cluster::answer(&self.duties, desk);
     }
 
     /// Reads the files that a configuration names. Fails with everything that is wrong with them. Blocks.
-    pub(super) fn prepare(&self, loaded: &Loaded) -> Result<Prepared, String> {
+    pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedAlerting, String> {
         let (config, texts) =
             config::alertmanager::read(loaded.isobar.alertmanager_file.as_deref(), &loaded.alerting_parts)?;
         let config = config.with(loaded.isobar.alerting.clone())?;
@@ -111,18 +111,18 @@ impl Alerting {
         let callers = self.senders.read(&config)?;
         let digest = super::agreement::alertmanager_digest(loaded, &config.templates);
         let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
-        Ok(Prepared { config, texts, callers, digest, external_labels })
+        Ok(PreparedAlerting { config, texts, callers, digest, external_labels })
     }
 
     /// Makes a configuration the one in force.
-    pub(super) fn apply(&self, prepared: Prepared) {
+    pub(super) fn apply(&self, prepared: PreparedAlerting) {
         self.senders.set(prepared.callers);
         self.alerting.apply(prepared.config, prepared.texts);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));
     }
 
     /// Makes a configuration the one for built-in alerts, without offering this node for the lease.
-    pub(super) fn apply_to_built_in(&self, prepared: Prepared) {
+    pub(super) fn apply_to_built_in(&self, prepared: PreparedAlerting) {
         self.senders.set(prepared.callers);
         self.alerting.apply_to_built_in(prepared.config, prepared.texts);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));

@@ -61,14 +61,14 @@ pub fn run(flags: ServeFlags) -> anyhow::Result<()> {
         .on_thread_start(replication::ask_for_short_slices)
         .build()?;
     let result = if roles.agent {
-        runtime.block_on(agent::run(flags)).map(|()| node::Ended::Stopped)
+        runtime.block_on(agent::run(flags)).map(|()| node::ExitReason::Stopped)
     } else {
         runtime.block_on(node::run(flags, roles))
     };
     // Evaluations that are still on the blocking pool have been told to stop; nobody waits for them any more.
     runtime.shutdown_background();
     match result? {
-        node::Ended::Stopped => Ok(()),
-        node::Ended::StartsAgain => Err(process::start_again().into()),
+        node::ExitReason::Stopped => Ok(()),
+        node::ExitReason::StartsAgain => Err(process::start_again().into()),
     }
 }

@@ -15,7 +15,7 @@ use api::web::WebSource;
 use api::{Notifications, Readiness, ReadyState, RuntimeInfo, Settings};
 use arc_swap::ArcSwap;
 use config::flags::{Millis, ServeFlags};
-use config::{Loaded, features};
+use config::{LoadedConfig, features};
 use ingest::Ingest;
 use model::regex::Regex;
 use model::seam::{Clock, ShardReader, ShardWriter, SystemClock};
@@ -23,19 +23,19 @@ use model::{Labels, TenantId};
 use prometheus_client::registry::Registry;
 use query::Frontend;
 use replication::Replication;
-use replication::data_dir::Standing;
+use replication::data_dir::MembershipState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::agreement::Agreement;
+use super::agreement::ConfigComparison;
 use super::availability::Availability;
 use super::operator::Operator;
 use super::process::ReloadState;
-use super::remote_write::Sending;
+use super::remote_write::RemoteWriteRole;
 use super::roles::Roles;
 use super::rules::{Cluster, Rules};
 use super::scraping::Scraping;
-use super::start::{self, Opened, load};
+use super::start::{self, OpenedNode, load};
 use super::web;
 
 mod interface;
@@ -47,15 +47,15 @@ mod stop;
 struct Configuration {
     flags: ServeFlags,
     roles: Roles,
-    current: ArcSwap<Loaded>,
+    current: ArcSwap<LoadedConfig>,
     /// Held while a configuration is applied.
     applying: tokio::sync::Mutex<()>,
-    agreement: Arc<Agreement>,
+    agreement: Arc<ConfigComparison>,
     readiness: Arc<Readiness>,
     scraper: Arc<scrape::Manager>,
     scraping: Arc<Scraping>,
     rules: Arc<Rules>,
-    sending: Arc<Sending>,
+    sending: Arc<RemoteWriteRole>,
     frontend: Frontend,
     regions: query::Regions,
     operator: Operator,
@@ -123,7 +123,7 @@ impl Configuration {
     }
 
     /// Has the scraper run the jobs of `loaded` that are this node's business.
-    async fn apply_jobs(&self, loaded: &Loaded) -> Result<(), String> {
+    async fn apply_jobs(&self, loaded: &LoadedConfig) -> Result<(), String> {
         let mut scrape = loaded.scrape.clone();
         if !self.roles.scrape || *self.agreement.suspended().borrow() {
             scrape.jobs.clear();
@@ -172,7 +172,7 @@ impl Configuration {
 
 /// How a node ended in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum ExitReason {
     /// It was told to.
     Stopped,
     /// It is to start again at once.
@@ -180,10 +180,10 @@ pub(super) enum Ended {
 }
 
 /// Runs the node until it is told to stop, or has to start again.
-pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
+pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReason> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let start_ms = clock.now_ms();
-    let Opened { enabled, web, listeners, first_seen, loaded } = start::open(&mut flags)?;
+    let OpenedNode { enabled, web, listeners, first_seen, loaded } = start::open(&mut flags)?;
     let external_path = path_of(&flags.external_url);
     let typed = enabled.engine.type_and_unit_labels;
     let settings = Settings { type_and_unit_labels: typed, ..settings(&flags, &external_path, &loaded)? };
@@ -208,7 +208,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         begins,
     ));
     let queue = (flags.data_dir.join("remote-write"), Some(&replication));
-    let sending = Arc::new(Sending::new(&flags, queue, &clock, &mut registry));
+    let sending = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
     // Not later: what comes before the configuration is in force is to be sent on too.
     let receivers = sending.prepare(&loaded.remote_write).map_err(anyhow::Error::msg)?;
     sending.apply(receivers).await.map_err(anyhow::Error::msg)?;
@@ -232,7 +232,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
     scraper.share(Arc::clone(&scraping) as _);
     let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
     let shown = (Arc::clone(&readiness), Arc::clone(&notifications));
-    let agreement = Agreement::new(&replication, &flags, roles, &settings, shown, &mut registry);
+    let agreement = ConfigComparison::new(&replication, &flags, roles, &settings, shown, &mut registry);
     let cluster = Cluster {
         duties: replication.duties(),
         clock: replication.agreed_clock(),
@@ -269,7 +269,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
         first_seen,
     });
 
-    let parts = interface::Parts::new(&configuration, registry, sink, settings, start_ms);
+    let parts = interface::InterfaceParts::new(&configuration, registry, sink, settings, start_ms);
     // Set once, here.
     let _ = complete.set(Arc::clone(&parts.registry));
     Box::pin(serve(&configuration, parts, listeners, signals, ages_are_known)).await
@@ -278,16 +278,16 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<Ended> {
 /// Answers HTTP, becomes ready once the node has caught up, and stops everything when it is time.
 async fn serve(
     configuration: &Arc<Configuration>,
-    parts: interface::Parts,
+    parts: interface::InterfaceParts,
     listeners: Vec<tokio::net::TcpListener>,
     signals: Signals,
     ages_are_known: tokio::sync::oneshot::Receiver<()>,
-) -> Result<Ended> {
+) -> Result<ExitReason> {
     let Configuration { flags, web, rules, replication, .. } = &**configuration;
     let (metrics, readiness, stop) =
         (parts.metrics.clone(), Arc::clone(&parts.readiness), parts.stop.clone());
     let state = interface::state(configuration, parts);
-    rules.answer(api::Desk::new(state.clone()));
+    rules.answer(api::ForwardedRequestHandler::new(state.clone()));
     let drained = CancellationToken::new();
     let server = start::serve(listeners, state, metrics, flags, web, &drained);
     let first = flags.listen.first().map_or(String::new(), SocketAddr::to_string);
@@ -314,17 +314,17 @@ async fn serve(
         anyhow::Ok(())
     };
     let outcome = tokio::select! {
-        stopped = wait_for_stop(signals, configuration, &stop) => stopped.map(|()| Ended::Stopped),
+        stopped = wait_for_stop(signals, configuration, &stop) => stopped.map(|()| ExitReason::Stopped),
         reason = replication.starts_again() => {
             tracing::error!(%reason, "the database is corrupt, and other nodes have all its data; restarting this node without it");
-            Ok(Ended::StartsAgain)
+            Ok(ExitReason::StartsAgain)
         }
         reason = replication.forgotten() => Err(anyhow::Error::msg(reason)),
         failed = async { match started.await { Ok(()) => match configuration.follow_changes().await {}, Err(error) => error } } => Err(failed),
     };
     readiness.set(ReadyState::Stopping);
     rules.stop_quorum_alert();
-    let again = matches!(outcome, Ok(Ended::StartsAgain));
+    let again = matches!(outcome, Ok(ExitReason::StartsAgain));
     match configuration.shut_down(server, &drained, again).await {
         // What is damaged cannot be flushed, and is not needed.
         Err(error) if again => tracing::warn!(error = %format!("{error:#}"), "shutdown was not clean"),
@@ -417,8 +417,8 @@ fn regions(
 ) -> query::Regions {
     let replication = Arc::downgrade(own);
     let id = Arc::new(move || match replication.upgrade()?.identity().standing {
-        Standing::Member { cluster_id, .. } => Some(cluster_id),
-        Standing::Empty | Standing::Forming(_) => None,
+        MembershipState::Member { cluster_id, .. } => Some(cluster_id),
+        MembershipState::Empty | MembershipState::Forming(_) => None,
     });
     let local = query::LocalCluster { name: settings.region.clone(), id };
     let tenancy = query::Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() };
@@ -426,14 +426,14 @@ fn regions(
 }
 
 /// `global.external_labels` as a set of labels. None where the node answers for several regions: their series are not of this cluster.
-pub(super) fn external_labels(loaded: &Loaded) -> Labels {
+pub(super) fn external_labels(loaded: &LoadedConfig) -> Labels {
     if !loaded.isobar.regions.is_empty() {
         return Labels::empty();
     }
     Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default()
 }
 
-pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &Loaded) -> Result<Settings> {
+pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &LoadedConfig) -> Result<Settings> {
     let tenancy = flags.tenancy || loaded.isobar.tenancy_enabled == Some(true);
     let default_tenant = loaded.isobar.default_tenant.clone().filter(|_| tenancy);
     let cors_origin = match flags.cors_origin.as_str() {
@@ -465,7 +465,7 @@ pub(super) fn own_metrics(registry: &Arc<OnceLock<Arc<Registry>>>) -> scrape::Ow
         let registry = registry.get().ok_or("the node is starting")?;
         let (media, text) =
             api::own_metrics(registry, accept).map_err(|e| format!("error writing metrics: {e}"))?;
-        Ok(scrape::OwnAnswer { content_type: media.into(), body: text.into_bytes() })
+        Ok(scrape::SelfScrapeResponse { content_type: media.into(), body: text.into_bytes() })
     })
 }
 
@@ -495,7 +495,7 @@ const STORELESS: &str = "storeless";
 fn replication_config(
     flags: &ServeFlags,
     roles: Roles,
-    loaded: &Loaded,
+    loaded: &LoadedConfig,
 ) -> Result<replication::ReplicationConfig> {
     let dir = &flags.data_dir;
     if !roles.store && dir.join("NODE").try_exists().context("checking the data directory")? {
@@ -533,7 +533,7 @@ fn replication_config(
     Ok(config)
 }
 
-pub(super) fn query_config(flags: &ServeFlags, enabled: features::Enabled) -> query::Config {
+pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
     query::Config {
         timeout: Duration::from_millis(flags.query_timeout.0.unsigned_abs()),
         max_concurrency: flags.query_concurrency.max(1),

@@ -5,9 +5,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::{Loaded, OperatorConfig};
+use config::{LoadedConfig, OperatorConfig};
 use discovery::kubernetes::{Custom, CustomKind, Watch};
-use operator::{Kind, Made, Object, Place, Secrets, Store};
+use operator::{ConvertedObject, Kind, Object, SecretRef, Secrets, Store};
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -27,10 +27,10 @@ const RETRY: Duration = Duration::from_secs(10);
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// What objects are as configuration, or why they are not, by what people call them.
-type All = Vec<(String, Result<Made, String>)>;
+type All = Vec<(String, Result<ConvertedObject, String>)>;
 
 /// The texts of secrets and config maps as they were last read.
-type Texts = BTreeMap<Place, BTreeMap<String, String>>;
+type Texts = BTreeMap<SecretRef, BTreeMap<String, String>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct State {
@@ -70,7 +70,7 @@ impl Operator {
     }
 
     /// Adds to `loaded` what the objects say that it names. An object with something wrong is left out, and named in the log.
-    pub(super) fn add_to(&self, loaded: &mut Loaded) {
+    pub(super) fn add_to(&self, loaded: &mut LoadedConfig) {
         let Some(config) = loaded.isobar.operator.clone() else {
             self.all.lock().clear();
             self.refused.lock().clear();
@@ -83,13 +83,13 @@ impl Operator {
         let (count, mut refused) = (all.len(), BTreeMap::new());
         for (title, made) in all {
             let outcome = made.and_then(|made| match made {
-                Made::Jobs(text) => loaded.add_jobs(&title, &text, &config.access, &env),
-                Made::Rules(text) => {
+                ConvertedObject::Jobs(text) => loaded.add_jobs(&title, &text, &config.access, &env),
+                ConvertedObject::Rules(text) => {
                     ruler::parse(&text, false, &self.options).map_err(|errors| errors.join("; "))?;
                     loaded.rule_texts.push((title.clone(), text));
                     Ok(())
                 }
-                Made::Alerting(text) => {
+                ConvertedObject::Alerting(text) => {
                     let file = loaded.isobar.alertmanager_file.as_deref();
                     config::alertmanager::read(file, std::slice::from_ref(&text))?;
                     loaded.alerting_parts.push(text);
@@ -209,7 +209,11 @@ impl Operator {
     }
 }
 
-async fn read(watch: &Watch, place: &Place, texts: &mut Texts) -> Result<BTreeMap<String, String>, String> {
+async fn read(
+    watch: &Watch,
+    place: &SecretRef,
+    texts: &mut Texts,
+) -> Result<BTreeMap<String, String>, String> {
     let (store, namespace, name) = place;
     let what = if *store == Store::Secret { "secret" } else { "config map" };
     match watch.texts(*store == Store::Secret, namespace, name).await {

@@ -12,29 +12,29 @@ use config::RemoteWrite;
 use config::flags::ServeFlags;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use http_client::{Call, Caller, Redactor, Secret};
+use http_client::{OutboundRequest, Redactor, RequestClient, Secret};
 use model::TenantId;
 use model::seam::{BoxFuture, Clock, SampleSink};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use remote::{Destination, Forwarder, Limits, Remote, Reply, Request, Tap};
+use remote::{Destination, EndpointResponse, Forwarder, Limits, RemoteWriter, Request, Tap};
 use replication::Replication;
 
 /// Bytes of an answer's body that are read: as many as upstream shows.
 const ANSWER_LIMIT: usize = 1024;
 
 /// The receivers of this node.
-pub(super) struct Sending {
-    remote: Arc<Remote>,
+pub(super) struct RemoteWriteRole {
+    remote: Arc<RemoteWriter>,
     clock: Arc<dyn Clock>,
     /// The way to each, with what it was made from: a reload that changes neither keeps connections and queue.
     ways: Mutex<Vec<(RemoteWrite, Arc<Way>)>>,
 }
 
 /// Receivers that are checked; nothing of them is in force yet.
-pub(super) struct Prepared(Vec<(RemoteWrite, Arc<Way>)>);
+pub(super) struct PreparedEndpoints(Vec<(RemoteWrite, Arc<Way>)>);
 
-impl Sending {
+impl RemoteWriteRole {
     /// Nobody gets anything yet. What waits is kept in `dir`. An agent has no `cluster`.
     pub(super) fn new(
         flags: &ServeFlags,
@@ -47,7 +47,7 @@ impl Sending {
         let others = cluster.map(|cluster| Arc::new(peers::Cluster::new(cluster)) as _);
         // Nodes compare the times at which they received samples.
         let time = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.agreed_clock());
-        let remote = Remote::new(limits, others, time, registry);
+        let remote = RemoteWriter::new(limits, others, time, registry);
         if let Some(cluster) = cluster {
             peers::serve(&cluster.duties(), &remote);
         }
@@ -65,7 +65,7 @@ impl Sending {
     }
 
     /// Makes the ways to receivers. Fails on headers that cannot be sent. Blocks.
-    pub(super) fn prepare(&self, all: &[RemoteWrite]) -> Result<Prepared, String> {
+    pub(super) fn prepare(&self, all: &[RemoteWrite]) -> Result<PreparedEndpoints, String> {
         let present = self.ways.lock().clone();
         let way = |to: &RemoteWrite| -> Result<(RemoteWrite, Arc<Way>), String> {
             let way = match present.iter().find(|(known, _)| known == to) {
@@ -77,11 +77,11 @@ impl Sending {
             };
             Ok((to.clone(), way))
         };
-        all.iter().map(way).collect::<Result<_, String>>().map(Prepared)
+        all.iter().map(way).collect::<Result<_, String>>().map(PreparedEndpoints)
     }
 
     /// Makes them the ones that get everything from now on.
-    pub(super) async fn apply(&self, Prepared(ways): Prepared) -> Result<(), String> {
+    pub(super) async fn apply(&self, PreparedEndpoints(ways): PreparedEndpoints) -> Result<(), String> {
         let to = |(to, way): &(RemoteWrite, Arc<Way>)| Destination {
             settings: to.settings.clone(),
             transport: Arc::clone(way) as _,
@@ -100,7 +100,7 @@ impl Sending {
 
 /// The way to one receiver.
 struct Way {
-    caller: Caller,
+    caller: RequestClient,
     url: Secret,
     redactor: Redactor,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -111,7 +111,7 @@ struct Way {
 
 impl Way {
     fn new(to: &RemoteWrite, clock: &Arc<dyn Clock>) -> Result<Self, String> {
-        let caller = Caller::new(&to.http, http_client::USER_AGENT, Arc::clone(clock));
+        let caller = RequestClient::new(&to.http, http_client::USER_AGENT, Arc::clone(clock));
         // A store goes on without its receivers: what is for them waits.
         if let Err(error) = caller.check() {
             tracing::error!(url = %to.settings.url, %error, "nothing is sent to this endpoint until this is fixed");
@@ -164,9 +164,9 @@ fn secret_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), S
 }
 
 impl remote::Transport for Way {
-    fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, String>> {
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
         Box::pin(async move {
-            let call = Call {
+            let call = OutboundRequest {
                 method: Method::POST,
                 url: &self.url,
                 headers: self.headers(&request)?,
@@ -183,7 +183,7 @@ impl remote::Transport for Way {
                 text = redactor.redact(&text);
             }
             let retry_after = reply.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-            Ok(Reply {
+            Ok(EndpointResponse {
                 status: reply.status,
                 retry_after: retry_after.unwrap_or_default().to_owned(),
                 written: written(&reply.headers),

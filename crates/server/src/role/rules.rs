@@ -13,22 +13,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::Loaded;
+use config::LoadedConfig;
 use config::flags::ServeFlags;
 use model::seam::{BoxFuture, Clock, SampleSink};
 use model::{Failure, Labels, Matcher, TenantId, TimeRange};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
-use query::{Frontend, Options, Value, Wanted};
-use replication::coordination::Duties;
+use query::{Frontend, Options, RawSelection, Value};
+use replication::coordination::Coordinator;
 use ruler::notifier::Alertmanagers;
-use ruler::{Defaults, Group, LastSample, Notice, Sample, Settings, Surroundings, vector};
+use ruler::{Defaults, Group, LastSample, OutgoingAlert, Sample, Settings, TemplateEnvironment, vector};
 use tokio::sync::watch;
 
-use self::coordination::Board;
-use self::identity::{RuleFile, Spellings};
-use self::stored::Stored;
+use self::coordination::RuleCoordination;
+use self::identity::{RuleFile, RuleFileAliases};
+use self::stored::StoredRuleGroups;
 use super::agreement::digest;
 use super::alerting::{self, Alerting, external_url};
 use super::availability::Availability;
@@ -41,7 +41,7 @@ const RECORD_TRIES: (usize, Duration) = (10, Duration::from_millis(100));
 
 /// What rules and alerting need of their cluster.
 pub(super) struct Cluster {
-    pub(super) duties: Duties,
+    pub(super) duties: Coordinator,
     /// The time on which most nodes agree.
     pub(super) clock: Arc<dyn Clock>,
     pub(super) availability: Arc<Availability>,
@@ -67,7 +67,7 @@ pub(super) struct Summary {
 /// The rules of this node, and who is told of their alerts.
 pub(super) struct Rules {
     running: Arc<Running>,
-    board: Arc<Board>,
+    board: Arc<RuleCoordination>,
     /// Whether this node takes part; the others' rules are shown here all the same.
     evaluates: bool,
     outside: Arc<Alertmanagers>,
@@ -82,8 +82,8 @@ pub(super) struct Rules {
 /// What runs: the groups of files and those that were stored over HTTP.
 struct Running {
     rules: Arc<ruler::Manager>,
-    stored: Stored,
-    duties: Duties,
+    stored: StoredRuleGroups,
+    duties: Coordinator,
     /// That of the groups in files.
     tenant: TenantId,
     suspended: watch::Receiver<bool>,
@@ -99,7 +99,7 @@ struct Files {
     /// Whether the cluster has recorded the identities of all files.
     is_recorded: bool,
     defaults: Defaults,
-    around: Surroundings,
+    around: TemplateEnvironment,
 }
 
 impl Running {
@@ -137,12 +137,12 @@ impl Running {
     }
 
     /// The identities of the cluster's rule files with this node's among them; without a quorum, as this node spells them.
-    async fn spellings(&self, files: &mut Files) -> Spellings {
+    async fn spellings(&self, files: &mut Files) -> RuleFileAliases {
         let (tries, pause) = RECORD_TRIES;
         let deadline = tokio::time::Instant::now() + RECORD_TIMEOUT;
-        let mut spellings = Spellings::default();
+        let mut spellings = RuleFileAliases::default();
         for _ in 0..tries {
-            match Spellings::record(&self.duties, &files.files).await {
+            match RuleFileAliases::record(&self.duties, &files.files).await {
                 Ok(recorded) => (spellings, files.is_recorded) = recorded,
                 Err(error) => tracing::error!(%error, "failed to read the identities of rule files"),
             }
@@ -155,7 +155,7 @@ impl Running {
     }
 
     /// Follows changes over HTTP, here or on other nodes, until the node stops.
-    async fn follow(running: std::sync::Weak<Self>, duties: Duties) {
+    async fn follow(running: std::sync::Weak<Self>, duties: Coordinator) {
         let mut changes = duties.changes();
         let mut known = None;
         while changes.changed().await.is_ok()
@@ -173,10 +173,10 @@ impl Running {
 }
 
 /// Everything read and checked; nothing of it is in force yet.
-pub(super) struct Prepared {
+pub(super) struct PreparedRules {
     files: Files,
-    outside: ruler::notifier::Prepared,
-    alerting: alerting::Prepared,
+    outside: ruler::notifier::PreparedNotifier,
+    alerting: alerting::PreparedAlerting,
 }
 
 impl Rules {
@@ -219,12 +219,13 @@ impl Rules {
             alerting: alerting.clone(),
             external_url: external_url.clone(),
         };
-        let board = Arc::new(Board::new(duties.clone(), availability).map_err(|error| error.message)?);
+        let board =
+            Arc::new(RuleCoordination::new(duties.clone(), availability).map_err(|error| error.message)?);
         let seat = Arc::clone(&board) as _;
         let rules = ruler::Manager::new(settings, queries, sink, Arc::new(told), seat, clock, registry);
         let running = Arc::new(Running {
             rules: Arc::new(rules),
-            stored: Stored::new(duties.clone(), options),
+            stored: StoredRuleGroups::new(duties.clone(), options),
             duties: duties.clone(),
             tenant: tenant.clone(),
             suspended,
@@ -261,12 +262,12 @@ impl Rules {
     }
 
     /// Has `desk` answer what other nodes ask about alerting.
-    pub(super) fn answer(&self, desk: api::Desk) {
+    pub(super) fn answer(&self, desk: api::ForwardedRequestHandler) {
         self.alerting.answer(desk);
     }
 
     /// Reads the files that a configuration names. Fails with everything that is wrong with them. Blocks.
-    pub(super) fn prepare(&self, loaded: &Loaded) -> Result<Prepared, String> {
+    pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
         let mut files = Vec::new();
         for pattern in &loaded.rule_files {
             let found = discovery::glob::glob(pattern);
@@ -291,14 +292,14 @@ impl Rules {
         let outside = self.outside.prepare(&loaded.alerting)?;
         let alerting = self.alerting.prepare(loaded)?;
         let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
-        let around = Surroundings {
+        let around = TemplateEnvironment {
             external_url: self.external_url.clone(),
             external_labels,
             show_histogram: Some(ruler::unit::histogram_literal),
         };
         let titled = loaded.rule_texts.iter().map(|(title, _)| RuleFile::titled(title));
         let files = files.iter().map(|file| RuleFile::at(file, &self.config_dir)).chain(titled).collect();
-        Ok(Prepared {
+        Ok(PreparedRules {
             files: Files { files, groups, is_recorded: false, defaults, around },
             outside,
             alerting,
@@ -306,7 +307,7 @@ impl Rules {
     }
 
     /// Makes a configuration the one in force.
-    pub(super) async fn apply(&self, prepared: Prepared, scraper: &scrape::Manager) {
+    pub(super) async fn apply(&self, prepared: PreparedRules, scraper: &scrape::Manager) {
         // First who is told, then what there is to tell.
         self.outside.apply(prepared.outside, scraper.discovery());
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
@@ -356,7 +357,7 @@ impl ruler::Queries for Queries {
         tenant: &'a TenantId,
         exprs: Vec<&'a str>,
         time: i64,
-    ) -> BoxFuture<'a, Vec<ruler::Answer>> {
+    ) -> BoxFuture<'a, Vec<ruler::TimedQueryResult>> {
         Box::pin(async move {
             let answers = self.0.instants(&exprs, time, &Options::of(tenant.clone())).await;
             let of = |value: Result<Value, query::QueryError>| vector(value?);
@@ -372,7 +373,7 @@ impl ruler::Queries for Queries {
     ) -> BoxFuture<'a, Result<Vec<LastSample>, Failure>> {
         Box::pin(async move {
             let options = Options::of(tenant.clone());
-            let wanted = vec![Wanted { matchers, range }];
+            let wanted = vec![RawSelection { matchers, range }];
             let found = self.0.select(
                 "rules",
                 wanted,
@@ -403,9 +404,9 @@ struct AlertForwarder {
 }
 
 impl ruler::AlertSink for AlertForwarder {
-    fn send(&self, notices: Vec<Notice>) -> BoxFuture<'_, ()> {
+    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
         let notices = self.outside.relabel(notices);
-        let link = |notice: &Notice| {
+        let link = |notice: &OutgoingAlert| {
             format!("{}/graph?g0.expr={}&g0.tab=1", self.external_url, golang::query_escape(&notice.expr))
         };
         self.outside.send(&notices, link);

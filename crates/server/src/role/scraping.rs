@@ -6,8 +6,8 @@ use std::time::Duration;
 use model::seam::{BoxFuture, Fence};
 use model::{Failure, NodeId};
 use replication::Replication;
-use replication::coordination::{Duties, Lease, Participant, Responder};
-use replication::data_dir::Standing;
+use replication::coordination::{Coordinator, Lease, Participant, Responder};
+use replication::data_dir::MembershipState;
 use tokio::sync::watch;
 
 /// The duty of scraping, which all nodes share. Who holds it alone divides the targets.
@@ -20,7 +20,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Where the scrapers of this node's cluster meet.
 pub(super) struct Scraping {
     replication: Arc<Replication>,
-    duties: Duties,
+    duties: Coordinator,
     peers: watch::Receiver<Vec<Participant>>,
     /// Set once this node takes part.
     lease: OnceLock<watch::Receiver<Option<Lease>>>,
@@ -51,15 +51,15 @@ fn key(name: &str) -> Vec<u8> {
     format!("{PREFIX}{name}").into_bytes()
 }
 
-impl scrape::Board for Scraping {
+impl scrape::CoordinationStore for Scraping {
     fn me(&self) -> NodeId {
         self.replication.node()
     }
 
     fn seed(&self) -> u64 {
         match self.replication.identity().standing {
-            Standing::Member { cluster_id, .. } => cluster_id,
-            Standing::Empty | Standing::Forming(_) => 0,
+            MembershipState::Member { cluster_id, .. } => cluster_id,
+            MembershipState::Empty | MembershipState::Forming(_) => 0,
         }
     }
 

@@ -9,7 +9,7 @@ use api::listen::TlsSource;
 use api::web::WebSource;
 use api::{ApiMetrics, ApiState, ListenLimits};
 use config::flags::ServeFlags;
-use config::{ConfigError, Loaded, features};
+use config::{ConfigError, LoadedConfig, features};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -18,17 +18,17 @@ use super::roles::Roles;
 use super::{process, web};
 
 /// What was found at start.
-pub(super) struct Opened {
-    pub(super) enabled: features::Enabled,
+pub(super) struct OpenedNode {
+    pub(super) enabled: features::EnabledFeatures,
     pub(super) web: WebSource,
     pub(super) listeners: Vec<TcpListener>,
     /// What the file was when it was read, where changes of it are followed.
     pub(super) first_seen: Option<u64>,
-    pub(super) loaded: Loaded,
+    pub(super) loaded: LoadedConfig,
 }
 
 /// The configuration that the flags name: a file, `prometheus.yml` in the folder, or the built-in one.
-pub(super) fn load(flags: &ServeFlags, web: &WebSource) -> Result<Loaded, ConfigError> {
+pub(super) fn load(flags: &ServeFlags, web: &WebSource) -> Result<LoadedConfig, ConfigError> {
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     match flags.config_path() {
@@ -46,7 +46,7 @@ pub(super) fn load(flags: &ServeFlags, web: &WebSource) -> Result<Loaded, Config
 
 /// Takes the ports, first, so that a taken one fails at once, and reads the configuration. `flags` then have the ports in use,
 /// and what features switch on.
-pub(super) fn open(flags: &mut ServeFlags) -> Result<Opened> {
+pub(super) fn open(flags: &mut ServeFlags) -> Result<OpenedNode> {
     process::give_memory_back();
     let (enabled, warnings) = features::enable(&flags.features);
     for warning in warnings {
@@ -66,7 +66,7 @@ pub(super) fn open(flags: &mut ServeFlags) -> Result<Opened> {
     for line in &loaded.not_active {
         tracing::warn!(setting = %line, "not active yet");
     }
-    Ok(Opened { enabled, web, listeners, first_seen, loaded })
+    Ok(OpenedNode { enabled, web, listeners, first_seen, loaded })
 }
 
 fn log_start(flags: &ServeFlags, web: &WebSource) {

@@ -9,7 +9,7 @@ use model::seam::{
 use model::{Code, Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
 /// There is no store here.
-pub(super) struct Storeless;
+pub(super) struct NoStore;
 
 fn refused<T: Send + 'static>() -> BoxFuture<'static, Result<T, Failure>> {
     let message =
@@ -17,7 +17,7 @@ fn refused<T: Send + 'static>() -> BoxFuture<'static, Result<T, Failure>> {
     Box::pin(std::future::ready(Err(Failure::new(Code::Execution, message))))
 }
 
-impl ShardReader for Storeless {
+impl ShardReader for NoStore {
     /// One, so that each query meets the refusal.
     fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
@@ -28,7 +28,7 @@ impl ShardReader for Storeless {
     }
 }
 
-impl StorageView for Storeless {
+impl StorageView for NoStore {
     fn status<'a>(&'a self, _: &'a TenantId, _: usize) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
         Box::pin(async {
             Ok(StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() })
@@ -53,7 +53,7 @@ impl StorageView for Storeless {
     }
 }
 
-impl ClusterView for Storeless {
+impl ClusterView for NoStore {
     fn status(&self) -> BoxFuture<'_, ClusterStatus> {
         Box::pin(std::future::ready(ClusterStatus {
             name: String::new(),

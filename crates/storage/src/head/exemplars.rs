@@ -42,7 +42,7 @@ impl Budget {
 
 /// An exemplar with its number (counted over the tenant's exemplars) and its series.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Numbered {
+pub(crate) struct NumberedExemplar {
     pub(crate) number: u64,
     pub(crate) reference: u64,
     pub(crate) exemplar: Exemplar,
@@ -50,7 +50,7 @@ pub(crate) struct Numbered {
 
 /// What becomes of an exemplar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Judgement {
+pub(crate) enum ExemplarDecision {
     /// It is new.
     New,
     /// It is there already.
@@ -86,7 +86,7 @@ struct OfTenant {
 
 #[derive(Debug)]
 struct Kept {
-    numbered: Numbered,
+    numbered: NumberedExemplar,
     seen: bool,
 }
 
@@ -132,9 +132,9 @@ impl Exemplars {
 
     /// What would become of `exemplar` of series `reference`: repeated when the series has the same, out of order when
     /// its newest comes later by (time, value, labels).
-    pub(crate) fn judge(&self, tenant: u32, reference: u64, exemplar: &Exemplar) -> Judgement {
-        let Some(of_tenant) = self.tenants.get(&tenant) else { return Judgement::New };
-        let Some(numbers) = of_tenant.by_series.get(&reference) else { return Judgement::New };
+    pub(crate) fn judge(&self, tenant: u32, reference: u64, exemplar: &Exemplar) -> ExemplarDecision {
+        let Some(of_tenant) = self.tenants.get(&tenant) else { return ExemplarDecision::New };
+        let Some(numbers) = of_tenant.by_series.get(&reference) else { return ExemplarDecision::New };
         let first = of_tenant.window();
         let newest_first = || {
             let in_window = numbers.iter().rev().take_while(move |number| **number >= first);
@@ -146,24 +146,24 @@ impl Exemplars {
                 && other.labels == exemplar.labels
         };
         if newest_first().take_while(|other| other.timestamp >= exemplar.timestamp).any(same) {
-            return Judgement::Repeated;
+            return ExemplarDecision::Repeated;
         }
-        let Some(newest) = newest_first().next() else { return Judgement::New };
+        let Some(newest) = newest_first().next() else { return ExemplarDecision::New };
         let is_older = exemplar.timestamp < newest.timestamp
             || exemplar.timestamp == newest.timestamp
                 && (exemplar.value < newest.value
                     || exemplar.value == newest.value && exemplar.labels < newest.labels);
-        if is_older { Judgement::OutOfOrder } else { Judgement::New }
+        if is_older { ExemplarDecision::OutOfOrder } else { ExemplarDecision::New }
     }
 
     /// Adds a new exemplar of a series of `source` and gives its number.
     pub(crate) fn push(&mut self, tenant: u32, source: u32, reference: u64, exemplar: Exemplar) -> u64 {
         let number = self.tenants.entry(tenant).or_default().next;
-        self.add((tenant, source), Numbered { number, reference, exemplar });
+        self.add((tenant, source), NumberedExemplar { number, reference, exemplar });
         number
     }
 
-    fn add(&mut self, owner: Owner, numbered: Numbered) {
+    fn add(&mut self, owner: Owner, numbered: NumberedExemplar) {
         let of_tenant = self.tenants.entry(owner.0).or_default();
         let number = numbered.number;
         of_tenant.next = number + 1;
@@ -211,12 +211,12 @@ impl Exemplars {
     }
 
     /// The exemplar with that number, if it is still kept.
-    pub(crate) fn get(&self, tenant: u32, number: u64) -> Option<&Numbered> {
+    pub(crate) fn get(&self, tenant: u32, number: u64) -> Option<&NumberedExemplar> {
         self.tenants.get(&tenant)?.all.get(&number).map(|kept| &kept.numbered)
     }
 
     /// The exemplars of `tenant` with timestamps in `range`, in the order in which they came.
-    pub(crate) fn in_range(&self, tenant: u32, range: TimeRange) -> impl Iterator<Item = &Numbered> {
+    pub(crate) fn in_range(&self, tenant: u32, range: TimeRange) -> impl Iterator<Item = &NumberedExemplar> {
         let all = self.tenants.get(&tenant).into_iter().flat_map(|of_tenant| of_tenant.all.values());
         let seen = all.filter(|kept| kept.seen).map(|kept| &kept.numbered);
         seen.filter(move |numbered| range.contains(numbered.exemplar.timestamp))
@@ -233,7 +233,7 @@ impl Exemplars {
     }
 
     /// For loading: all exemplars of a tenant, in any order, each with the source of its series.
-    pub(crate) fn load(&mut self, tenant: u32, mut all: Vec<(u32, Numbered)>) {
+    pub(crate) fn load(&mut self, tenant: u32, mut all: Vec<(u32, NumberedExemplar)>) {
         all.sort_by_key(|(_, numbered)| numbered.number);
         for (source, numbered) in all {
             self.add((tenant, source), numbered);
@@ -268,17 +268,17 @@ mod tests {
     fn repeated_and_older_ones_are_told() {
         let mut all = Exemplars::default();
         let first = exemplar(10, 1.0, "a");
-        assert_eq!(all.judge(0, 7, &first), Judgement::New);
+        assert_eq!(all.judge(0, 7, &first), ExemplarDecision::New);
         all.push(0, 1, 7, first.clone());
         all.push(0, 1, 7, exemplar(20, 5.0, "b"));
-        assert_eq!(all.judge(0, 7, &first), Judgement::Repeated, "also an older one");
-        assert_eq!(all.judge(0, 7, &exemplar(20, 5.0, "b")), Judgement::Repeated);
-        assert_eq!(all.judge(0, 7, &exemplar(10, 2.0, "a")), Judgement::OutOfOrder);
-        assert_eq!(all.judge(0, 7, &exemplar(20, 4.0, "b")), Judgement::OutOfOrder);
-        assert_eq!(all.judge(0, 7, &exemplar(20, 5.0, "a")), Judgement::OutOfOrder);
-        assert_eq!(all.judge(0, 7, &exemplar(20, 6.0, "a")), Judgement::New);
-        assert_eq!(all.judge(0, 8, &first), Judgement::New, "of another series");
-        assert_eq!(all.judge(1, 7, &first), Judgement::New, "of another tenant");
+        assert_eq!(all.judge(0, 7, &first), ExemplarDecision::Repeated, "also an older one");
+        assert_eq!(all.judge(0, 7, &exemplar(20, 5.0, "b")), ExemplarDecision::Repeated);
+        assert_eq!(all.judge(0, 7, &exemplar(10, 2.0, "a")), ExemplarDecision::OutOfOrder);
+        assert_eq!(all.judge(0, 7, &exemplar(20, 4.0, "b")), ExemplarDecision::OutOfOrder);
+        assert_eq!(all.judge(0, 7, &exemplar(20, 5.0, "a")), ExemplarDecision::OutOfOrder);
+        assert_eq!(all.judge(0, 7, &exemplar(20, 6.0, "a")), ExemplarDecision::New);
+        assert_eq!(all.judge(0, 8, &first), ExemplarDecision::New, "of another series");
+        assert_eq!(all.judge(1, 7, &first), ExemplarDecision::New, "of another tenant");
     }
 
     /// Replicas must judge alike, however many exemplars each of them keeps.
@@ -288,9 +288,9 @@ mod tests {
         let mut all = budgets.map(Exemplars::new);
         for i in 0..WINDOW as i64 * 2 {
             let (reference, next) = ((i % 7) as u64, exemplar(i / 3, 0.0, "x"));
-            let judged: Vec<Judgement> = all.iter().map(|e| e.judge(0, reference, &next)).collect();
+            let judged: Vec<ExemplarDecision> = all.iter().map(|e| e.judge(0, reference, &next)).collect();
             assert!(judged.iter().all(|j| *j == judged[0]), "{i}: {judged:?}");
-            if judged[0] == Judgement::New {
+            if judged[0] == ExemplarDecision::New {
                 for e in &mut all {
                     e.push(0, 1, reference, next.clone());
                 }
@@ -304,7 +304,7 @@ mod tests {
             for i in 0..WINDOW as i64 {
                 e.push(0, 1, 1, exemplar(i, 0.0, "x"));
             }
-            assert_eq!(e.judge(0, 99, &exemplar(5, 0.0, "x")), Judgement::New);
+            assert_eq!(e.judge(0, 99, &exemplar(5, 0.0, "x")), ExemplarDecision::New);
         }
         assert_eq!(times(&all[1], 0).len() as u64, WINDOW + 1, "but it is still seen where there is room");
         assert_eq!(times(&all[0], 0).len(), 0);
@@ -345,7 +345,7 @@ mod tests {
         for i in 0..WINDOW as i64 + 3 {
             all.push(0, 0, u64::from(i >= 2), exemplar(i, 0.0, "x"));
         }
-        let mut stored: Vec<(u32, Numbered)> =
+        let mut stored: Vec<(u32, NumberedExemplar)> =
             all.in_range(0, TimeRange::ALL).map(|n| (0, n.clone())).collect();
         stored.reverse();
         let mut loaded = Exemplars::default();
@@ -354,7 +354,7 @@ mod tests {
         assert_eq!(loaded.push(0, 0, 9, exemplar(1, 1.0, "y")), WINDOW + 3);
         assert_eq!(
             loaded.judge(0, 0, &exemplar(-5, 0.0, "x")),
-            Judgement::New,
+            ExemplarDecision::New,
             "none of that series decides"
         );
     }

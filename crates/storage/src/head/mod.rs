@@ -35,7 +35,7 @@ use model::{Exemplar, Labels, MetricMetadata, TenantId, TimeRange};
 
 use crate::codec::DecodeError;
 use crate::index::SharedIndex;
-use exemplars::{Budget, Exemplars, Judgement};
+use exemplars::{Budget, ExemplarDecision, Exemplars};
 use fences::Fences;
 use series::SeriesTable;
 use slots::set_bit;
@@ -263,16 +263,16 @@ impl Head {
     }
 
     /// Adds an exemplar of the series of a slot, unless it is there already or older than the series' newest one.
-    pub(crate) fn add_exemplar(&mut self, source: u32, slot: u32, exemplar: Exemplar) -> Judgement {
+    pub(crate) fn add_exemplar(&mut self, source: u32, slot: u32, exemplar: Exemplar) -> ExemplarDecision {
         let state = &self.sources[source as usize];
         let (tenant, sid) = (state.tenant, state.slots[slot as usize].series);
         if sid == NO_SERIES {
             // It left memory: its exemplars are not asked for any more.
-            return Judgement::OutOfOrder;
+            return ExemplarDecision::OutOfOrder;
         }
         let reference = self.series.reference(sid);
         let judgement = self.exemplars.judge(tenant, reference, &exemplar);
-        if judgement == Judgement::New {
+        if judgement == ExemplarDecision::New {
             let number = self.exemplars.push(tenant, source, reference, exemplar);
             self.changes.exemplars.push((tenant, number));
         }

@@ -6,7 +6,7 @@ use model::histogram::ResetHint;
 use model::seam::RejectReason;
 use model::{Histogram, STALE_NAN_BITS};
 
-use super::out_of_order::{LateKind, LateSample};
+use super::out_of_order::{OutOfOrderKind, OutOfOrderSample};
 use super::source::{NEVER, Source};
 use super::tile::Cell;
 
@@ -67,8 +67,8 @@ pub(crate) fn apply_row(
                 outcome.written += 1;
                 outcome.late += 1;
                 let start = starts.map_or(0, |starts| start_of(slot, slots, starts));
-                let more = (start != 0).then(|| Arc::new(LateKind { histogram: None, start }));
-                source.push_late(LateSample { slot, timestamp, bits, sequence: index, more });
+                let more = (start != 0).then(|| Arc::new(OutOfOrderKind { histogram: None, start }));
+                source.push_late(OutOfOrderSample { slot, timestamp, bits, sequence: index, more });
             }
         }
     }
@@ -129,8 +129,8 @@ pub(crate) fn apply_histogram(
         Some(old) if old.is_histogram(&histogram) => Ok(false),
         Some(_) => Err(RejectReason::DuplicateTimestamp),
         None => {
-            let more = Some(Arc::new(LateKind { histogram: Some(histogram), start }));
-            source.push_late(LateSample { slot, timestamp, bits: 0, sequence: index, more });
+            let more = Some(Arc::new(OutOfOrderKind { histogram: Some(histogram), start }));
+            source.push_late(OutOfOrderSample { slot, timestamp, bits: 0, sequence: index, more });
             Ok(true)
         }
     }

@@ -7,7 +7,7 @@ use model::seam::SeriesData;
 use model::{Histogram, LogIndex, TimeRange};
 
 use super::extras::Extras;
-use super::out_of_order::{Late, LateSample};
+use super::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use super::slots::{has_bit, ones};
 use super::tile::Tile;
 use super::{DAY_MS, day_of};
@@ -82,8 +82,8 @@ pub(crate) struct ClosedTile {
 
 impl ClosedTile {
     /// Its samples.
-    pub(crate) fn open(&self) -> Open<'_> {
-        Open { tile: &self.tile, extras: self.extras.as_deref() }
+    pub(crate) fn open(&self) -> OpenSamples<'_> {
+        OpenSamples { tile: &self.tile, extras: self.extras.as_deref() }
     }
 
     /// The head of its pages.
@@ -105,13 +105,13 @@ impl ClosedTile {
 
 /// A sample that is stored.
 #[derive(Clone, Debug)]
-pub(crate) enum Stored {
+pub(crate) enum StoredSample {
     /// The bits of a float.
     Float(u64),
     Histogram(Arc<Histogram>),
 }
 
-impl Stored {
+impl StoredSample {
     /// Whether it is the float of these bits.
     pub(crate) fn is_float(&self, bits: u64) -> bool {
         matches!(self, Self::Float(old) if *old == bits)
@@ -153,7 +153,7 @@ pub(crate) struct Source {
     /// Oldest first, and newer than what is sealed.
     pub(crate) closed: Vec<ClosedTile>,
     /// In order of sequence.
-    pub(crate) late: Option<Arc<Late>>,
+    pub(crate) late: Option<Arc<OutOfOrderSamples>>,
 }
 
 /// Scratch memory for sealing.
@@ -252,20 +252,22 @@ impl Source {
 
     /// The sample of a slot at a timestamp that is not newer than its newest one, as far as it is the newest or in the
     /// open tile.
-    pub(crate) fn stored(&self, slot: u32, timestamp: i64) -> Option<Stored> {
+    pub(crate) fn stored(&self, slot: u32, timestamp: i64) -> Option<StoredSample> {
         let state = self.slots.get(slot as usize)?;
         let extras = self.extras.as_deref();
         if state.last == timestamp && !self.gone.contains(&slot) {
             let histogram = extras.and_then(|extras| extras.newest(slot));
-            return Some(histogram.map_or(Stored::Float(state.bits), |h| Stored::Histogram(Arc::clone(h))));
+            return Some(
+                histogram.map_or(StoredSample::Float(state.bits), |h| StoredSample::Histogram(Arc::clone(h))),
+            );
         }
         let bits = self.tile.as_ref()?.get(slot, timestamp)?;
         let histogram = extras.and_then(|extras| extras.at(slot, timestamp));
-        Some(histogram.map_or(Stored::Float(bits), |h| Stored::Histogram(Arc::clone(h))))
+        Some(histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h))))
     }
 
     /// Adds a late sample.
-    pub(crate) fn push_late(&mut self, sample: LateSample) {
+    pub(crate) fn push_late(&mut self, sample: OutOfOrderSample) {
         Arc::make_mut(self.late.get_or_insert_default()).push(sample);
     }
 
@@ -314,12 +316,12 @@ pub(crate) struct BuiltPage {
 
 /// The samples of a source that are not sealed yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Open<'a> {
+pub(crate) struct OpenSamples<'a> {
     pub(crate) tile: &'a Tile,
     pub(crate) extras: Option<&'a Extras>,
 }
 
-impl Open<'_> {
+impl OpenSamples<'_> {
     /// Appends the samples of `slot` with timestamps in `range`, ascending.
     pub(crate) fn series(&self, slot: u32, range: &std::ops::RangeInclusive<i64>, out: &mut SeriesData) {
         let from = out.stamps.len();
@@ -335,7 +337,7 @@ impl Open<'_> {
 
 /// The pages of the samples of a tile in `range`, a group of 64 slots after the other.
 pub(crate) fn build_pages(
-    open: Open<'_>,
+    open: OpenSamples<'_>,
     slots: usize,
     range: &std::ops::RangeInclusive<i64>,
     meta: PageMeta,

@@ -14,7 +14,7 @@ struct Block {
 
 /// The pairs of each series.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Forward {
+pub(super) struct ForwardIndex {
     blocks: Vec<Option<Box<Block>>>,
 }
 
@@ -22,7 +22,7 @@ fn place(ordinal: u32) -> (usize, usize) {
     (ordinal as usize / BLOCK, ordinal as usize % BLOCK)
 }
 
-impl Forward {
+impl ForwardIndex {
     /// Remembers the pairs of a new `ordinal`.
     #[allow(
         clippy::cast_possible_truncation,

@@ -7,10 +7,10 @@ use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::labels::push_pair;
 use model::seam::Terms;
 use model::strings::spread;
-use model::{Labels, Matcher, Texts};
+use model::{Labels, Matcher, StringList};
 use roaring::RoaringBitmap;
 
-use super::forward::Forward;
+use super::forward::ForwardIndex;
 use super::postings::{Ids, Postings};
 use super::query::{self, View};
 use super::values::{Value, Values};
@@ -32,7 +32,7 @@ pub struct MemIndex {
     pair_numbers: HashTable<(u32, u32)>,
     hasher: DefaultHashBuilder,
     all: RoaringBitmap,
-    forward: Forward,
+    forward: ForwardIndex,
     /// Series inserted since bitmaps were last made small.
     unoptimized: u64,
 }
@@ -355,7 +355,8 @@ impl View for MemIndex {
     ) -> Result<Witnesses, IndexError> {
         let values = &self.names[name as usize].values;
         let room = values.len().min(8 * TOGETHER);
-        let mut found = Witnesses { terms: Texts::with_capacity(room), series: Vec::with_capacity(room) };
+        let mut found =
+            Witnesses { terms: StringList::with_capacity(room), series: Vec::with_capacity(room) };
         let (mut asked, mut near) = (Vec::with_capacity(TOGETHER), Vec::with_capacity(TOGETHER));
         let pair_of = |value: &Value| &self.pairs[value.pair];
         for part in values.parts(TOGETHER) {

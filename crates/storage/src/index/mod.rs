@@ -109,7 +109,7 @@ pub trait SeriesIndex {
 #[derive(Debug, Default)]
 pub struct Witnesses {
     /// Each once.
-    pub terms: model::Texts,
+    pub terms: model::StringList,
     /// Ordinals, one a term.
     pub series: Vec<u32>,
 }

@@ -123,10 +123,10 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         Ok(low)
     }
 
-    fn ids(&self, place: Place) -> Result<Ids<'_>, IndexError> {
+    fn ids(&self, place: PostingsLocation) -> Result<Ids<'_>, IndexError> {
         match place {
-            Place::Single(ordinal) => Ok(Ids::Few(Cow::Owned(vec![ordinal]))),
-            Place::Stored { kind, at, len } => {
+            PostingsLocation::Single(ordinal) => Ok(Ids::Few(Cow::Owned(vec![ordinal]))),
+            PostingsLocation::Stored { kind, at, len } => {
                 let bytes = Reader { bytes: self.block(), at }.take(len)?;
                 if kind == BITMAP {
                     return Ok(Ids::Many(Cow::Owned(bitmap(bytes)?)));
@@ -146,7 +146,7 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
 
 /// Where the postings of a value are.
 #[derive(Clone, Copy)]
-enum Place {
+enum PostingsLocation {
     Single(u32),
     Stored { kind: u64, at: usize, len: usize },
 }
@@ -161,7 +161,7 @@ struct Values<'a> {
 
 impl Values<'_> {
     /// Moves to the next value: fills `text` and gives the place of its postings. `None` at the end.
-    fn next(&mut self) -> Result<Option<Place>, IndexError> {
+    fn next(&mut self) -> Result<Option<PostingsLocation>, IndexError> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -176,12 +176,14 @@ impl Values<'_> {
         let place = self.reader.varint()?;
         let (kind, rest) = (place & 3, place >> 2);
         let place = match kind {
-            SINGLE => Place::Single(u32::try_from(rest).map_err(|_| IndexError::Format("ordinal"))?),
+            SINGLE => {
+                PostingsLocation::Single(u32::try_from(rest).map_err(|_| IndexError::Format("ordinal"))?)
+            }
             BITMAP | LIST => {
                 let len = usize::try_from(rest).map_err(|_| IndexError::Format("length"))?;
                 let at = self.postings;
                 self.postings = at.checked_add(len).ok_or(IndexError::Format("length"))?;
-                Place::Stored { kind, at, len }
+                PostingsLocation::Stored { kind, at, len }
             }
             _ => return Err(IndexError::Format("kind of postings")),
         };

@@ -24,7 +24,7 @@ struct Stripe {
 }
 
 /// A write that is under way until this is dropped.
-pub(super) struct Writing<'v>(&'v Versions, Vec<usize>);
+pub(super) struct WriteGuard<'v>(&'v Versions, Vec<usize>);
 
 impl Default for Versions {
     fn default() -> Self {
@@ -49,7 +49,7 @@ impl Versions {
     }
 
     /// To be held while `batch` is written.
-    pub(super) fn writing(&self, batch: &Batch) -> Writing<'_> {
+    pub(super) fn writing(&self, batch: &Batch) -> WriteGuard<'_> {
         let mut stripes = Vec::new();
         for change in batch.changes.iter().filter(|change| change.family() == Family::Pages) {
             match change {
@@ -62,19 +62,19 @@ impl Versions {
     }
 
     /// To be held while any page may change.
-    pub(super) fn writing_anything(&self) -> Writing<'_> {
+    pub(super) fn writing_anything(&self) -> WriteGuard<'_> {
         self.begin((0..STRIPES).collect())
     }
 
-    fn begin(&self, stripes: Vec<usize>) -> Writing<'_> {
+    fn begin(&self, stripes: Vec<usize>) -> WriteGuard<'_> {
         for at in &stripes {
             self.stripes[*at].writers.fetch_add(1, SeqCst);
         }
-        Writing(self, stripes)
+        WriteGuard(self, stripes)
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let version = self.0.clock.fetch_add(1, SeqCst) + 1;
         for stripe in self.1.iter().map(|at| &self.0.stripes[*at]) {

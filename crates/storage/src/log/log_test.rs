@@ -16,11 +16,11 @@ pub(super) fn small() -> LogConfig {
     LogConfig { segment_bytes: 64 << 10, cache_bytes: 4 << 10, batch_bytes: 16 << 10, ..LogConfig::default() }
 }
 
-pub(super) fn open_with(files: &FaultyFiles, config: LogConfig) -> Result<Arc<NodeLog>, LogError> {
-    NodeLog::open(Arc::new(files.clone()), config, Arc::new(ManualClock::default()), &mut Registry::default())
+pub(super) fn open_with(files: &FaultyFiles, config: LogConfig) -> Result<Arc<Wal>, LogError> {
+    Wal::open(Arc::new(files.clone()), config, Arc::new(ManualClock::default()), &mut Registry::default())
 }
 
-pub(super) fn open(files: &FaultyFiles) -> Arc<NodeLog> {
+pub(super) fn open(files: &FaultyFiles) -> Arc<Wal> {
     open_with(files, small()).expect("opens")
 }
 
@@ -30,14 +30,14 @@ pub(super) fn entry(term: u64, index: u64, size: usize) -> LogEntry {
     LogEntry { id: LogId { term, index }, tag: 1, bytes: Bytes::from(bytes) }
 }
 
-fn fill(log: &NodeLog, group: GroupId, range: std::ops::Range<u64>, size: usize) {
+fn fill(log: &Wal, group: GroupId, range: std::ops::Range<u64>, size: usize) {
     for index in range {
         log.append_wait(group, vec![entry(1, index, size)]).expect("appends");
     }
 }
 
 /// The log as text: one line a group.
-pub(super) fn show(log: &NodeLog) -> String {
+pub(super) fn show(log: &Wal) -> String {
     let mut out = String::new();
     let id = |id: Option<LogId>| id.map_or("-".to_owned(), |id| format!("{}.{}", id.term, id.index));
     for (group, state, damage) in log.groups() {
@@ -71,7 +71,7 @@ pub(super) fn show(log: &NodeLog) -> String {
     out
 }
 
-fn check(log: &NodeLog, expect: &str) {
+fn check(log: &Wal, expect: &str) {
     let expect: String =
         expect.lines().map(str::trim).filter(|l| !l.is_empty()).map(|l| format!("{l}\n")).collect();
     assert_eq!(show(log), expect);
@@ -311,7 +311,7 @@ fn salvage_keeps_what_is_whole() {
     assert!(matches!(log.read(G1, 20, 30, usize::MAX), Err(LogError::Damaged { .. })));
     drop(log);
     let report =
-        NodeLog::salvage(&(Arc::new(files.clone()) as Arc<dyn LogFiles>), small(), &[]).expect("salvages");
+        Wal::salvage(&(Arc::new(files.clone()) as Arc<dyn LogFiles>), small(), &[]).expect("salvages");
     assert_eq!(report.len(), 1);
     let lost = &report[0];
     assert_eq!((lost.group, lost.lost_from), (G1, Some(25)));

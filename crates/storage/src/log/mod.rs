@@ -78,7 +78,7 @@ pub struct LogEntry {
     pub id: LogId,
     /// What the bytes are, for the caller.
     pub tag: u8,
-    /// The content: at most [`NodeLog::MAX_ENTRY`] bytes.
+    /// The content: at most [`Wal::MAX_ENTRY`] bytes.
     pub bytes: Bytes,
 }
 
@@ -99,7 +99,7 @@ pub struct GroupState {
 
 /// How a group holds on to old segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Holding {
+pub struct SegmentRetention {
     /// Which group.
     pub group: GroupId,
     /// Its first entry that is not purged.
@@ -112,7 +112,7 @@ pub struct Holding {
 
 /// Called when the records of one call are on the disk, or will never be. Runs on the flusher's thread: it must
 /// be quick and must not call back into the log.
-pub type Flushed = Box<dyn FnOnce(Result<(), LogError>) + Send>;
+pub type FlushCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// Bugs that a test switches on to prove that the harness finds them: of the log itself, and of those who use it.
 #[cfg(feature = "seeded_bugs")]
@@ -192,7 +192,7 @@ impl Default for LogConfig {
 }
 
 /// The log of a node. See the module.
-pub struct NodeLog {
+pub struct Wal {
     shared: Arc<Shared>,
     flusher: Mutex<Flusher>,
 }
@@ -201,19 +201,19 @@ pub struct NodeLog {
 enum Flusher {
     /// A thread of its own.
     Thread(JoinHandle<()>),
-    /// Whoever calls [`NodeLog::step`].
+    /// Whoever calls [`Wal::step`].
     Steps(Box<Writer>),
     /// Nobody any more.
     Ended,
 }
 
-impl std::fmt::Debug for NodeLog {
+impl std::fmt::Debug for Wal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "NodeLog({})", self.shared.files.place())
     }
 }
 
-impl NodeLog {
+impl Wal {
     /// The longest entry, bytes.
     pub const MAX_ENTRY: usize = record::MAX_BODY as usize;
 
@@ -238,7 +238,7 @@ impl NodeLog {
         Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Thread(flusher)) }))
     }
 
-    /// The same without a thread: what waits is written when [`NodeLog::step`] is called, by whoever simulates a disk.
+    /// The same without a thread: what waits is written when [`Wal::step`] is called, by whoever simulates a disk.
     pub fn open_stepped(
         files: Arc<dyn LogFiles>,
         config: LogConfig,
@@ -254,7 +254,7 @@ impl NodeLog {
         !self.shared.state.lock().queue.is_empty()
     }
 
-    /// Of a log that was opened with [`NodeLog::open_stepped`]: writes one batch of what waits and calls its waiters back.
+    /// Of a log that was opened with [`Wal::open_stepped`]: writes one batch of what waits and calls its waiters back.
     pub fn step(&self) {
         let mut flusher = self.flusher.lock();
         if let Flusher::Steps(writer) = &mut *flusher
@@ -309,7 +309,12 @@ impl NodeLog {
 
     /// Appends entries of one group: consecutive, the first at most one above the last there; everything at and
     /// after the first is dropped. They can be read at once; `flushed` is called when they are on the disk.
-    pub fn append(&self, group: GroupId, entries: Vec<LogEntry>, flushed: Flushed) -> Result<(), LogError> {
+    pub fn append(
+        &self,
+        group: GroupId,
+        entries: Vec<LogEntry>,
+        flushed: FlushCallback,
+    ) -> Result<(), LogError> {
         self.enqueue(group, entries, flushed)?;
         self.submit();
         Ok(())
@@ -320,8 +325,13 @@ impl NodeLog {
         self.shared.wake();
     }
 
-    /// [`NodeLog::append`] where entries of other groups may follow, to share an fsync: [`NodeLog::submit`] must be called soon.
-    pub fn enqueue(&self, group: GroupId, entries: Vec<LogEntry>, flushed: Flushed) -> Result<(), LogError> {
+    /// [`Wal::append`] where entries of other groups may follow, to share an fsync: [`Wal::submit`] must be called soon.
+    pub fn enqueue(
+        &self,
+        group: GroupId,
+        entries: Vec<LogEntry>,
+        flushed: FlushCallback,
+    ) -> Result<(), LogError> {
         let Some(first) = entries.first().map(|entry| entry.id.index) else {
             flushed(Ok(()));
             return Ok(());
@@ -373,7 +383,7 @@ impl NodeLog {
     }
 
     /// Saves a vote; it counts once `flushed` was called with `Ok`.
-    pub fn save_vote(&self, group: GroupId, vote: Vote, flushed: Flushed) -> Result<(), LogError> {
+    pub fn save_vote(&self, group: GroupId, vote: Vote, flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.accept()?;
         let found = state.groups.entry(group).or_default();
         found.check(group)?;
@@ -396,7 +406,7 @@ impl NodeLog {
     }
 
     /// Drops the entries at and after `from`.
-    pub fn truncate(&self, group: GroupId, from: u64, flushed: Flushed) -> Result<(), LogError> {
+    pub fn truncate(&self, group: GroupId, from: u64, flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.accept()?;
         let found = state.groups.entry(group).or_default();
         found.check(group)?;
@@ -410,7 +420,7 @@ impl NodeLog {
 
     /// Gives up the entries up to and including `upto`, which the state machine holds durably. This also heals a
     /// group whose damage lies below, so it is allowed on damaged groups.
-    pub fn purge(&self, group: GroupId, upto: LogId, flushed: Flushed) -> Result<(), LogError> {
+    pub fn purge(&self, group: GroupId, upto: LogId, flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.accept()?;
         state.groups.entry(group).or_default().purge(upto);
         state.queue(Op::mark(Kind::Purge, 0, group, upto, Some(flushed)));
@@ -419,7 +429,7 @@ impl NodeLog {
     }
 
     /// Forgets a group that left this node for good.
-    pub fn forget(&self, group: GroupId, flushed: Flushed) -> Result<(), LogError> {
+    pub fn forget(&self, group: GroupId, flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.accept()?;
         state.groups.remove(&group);
         state.queue(Op::mark(Kind::Forget, 0, group, LogId::default(), Some(flushed)));
@@ -429,7 +439,7 @@ impl NodeLog {
 
     /// Calls `flushed` once everything that was handed over before this call is on the disk. What was made of entries may
     /// be stored elsewhere only then: else a crash leaves a state that is ahead of its log.
-    pub fn barrier(&self, flushed: Flushed) -> Result<(), LogError> {
+    pub fn barrier(&self, flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.state.lock();
         if let Some(failed) = &state.failed {
             return Err(failed.clone());
@@ -446,7 +456,7 @@ impl NodeLog {
         Ok(())
     }
 
-    /// [`NodeLog::barrier`], waiting for it.
+    /// [`Wal::barrier`], waiting for it.
     pub fn barrier_wait(&self) -> Result<(), LogError> {
         self.wait(|flushed| self.barrier(flushed))
     }
@@ -490,7 +500,7 @@ impl NodeLog {
     }
 
     /// Who holds on to how much, the largest first: whom to flush and purge when the log grows too long.
-    pub fn holdings(&self) -> Vec<Holding> {
+    pub fn holdings(&self) -> Vec<SegmentRetention> {
         self.shared.holdings()
     }
 
@@ -525,7 +535,7 @@ impl NodeLog {
     }
 
     /// Runs `call` with a callback and waits for it.
-    fn wait(&self, call: impl FnOnce(Flushed) -> Result<(), LogError>) -> Result<(), LogError> {
+    fn wait(&self, call: impl FnOnce(FlushCallback) -> Result<(), LogError>) -> Result<(), LogError> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         call(Box::new(move |result| {
             // The receiver waits below.
@@ -537,28 +547,28 @@ impl NodeLog {
         receiver.recv().unwrap_or(Err(LogError::Closed))
     }
 
-    /// [`NodeLog::append`], waiting until it is on the disk.
+    /// [`Wal::append`], waiting until it is on the disk.
     pub fn append_wait(&self, group: GroupId, entries: Vec<LogEntry>) -> Result<(), LogError> {
         self.wait(|flushed| self.append(group, entries, flushed))
     }
 
-    /// [`NodeLog::save_vote`], waiting until it is on the disk.
+    /// [`Wal::save_vote`], waiting until it is on the disk.
     pub fn save_vote_wait(&self, group: GroupId, vote: Vote) -> Result<(), LogError> {
         self.wait(|flushed| self.save_vote(group, vote, flushed))
     }
 
-    /// [`NodeLog::truncate`], waiting until it is on the disk.
+    /// [`Wal::truncate`], waiting until it is on the disk.
     pub fn truncate_wait(&self, group: GroupId, from: u64) -> Result<(), LogError> {
         self.wait(|flushed| self.truncate(group, from, flushed))
     }
 
-    /// [`NodeLog::purge`], waiting until it is on the disk.
+    /// [`Wal::purge`], waiting until it is on the disk.
     pub fn purge_wait(&self, group: GroupId, upto: LogId) -> Result<(), LogError> {
         self.wait(|flushed| self.purge(group, upto, flushed))
     }
 }
 
-impl Drop for NodeLog {
+impl Drop for Wal {
     fn drop(&mut self) {
         // Dropped without `close`: write what is queued, as close does; its error has reached the waiters.
         let _ = self.close();

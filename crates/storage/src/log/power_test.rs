@@ -152,7 +152,7 @@ fn run(steps: &[Step], config: &LogConfig) -> Result<(), String> {
 }
 
 fn append(
-    log: &NodeLog,
+    log: &Wal,
     group: u64,
     model: &mut Model,
     entries: Vec<LogEntry>,
@@ -175,7 +175,7 @@ fn append(
 }
 
 /// The log against the models, which then take over what is there.
-fn compare(log: &NodeLog, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
+fn compare(log: &Wal, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
     for (&group, model) in models {
         let state = log.state(GroupId(group)).map_err(|e| format!("group {group}: {e}"))?;
         let first = state.purged.map_or(0, |p| p.index + 1);

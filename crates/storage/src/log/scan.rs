@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use super::files::{LogFile, LogFiles};
 use super::record::{self, Header, Kind, RECORD_HEADER, SEGMENT_HEADER, SegmentHeader, record_len};
-use super::state::{Group, Place, Slot, Stage};
+use super::state::{Group, RecordPosition, Slot, Stage};
 use super::{GroupId, LogError, LogId, Vote, segment_name, segment_number};
 
 /// What a disk writes whole.
@@ -37,7 +37,7 @@ pub(crate) struct Tail {
 
 /// What was read back.
 #[derive(Default)]
-pub(crate) struct Found {
+pub(crate) struct ScanResult {
     pub(crate) groups: HashMap<GroupId, Group>,
     pub(crate) segments: BTreeMap<u64, Arc<dyn LogFile>>,
     pub(crate) tail: Option<Tail>,
@@ -81,12 +81,12 @@ enum Piece {
 }
 
 /// Reads all segments. `salvage` goes on over missing files.
-pub(crate) fn scan(files: &dyn LogFiles, salvage: bool) -> Result<Found, LogError> {
+pub(crate) fn scan(files: &dyn LogFiles, salvage: bool) -> Result<ScanResult, LogError> {
     let place = files.place();
     let names = files.list().map_err(LogError::io(&place, "list"))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
-    let mut found = Found { next_lsn: 1, ..Found::default() };
+    let mut found = ScanResult { next_lsn: 1, ..ScanResult::default() };
 
     // The live segments are those up to the last one that holds a header or a record.
     let mut live = numbers.len();
@@ -200,7 +200,7 @@ fn looks_torn(bytes: &[u8], from: usize, to: usize) -> bool {
     bytes[to - 1..].iter().all(|&byte| byte == 0)
 }
 
-impl Found {
+impl ScanResult {
     /// The segment that the last record of `segment` sends the reader to, if it is a roll.
     fn rolled_from(&self, segment: u64) -> Option<u64> {
         self.rolls.get(&segment).copied()
@@ -331,7 +331,7 @@ impl Found {
                     term: header.term,
                     tag: header.tag,
                     len: header.body_len,
-                    stage: Stage::Stored(Place { segment: seq, offset: at as u64 }),
+                    stage: Stage::Stored(RecordPosition { segment: seq, offset: at as u64 }),
                     bytes: None,
                 };
                 let gap: Arc<str> =

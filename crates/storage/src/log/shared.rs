@@ -11,9 +11,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::metrics::LogMetrics;
 use super::record::{Header, Kind, RECORD_HEADER};
-use super::state::{Group, Place, Stage};
+use super::state::{Group, RecordPosition, Stage};
 use super::{
-    Flushed, GroupId, Holding, LogConfig, LogEntry, LogError, LogFile, LogFiles, LogId, segment_name,
+    FlushCallback, GroupId, LogConfig, LogEntry, LogError, LogFile, LogFiles, LogId, SegmentRetention,
+    segment_name,
 };
 
 /// What a cached entry costs beside its bytes.
@@ -27,12 +28,18 @@ pub(crate) struct Op {
     pub(crate) id: LogId,
     pub(crate) ticket: u64,
     pub(crate) body: Bytes,
-    pub(crate) flushed: Option<Flushed>,
+    pub(crate) flushed: Option<FlushCallback>,
 }
 
 impl Op {
     /// A record without a body.
-    pub(crate) fn mark(kind: Kind, tag: u8, group: GroupId, id: LogId, flushed: Option<Flushed>) -> Self {
+    pub(crate) fn mark(
+        kind: Kind,
+        tag: u8,
+        group: GroupId,
+        id: LogId,
+        flushed: Option<FlushCallback>,
+    ) -> Self {
         Self { kind, tag, group, id, ticket: 0, body: Bytes::new(), flushed }
     }
 }
@@ -50,7 +57,7 @@ pub(crate) struct State {
     pub(crate) queued: u64,
     pub(crate) flushed: u64,
     /// Who waits for so many records to be on the disk.
-    pub(crate) barriers: Vec<(u64, Flushed)>,
+    pub(crate) barriers: Vec<(u64, FlushCallback)>,
     /// Entries whose bytes are cached and what each costs, oldest first.
     pub(crate) cached: VecDeque<(GroupId, u64, usize)>,
     pub(crate) cached_bytes: usize,
@@ -78,19 +85,19 @@ impl State {
     }
 
     /// Notes that `records` more are on the disk; gives those who waited for that.
-    pub(crate) fn note_flushed(&mut self, records: usize) -> Vec<Flushed> {
+    pub(crate) fn note_flushed(&mut self, records: usize) -> Vec<FlushCallback> {
         self.flushed += records as u64;
         let flushed = self.flushed;
         self.barriers.extract_if(.., |(upto, _)| *upto <= flushed).map(|(_, waiter)| waiter).collect()
     }
 
     /// Everybody who waits, when nothing more will come to the disk.
-    pub(crate) fn give_up(&mut self) -> (Vec<Op>, Vec<Flushed>) {
+    pub(crate) fn give_up(&mut self) -> (Vec<Op>, Vec<FlushCallback>) {
         (self.queue.drain(..).collect(), self.barriers.drain(..).map(|(_, waiter)| waiter).collect())
     }
 
     /// Notes that an entry is on the disk, and lets go of old cached bytes.
-    pub(crate) fn stored(&mut self, op: &Op, place: Place, cache_bytes: usize) {
+    pub(crate) fn stored(&mut self, op: &Op, place: RecordPosition, cache_bytes: usize) {
         let Some(slot) = self.groups.get_mut(&op.group).and_then(|group| group.slot_mut(op.id.index)) else {
             return;
         };
@@ -162,7 +169,7 @@ impl Shared {
     ) -> Result<Vec<LogEntry>, LogError> {
         enum Source {
             Memory(Bytes),
-            File(Arc<dyn LogFile>, Place),
+            File(Arc<dyn LogFile>, RecordPosition),
         }
         let mut wanted = Vec::new();
         {
@@ -262,7 +269,7 @@ impl Shared {
         id: LogId,
         len: u32,
         file: &dyn LogFile,
-        place: Place,
+        place: RecordPosition,
     ) -> Result<Bytes, LogError> {
         let name = segment_name(place.segment);
         let size = super::record::record_len(len) as usize;
@@ -287,10 +294,10 @@ impl Shared {
         Ok(Bytes::from(record).slice(RECORD_HEADER..RECORD_HEADER + len as usize))
     }
 
-    pub(crate) fn holdings(&self) -> Vec<Holding> {
+    pub(crate) fn holdings(&self) -> Vec<SegmentRetention> {
         let state = self.state.lock();
         let Some(current) = state.segments.keys().next_back().copied() else { return Vec::new() };
-        let mut holdings: Vec<Holding> = state
+        let mut holdings: Vec<SegmentRetention> = state
             .groups
             .iter()
             .filter_map(|(id, group)| {
@@ -300,7 +307,7 @@ impl Shared {
                     Stage::Queued | Stage::Lost => None,
                 })?;
                 let behind_bytes = (current - place + 1) * self.config.segment_bytes;
-                Some(Holding { group: *id, first: group.first(), last, behind_bytes })
+                Some(SegmentRetention { group: *id, first: group.first(), last, behind_bytes })
             })
             .collect();
         holdings.sort_by_key(|h| (std::cmp::Reverse(h.behind_bytes), h.group));

@@ -16,7 +16,7 @@ const MAX_LISTED_HOLE: u64 = 1 << 16;
 
 /// Where a record stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct RecordPosition {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
 }
@@ -27,7 +27,7 @@ pub(crate) enum Stage {
     /// In the flusher's queue.
     Queued,
     /// Fsynced at this place.
-    Stored(Place),
+    Stored(RecordPosition),
     /// Fsynced once, damaged now.
     Lost,
 }

@@ -13,9 +13,9 @@ use prometheus_client::registry::Registry;
 
 use super::metrics::LogMetrics;
 use super::record::{self, Header, Kind, NO_GROUP, RECORD_HEADER, SEGMENT_HEADER, TableRow, record_len};
-use super::scan::{self, Found};
+use super::scan::{self, ScanResult};
 use super::shared::{Op, Shared, State};
-use super::state::Place;
+use super::state::RecordPosition;
 use super::{GroupId, LogConfig, LogError, LogFile, LogFiles, LogId, Vote, segment_name};
 
 /// What only the flusher knows.
@@ -48,7 +48,7 @@ pub(crate) fn open_found(
     mut config: LogConfig,
     clock: Arc<dyn Clock>,
     registry: &mut Registry,
-    mut found: Found,
+    mut found: ScanResult,
     first_seq: u64,
 ) -> Result<(Arc<Shared>, Writer), LogError> {
     config.segment_bytes = config.segment_bytes.max(64 << 10);
@@ -253,7 +253,7 @@ impl Writer {
         buffer.clear();
         buffer.reserve(size as usize);
         for op in batch.iter() {
-            places.push(Place { segment: self.seq, offset: self.offset + buffer.len() as u64 });
+            places.push(RecordPosition { segment: self.seq, offset: self.offset + buffer.len() as u64 });
             self.encode(op.kind, op.tag, op.group, op.id, &op.body, first, &mut buffer);
             self.note(op);
         }

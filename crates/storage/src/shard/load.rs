@@ -12,7 +12,7 @@ use super::persist::{Mark, STATE_VERSION};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, open_record};
 use crate::entry::{decode_values, read_bucket, read_histogram};
-use crate::head::exemplars::{Budget, Numbered};
+use crate::head::exemplars::{Budget, NumberedExemplar};
 use crate::head::source::{NO_SERIES, Slot, Source};
 use crate::head::tile::Tile;
 use crate::head::{Head, Tombstone};
@@ -146,13 +146,13 @@ pub(crate) fn source_of_series(record: &[u8]) -> Option<u32> {
 /// Bytes of an exemplar's key as it was before: the position in a ring, four bytes, instead of the number.
 const OLD_EXEMPLAR_KEY: usize = 13;
 
-fn read_exemplar(body: &[u8]) -> Result<Numbered, DecodeError> {
+fn read_exemplar(body: &[u8]) -> Result<NumberedExemplar, DecodeError> {
     let mut reader = Reader::new(body);
     let (number, reference) = (reader.varint()?, reader.varint()?);
     let timestamp = reader.signed()?;
     let value = f64::from_bits(reader.u64()?);
     let labels = Labels::from_canonical(reader.bytes()?).map_err(|_| reader.invalid("labels"))?;
-    Ok(Numbered { number, reference, exemplar: Exemplar { labels, value, timestamp } })
+    Ok(NumberedExemplar { number, reference, exemplar: Exemplar { labels, value, timestamp } })
 }
 
 /// Loads the durable head of a shard; an empty one when there is none.
@@ -259,7 +259,7 @@ pub(crate) fn load(
         Arc::make_mut(&mut head.tombstones).push(read().map_err(bad(what))?);
         Ok(())
     })?;
-    let mut exemplars: BTreeMap<u32, Vec<(u32, Numbered)>> = BTreeMap::new();
+    let mut exemplars: BTreeMap<u32, Vec<(u32, NumberedExemplar)>> = BTreeMap::new();
     scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Exemplar), |key, value| {
         let what = "exemplar";
         let tenant = number32(key).filter(|t| (*t as usize) < head.tenants.len());

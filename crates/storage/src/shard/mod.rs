@@ -57,11 +57,11 @@ use day_index::DayIndexes;
 use days::Days;
 use persist::{FlushImage, Mark};
 use read::spans::Spans;
-use write::lookup::LookUp;
+use write::lookup::SampleLookup;
 use write::outcome::{ApplyError, ApplyWork};
 use write::planner::Planner;
 
-pub use compact::check::{CheckedUpTo, Digest, Digesting};
+pub use compact::check::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use keys::{PageKey, RecordName, describe_state};
 pub(crate) use load::source_of_series;
 pub(crate) use persist::STATE_VERSION;
@@ -74,12 +74,12 @@ pub struct Plan {
     /// The log entry; empty when nothing needs to be proposed.
     pub entry: Vec<u8>,
     /// What becomes of each batch, in order.
-    pub verdicts: Vec<Planned>,
+    pub verdicts: Vec<PlannedBatch>,
 }
 
 /// What becomes of one batch of a [`Plan`].
 #[derive(Debug)]
-pub enum Planned {
+pub enum PlannedBatch {
     /// It is in the entry: its report is the one at this position of what [`Shard::apply`] gives for the entry.
     InEntry(usize),
     /// Nothing needs to be committed: everything is already applied (or rejected).
@@ -90,7 +90,7 @@ pub enum Planned {
 
 /// What waits for a flush.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FlushFigures {
+pub struct FlushStats {
     /// About how many bytes of memory a flush gives back: sealed pages, late samples, series that wait for it to leave.
     pub sealed_bytes: u64,
     /// Entries applied since the durable index.
@@ -116,7 +116,7 @@ pub struct MergeProgress {
 
 /// What a cleaning did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cleaned {
+pub struct CleanupStats {
     /// Pages written anew.
     pub pages: u64,
     /// Bytes of pages saved by that, before compaction.
@@ -280,7 +280,7 @@ impl Shard {
         }
         let state = self.state.read();
         let head = &state.head;
-        let mut look_up = LookUp::new(self, head, &state.spans);
+        let mut look_up = SampleLookup::new(self, head, &state.spans);
         planner.plan(head, batches, now_ms, self.config.max_late_samples, &self.out_of_order, &mut look_up)
     }
 
@@ -408,11 +408,11 @@ impl Shard {
     }
 
     /// What waits for a flush.
-    pub fn flush_due(&self) -> FlushFigures {
+    pub fn flush_due(&self) -> FlushStats {
         let state = self.state.read();
         let changes = &state.head.changes;
         let leaving = if state.head.evicted_at.is_none() { changes.evicted as u64 * SERIES_BYTES } else { 0 };
-        FlushFigures {
+        FlushStats {
             sealed_bytes: changes.sealed_bytes + changes.late_samples as u64 * 32 + leaving,
             entries: state.entries,
             entry_bytes: state.entry_bytes,

@@ -12,10 +12,10 @@ use model::{LogIndex, MetricMetadata, ShardId};
 use super::keys::{self, PageKey, StateKind};
 use crate::codec::{put_bytes, put_signed, put_varint, seal_record};
 use crate::entry::{encode_values, put_histogram};
-use crate::head::exemplars::Numbered;
+use crate::head::exemplars::NumberedExemplar;
 use crate::head::extras::Extras;
-use crate::head::out_of_order::{Late, LateSample};
-use crate::head::source::{NEVER, Open, SealedPage, Slot, TileWork, build_pages};
+use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
+use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileWork, build_pages};
 use crate::head::tile::Tile;
 use crate::head::{Changes, Head, Tombstone, day_of};
 use crate::kv::{Batch, Family};
@@ -50,7 +50,7 @@ struct SourceImage {
     tile: Option<Arc<Tile>>,
     extras: Option<Arc<Extras>>,
     sealed: Vec<SealedPage>,
-    late: Option<Arc<Late>>,
+    late: Option<Arc<OutOfOrderSamples>>,
 }
 
 /// A series that was made or evicted. Its labels and its place never change, so that they are read later.
@@ -73,7 +73,7 @@ pub(crate) struct FlushImage {
     fences: Option<Vec<u8>>,
     metadata: Vec<(Vec<u8>, Vec<u8>)>,
     tombstones: Vec<Tombstone>,
-    exemplars: Vec<(u32, Numbered)>,
+    exemplars: Vec<(u32, NumberedExemplar)>,
     /// Tenants and numbers of exemplars that gave way.
     removed_exemplars: Vec<(u32, u64)>,
     /// Days that get pages.
@@ -243,7 +243,7 @@ impl FlushImage {
             // The image holds the same pages: only the list itself is freed here.
             source.sealed = rest;
             if image.late.is_some() {
-                let rest = |late: &Arc<Late>| late.filtered(|s| s.sequence > self.mark.index);
+                let rest = |late: &Arc<OutOfOrderSamples>| late.filtered(|s| s.sequence > self.mark.index);
                 source.late = source.late.as_ref().and_then(rest);
             }
         }
@@ -278,7 +278,7 @@ impl FlushImage {
 
 /// Late samples of a source → pages by day and group, the first value at a timestamp.
 fn late_pages(
-    late: &[LateSample],
+    late: &[OutOfOrderSample],
     index: u64,
     builder: &mut PageBuilder,
     mut give: impl FnMut(i64, u32, (i64, i64), Vec<u8>),
@@ -286,11 +286,11 @@ fn late_pages(
     let mut all = late.to_vec();
     all.sort_by_key(|s| (day_of(s.timestamp), s.slot, s.timestamp, s.sequence));
     all.dedup_by_key(|s| (s.slot, s.timestamp));
-    let group_of = |s: &LateSample| s.slot / MAX_SERIES as u32;
+    let group_of = |s: &OutOfOrderSample| s.slot / MAX_SERIES as u32;
     for of_group in
         all.chunk_by(|a, b| (day_of(a.timestamp), group_of(a)) == (day_of(b.timestamp), group_of(b)))
     {
-        let series: Vec<&[LateSample]> = of_group.chunk_by(|a, b| a.slot == b.slot).collect();
+        let series: Vec<&[OutOfOrderSample]> = of_group.chunk_by(|a, b| a.slot == b.slot).collect();
         let longest = series.iter().map(|s| s.len()).max().unwrap_or(0);
         for part in 0..longest.div_ceil(MAX_ROWS) {
             builder.begin(PageMeta::late(LogIndex(index)));
@@ -401,7 +401,7 @@ fn source_record(source: &SourceImage, work: &mut TileWork) -> Vec<u8> {
             let everything = i64::MIN..=i64::MAX;
             let meta = PageMeta::in_order(LogIndex(0));
             let mut pages = Vec::new();
-            let open = Open { tile, extras: source.extras.as_deref() };
+            let open = OpenSamples { tile, extras: source.extras.as_deref() };
             build_pages(open, tile.slots(), &everything, meta, work, |page| pages.push(page.bytes));
             put_varint(&mut out, pages.len() as u64);
             for page in pages {
@@ -472,8 +472,8 @@ fn exemplar_key(shard: ShardId, tenant: u32, number: u64) -> Vec<u8> {
     key
 }
 
-fn exemplar_record(numbered: &Numbered) -> Vec<u8> {
-    let Numbered { number, reference, exemplar } = numbered;
+fn exemplar_record(numbered: &NumberedExemplar) -> Vec<u8> {
+    let NumberedExemplar { number, reference, exemplar } = numbered;
     let mut out = Vec::new();
     put_varint(&mut out, *number);
     put_varint(&mut out, *reference);

@@ -40,7 +40,7 @@ use model::{
 };
 use prometheus_client::registry::Registry;
 
-use super::{Planned, Shard};
+use super::{PlannedBatch, Shard};
 use crate::head::DAY_MS;
 use crate::kv::{Family, Kv, MemoryKv};
 use crate::{StorageError, Store, StoreConfig};
@@ -97,9 +97,9 @@ impl Node {
     fn try_write(&mut self, batch: ShardBatch) -> Result<ShardReport, ShardWriteError> {
         let mut plan = self.shard.plan(&[Arc::new(batch)], self.now);
         match plan.verdicts.pop().unwrap() {
-            Planned::InEntry(at) => Ok(self.commit(plan.entry).swap_remove(at)),
-            Planned::Nothing(report) => Ok(report),
-            Planned::Refused(error) => Err(error),
+            PlannedBatch::InEntry(at) => Ok(self.commit(plan.entry).swap_remove(at)),
+            PlannedBatch::Nothing(report) => Ok(report),
+            PlannedBatch::Refused(error) => Err(error),
         }
     }
 

@@ -10,7 +10,7 @@ use super::{Shard, State, load, persist};
 use crate::StorageError;
 use crate::codec::{Reader, open_record, put_varint, seal_record};
 use crate::kv::{Batch, Family, Kv, prefix_end};
-use crate::transfer::{Give, Incoming, Packer, Subject, write_all};
+use crate::transfer::{IncomingState, Packer, PieceSink, Subject, write_all};
 
 /// The families that a shard has records in.
 const FAMILIES: [Family; 3] = [Family::State, Family::Pages, Family::Index];
@@ -19,7 +19,7 @@ impl Shard {
     /// Gives the shard's state in pieces, as it is at one durable mark (it is flushed first): day by day from the oldest,
     /// then the state records. Pieces in `known` are only named. Writes and flushes go on meanwhile. Ends early when
     /// `give` wants no more.
-    pub fn export(&self, known: &HashSet<u128>, give: &mut Give<'_>) -> Result<(), StorageError> {
+    pub fn export(&self, known: &HashSet<u128>, give: &mut PieceSink<'_>) -> Result<(), StorageError> {
         // Neither flushes nor merges write while the cursors are made: they see one state.
         let merging = self.merging.lock();
         self.flush()?;
@@ -61,7 +61,7 @@ impl Shard {
 
     /// Replaces everything by what `incoming` holds, as `replica`. Reads and writes wait meanwhile. Durable when it
     /// returns. After a failure the shard is unusable until the same is done again, which the next start does.
-    pub(crate) fn install(&self, replica: ReplicaId, incoming: &Incoming) -> Result<(), StorageError> {
+    pub(crate) fn install(&self, replica: ReplicaId, incoming: &IncomingState) -> Result<(), StorageError> {
         self.load_anew(replica, None, "failed to install state from another node", || {
             replace(&*self.kv, self.id, replica, incoming)
         })
@@ -127,7 +127,7 @@ pub(crate) fn replace(
     kv: &dyn Kv,
     shard: ShardId,
     replica: ReplicaId,
-    incoming: &Incoming,
+    incoming: &IncomingState,
 ) -> Result<(), StorageError> {
     clear(kv, shard)?;
     let prefix = shard.0.to_be_bytes().to_vec();
@@ -252,8 +252,8 @@ mod tests {
         pieces
     }
 
-    fn receive(dir: &Path, pieces: &[Vec<u8>]) -> Incoming {
-        let mut incoming = Incoming::open(dir, Subject::Shard(ShardId(3))).unwrap();
+    fn receive(dir: &Path, pieces: &[Vec<u8>]) -> IncomingState {
+        let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
         incoming.restart().unwrap();
         for (at, piece) in pieces.iter().enumerate() {
             assert_eq!(incoming.take(piece).unwrap(), at + 1 == pieces.len());
@@ -338,13 +338,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let sent = pieces(&from.shard, &HashSet::new());
         assert!(sent.len() > 4, "{} pieces", sent.len());
-        let mut incoming = Incoming::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
+        let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
         for piece in &sent[..sent.len() - 1] {
             assert!(!incoming.take(piece).unwrap());
         }
         drop(incoming);
         from.tick();
-        let mut incoming = Incoming::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
+        let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
         assert!(!incoming.is_complete());
         let known: HashSet<u128> = incoming.known().into_iter().collect();
         let again = pieces(&from.shard, &known);
@@ -355,8 +355,8 @@ mod tests {
             incoming.take(piece).unwrap();
         }
         assert!(incoming.is_complete());
-        assert!(Incoming::open(dir.path(), Subject::Shard(ShardId(3))).unwrap().is_complete());
-        assert!(!Incoming::open(dir.path(), Subject::Shard(ShardId(4))).unwrap().is_complete());
+        assert!(IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap().is_complete());
+        assert!(!IncomingState::open(dir.path(), Subject::Shard(ShardId(4))).unwrap().is_complete());
         let kv = Arc::new(MemoryKv::new());
         let store = store(&kv);
         store.install(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap();
@@ -372,7 +372,7 @@ mod tests {
         let sent = pieces(&from.shard, &HashSet::new());
         for at in 0..sent.len() {
             let dir = tempfile::tempdir().unwrap();
-            let mut incoming = Incoming::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
+            let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
             let mut failed = false;
             for (number, piece) in sent.iter().enumerate() {
                 let mut piece = piece.clone();
@@ -388,7 +388,7 @@ mod tests {
             assert!(failed && !incoming.is_complete(), "piece {at}");
             // One left out is noticed at the end.
             let dir = tempfile::tempdir().unwrap();
-            let mut incoming = Incoming::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
+            let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
             let results: Vec<bool> = sent
                 .iter()
                 .enumerate()
@@ -398,7 +398,7 @@ mod tests {
             assert!(results.contains(&false) || !incoming.is_complete(), "piece {at} left out");
         }
         let dir = tempfile::tempdir().unwrap();
-        let mut other = Incoming::open(dir.path(), Subject::Shard(ShardId(4))).unwrap();
+        let mut other = IncomingState::open(dir.path(), Subject::Shard(ShardId(4))).unwrap();
         assert!(other.take(&sent[0]).unwrap_err().to_string().contains("another shard"));
     }
 
@@ -433,7 +433,7 @@ mod tests {
         let put = |key: &str, value: &str| crate::MetaWrite::Put { key: key.into(), value: value.into() };
         from.meta().apply(LogIndex(7), &[put("a", "1"), put("b", "2")], b"mark").unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let mut incoming = Incoming::open(dir.path(), Subject::Meta).unwrap();
+        let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         from.meta().export(&HashSet::new(), &mut |piece| incoming.take(&piece).is_ok()).unwrap();
         assert!(incoming.is_complete());
         let kv = Arc::new(MemoryKv::new());

@@ -15,7 +15,7 @@ use tower::ServiceExt as _;
 use crate::error::ApiError;
 use crate::http::body::read_limited;
 use crate::params::tenant;
-use crate::state::{ApiState, Holder};
+use crate::state::{AlertingLeaseHolder, ApiState};
 
 /// For so long it is tried to bring a request that may come twice: as long as it takes until another node does the alerting.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ pub(super) const PAUSE: Duration = Duration::from_millis(500);
 
 /// A request, without its body.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Asked {
+pub(super) struct ForwardedRequestHead {
     pub(super) method: String,
     pub(super) uri: String,
     pub(super) tenant: String,
@@ -36,14 +36,14 @@ pub(super) struct Asked {
 
 /// An answer, without its body.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Answered {
+pub(super) struct ForwardedResponseHead {
     pub(super) status: u16,
     pub(super) media: String,
 }
 
 /// It was brought here: it goes no further.
 #[derive(Clone)]
-pub(super) struct Brought;
+pub(super) struct Forwarded;
 
 /// It has the alerts of another node's rules.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ pub(super) fn unframed<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'
 
 /// A question: a request with a body of JSON to a path of Alertmanager's API.
 pub fn question(method: &Method, path: &str, body: &[u8]) -> Vec<u8> {
-    let asked = Asked {
+    let asked = ForwardedRequestHead {
         method: method.to_string(),
         uri: path.to_owned(),
         tenant: String::new(),
@@ -79,7 +79,7 @@ pub fn question(method: &Method, path: &str, body: &[u8]) -> Vec<u8> {
 
 /// The status of an answer, and its body.
 pub fn answer_of(answer: &[u8]) -> Result<(u16, &[u8]), Failure> {
-    let (Answered { status, .. }, body) = unframed(answer)?;
+    let (ForwardedResponseHead { status, .. }, body) = unframed(answer)?;
     Ok((status, body))
 }
 
@@ -97,8 +97,8 @@ pub(crate) fn at_holder(
                 let answered = handler.with_state(state).oneshot(request).await;
                 return answered.unwrap_or_else(|never| match never {});
             }
-            if request.extensions().get::<Brought>().is_some() {
-                return (axum::Extension(Brought), StatusCode::SERVICE_UNAVAILABLE).into_response();
+            if request.extensions().get::<Forwarded>().is_some() {
+                return (axum::Extension(Forwarded), StatusCode::SERVICE_UNAVAILABLE).into_response();
             }
             bring(&state, request).await.unwrap_or_else(IntoResponse::into_response)
         }
@@ -112,7 +112,7 @@ async fn bring(state: &ApiState, request: Request) -> Result<Response, ApiError>
     let settings = &state.settings;
     let body = read_limited(body, settings.max_write_bytes, settings.body_timeout).await?;
     let media = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let asked = Asked {
+    let asked = ForwardedRequestHead {
         method: parts.method.to_string(),
         uri: parts.uri.to_string(),
         tenant: if settings.tenancy { tenant.to_string() } else { String::new() },
@@ -123,7 +123,7 @@ async fn bring(state: &ApiState, request: Request) -> Result<Response, ApiError>
     // Alerts that come twice are the same alerts; silences would be two.
     let again = parts.method != Method::POST || parts.uri.path().ends_with("/alerts");
     let answer = ask(&rules.alerting, &*rules.holder, question, again).await?;
-    let (Answered { status, media }, body) = unframed(&answer)?;
+    let (ForwardedResponseHead { status, media }, body) = unframed(&answer)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
     let mut response = (status, body.to_vec()).into_response();
     match HeaderValue::from_str(&media) {
@@ -136,7 +136,7 @@ async fn bring(state: &ApiState, request: Request) -> Result<Response, ApiError>
 /// Asks until somebody answers, if that does no harm.
 async fn ask(
     alerting: &Alerting,
-    holder: &dyn Holder,
+    holder: &dyn AlertingLeaseHolder,
     question: Vec<u8>,
     again: bool,
 ) -> Result<Vec<u8>, Failure> {

@@ -11,12 +11,12 @@ use model::text::shortened;
 use model::{Labels, MatchOp, Matcher};
 use serde::Deserialize;
 
-use super::{Refused, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field};
+use super::{RequestRejection, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field};
 use crate::encode::{push_labels, push_list, push_string};
 use crate::http::body::json_text;
 use crate::http::offload::compute;
 use crate::params::Params;
-use crate::state::Shared;
+use crate::state::SharedState;
 
 fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push_str(r#"{"id":"#);
@@ -56,8 +56,8 @@ fn order(silence: &Silence, now: i64) -> (u8, i64, Reverse<i64>) {
     }
 }
 
-pub(crate) async fn list(State(state): Shared, params: Params) -> Result<Response, Refused> {
-    let filter = matchers(&params, "filter").map_err(Refused::bad)?;
+pub(crate) async fn list(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
+    let filter = matchers(&params, "filter").map_err(RequestRejection::bad)?;
     let states = [
         (SilenceState::Active, is_on(&params, "active")),
         (SilenceState::Pending, is_on(&params, "pending")),
@@ -81,20 +81,20 @@ pub(crate) async fn list(State(state): Shared, params: Params) -> Result<Respons
 }
 
 /// Fails for what is no UUID.
-fn checked(id: &str) -> Result<(), Refused> {
+fn checked(id: &str) -> Result<(), RequestRejection> {
     let groups: Vec<usize> = id.split('-').map(str::len).collect();
     if groups == [8, 4, 4, 4, 12] && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit()) {
         return Ok(());
     }
     let shown = shortened(id);
-    Err(Refused::Schema(601, format!("silenceID in path must be of type uuid: {shown:?}")))
+    Err(RequestRejection::Schema(601, format!("silenceID in path must be of type uuid: {shown:?}")))
 }
 
 pub(crate) async fn show(
-    State(state): Shared,
+    State(state): SharedState,
     Path(id): Path<String>,
     params: Params,
-) -> Result<Response, Refused> {
+) -> Result<Response, RequestRejection> {
     checked(&id)?;
     let Some(alerting) = alerting(&state, &params) else { return Ok(StatusCode::NOT_FOUND.into_response()) };
     Ok(match alerting.silence(&id).await {
@@ -108,10 +108,10 @@ pub(crate) async fn show(
 }
 
 pub(crate) async fn expire(
-    State(state): Shared,
+    State(state): SharedState,
     Path(id): Path<String>,
     params: Params,
-) -> Result<Response, Refused> {
+) -> Result<Response, RequestRejection> {
     checked(&id)?;
     let found = match alerting(&state, &params) {
         Some(alerting) => alerting.expire_silence(&id).await?,
@@ -144,8 +144,8 @@ struct PostedMatcher {
 }
 
 impl PostedMatcher {
-    fn read(self, at: usize) -> Result<Matcher, Refused> {
-        let missing = |field: &str| Refused::required(&format!("matchers.{at}.{field}"));
+    fn read(self, at: usize) -> Result<Matcher, RequestRejection> {
+        let missing = |field: &str| RequestRejection::required(&format!("matchers.{at}.{field}"));
         let is_regex = self.is_regex.ok_or_else(|| missing("isRegex"))?;
         let (name, value) =
             (self.name.ok_or_else(|| missing("name"))?, self.value.ok_or_else(|| missing("value"))?);
@@ -157,7 +157,7 @@ impl PostedMatcher {
         };
         Matcher::new(name, op, value.as_str()).map_err(|error| {
             let shown = shortened(&value);
-            Refused::bad(format!(
+            RequestRejection::bad(format!(
                 "invalid silence: invalid label matcher {at} in set 0: invalid regular expression {shown:?}: {error}"
             ))
         })
@@ -165,19 +165,19 @@ impl PostedMatcher {
 }
 
 /// Makes a silence, or changes the one whose id it has.
-pub(crate) async fn set(State(state): Shared, request: Request) -> Result<Response, Refused> {
+pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
     let alerting = changed(&state, &parts)?.clone();
     let posted: PostedSilence = json_body(&state, Request::from_parts(parts, body), "silence").await?;
-    let comment = posted.comment.ok_or_else(|| Refused::required("comment"))?;
-    let created_by = posted.created_by.ok_or_else(|| Refused::required("createdBy"))?;
-    let ends_at = posted.ends_at.ok_or_else(|| Refused::required("endsAt"))?;
-    let given = posted.matchers.ok_or_else(|| Refused::required("matchers"))?;
+    let comment = posted.comment.ok_or_else(|| RequestRejection::required("comment"))?;
+    let created_by = posted.created_by.ok_or_else(|| RequestRejection::required("createdBy"))?;
+    let ends_at = posted.ends_at.ok_or_else(|| RequestRejection::required("endsAt"))?;
+    let given = posted.matchers.ok_or_else(|| RequestRejection::required("matchers"))?;
     if given.is_empty() {
-        return Err(Refused::Schema(612, "matchers in body should have at least 1 items".into()));
+        return Err(RequestRejection::Schema(612, "matchers in body should have at least 1 items".into()));
     }
-    let starts_at = posted.starts_at.ok_or_else(|| Refused::required("startsAt"))?;
-    let matchers: Result<Vec<Matcher>, Refused> =
+    let starts_at = posted.starts_at.ok_or_else(|| RequestRejection::required("startsAt"))?;
+    let matchers: Result<Vec<Matcher>, RequestRejection> =
         given.into_iter().enumerate().map(|(at, matcher)| matcher.read(at)).collect();
     let silence = Silence {
         id: posted.id.unwrap_or_default(),
@@ -191,19 +191,19 @@ pub(crate) async fn set(State(state): Shared, request: Request) -> Result<Respon
         schedule: match posted.time_intervals {
             Some(intervals) => Some(
                 Schedule::parse(&intervals.to_string())
-                    .map_err(|why| Refused::bad(format!("invalid silence: timeIntervals: {why}")))?,
+                    .map_err(|why| RequestRejection::bad(format!("invalid silence: timeIntervals: {why}")))?,
             ),
             None => None,
         },
     };
     if silence.starts_at >= silence.ends_at {
-        return Err(Refused::bad("Failed to create silence: start time must be before end time"));
+        return Err(RequestRejection::bad("Failed to create silence: start time must be before end time"));
     }
     if silence.ends_at < state.clock.now_ms() {
-        return Err(Refused::bad("Failed to create silence: end time can't be in the past"));
+        return Err(RequestRejection::bad("Failed to create silence: end time can't be in the past"));
     }
     let id = alerting.set_silence(silence).await.map_err(|failure| match failure.message.as_str() {
-        "silence not found" => Refused::Said(StatusCode::NOT_FOUND, failure.message),
+        "silence not found" => RequestRejection::Said(StatusCode::NOT_FOUND, failure.message),
         _ => failure.into(),
     })?;
     let mut out = String::from(r#"{"silenceID":"#);

@@ -5,14 +5,14 @@ use axum::extract::State;
 use axum::response::Response;
 use model::Matcher;
 use model::text::query_escape;
-use query::{Lacks, REGION_LABEL, Region};
+use query::{MissingRegions, REGION_LABEL, Region};
 use serde_json::{Value, json};
 
 use super::{for_frontend, success_lacking};
 use crate::error::ApiError;
-use crate::handlers::rules::{Wanted, unknown_token};
+use crate::handlers::rules::{RuleFilter, unknown_token};
 use crate::params::Params;
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 /// Parameters that mean the same in each region.
 const PASSED_ON: [&str; 6] = ["type", "rule_name[]", "rule_group[]", "exclude_alerts", "state", "scrapePool"];
@@ -22,7 +22,7 @@ struct Gathered {
     /// The `data` of each.
     answers: Vec<(Region, Value)>,
     warnings: Vec<String>,
-    lacks: Lacks,
+    lacks: MissingRegions,
 }
 
 impl Gathered {
@@ -39,7 +39,7 @@ impl Gathered {
         let (path, tenant) = (format!("/api/v1/{name}?{}", query.join("&")), params.tenant());
         let bodies =
             futures::future::join_all(regions.iter().map(|region| region.link.get(&tenant, &path))).await;
-        let mut all = Self { answers: Vec::new(), warnings: Vec::new(), lacks: Lacks::default() };
+        let mut all = Self { answers: Vec::new(), warnings: Vec::new(), lacks: MissingRegions::default() };
         for (region, body) in regions.into_iter().zip(bodies) {
             let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
             let name = &region.name;
@@ -90,7 +90,7 @@ fn label(item: &mut Value, key: &str, region: &str) {
     }
 }
 
-pub(crate) async fn alerts(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn alerts(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let Some(mut all) = Gathered::of(&state, &params, "alerts").await? else {
         return Ok(crate::handlers::rules::alerts(State(state), params).await);
     };
@@ -98,7 +98,7 @@ pub(crate) async fn alerts(State(state): Shared, params: Params) -> Result<Respo
     Ok(all.answer(&json!({"alerts": alerts})))
 }
 
-pub(crate) async fn targets(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn targets(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let Some(mut all) = Gathered::of(&state, &params, "targets").await? else {
         return crate::handlers::targets::targets(State(state), params).await;
     };
@@ -114,7 +114,7 @@ pub(crate) async fn targets(State(state): Shared, params: Params) -> Result<Resp
         .answer(&json!({"activeTargets": active, "droppedTargets": dropped, "droppedTargetCounts": counts})))
 }
 
-pub(crate) async fn scrape_pools(State(state): Shared, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn scrape_pools(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let Some(mut all) = Gathered::of(&state, &params, "scrape_pools").await? else {
         return crate::handlers::targets::scrape_pools(State(state), params).await;
     };
@@ -135,8 +135,8 @@ fn mark_group(group: &mut Value, region: &str) {
     }
 }
 
-pub(crate) async fn rules(State(state): Shared, params: Params) -> Result<Response, ApiError> {
-    let wanted = Wanted::read(&state, &params)?;
+pub(crate) async fn rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    let wanted = RuleFilter::read(&state, &params)?;
     let Some(mut all) = Gathered::of(&state, &params, "rules").await? else {
         return crate::handlers::rules::rules(State(state), params).await;
     };

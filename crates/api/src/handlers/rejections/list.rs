@@ -13,7 +13,7 @@ use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::body::success_with;
 use crate::params::{Params, named_tenant, tenant};
-use crate::state::{ApiState, Shared};
+use crate::state::{ApiState, SharedState};
 
 /// Entries of a response.
 const MAX_SHOWN: usize = 500;
@@ -63,7 +63,7 @@ fn visible_tenants(
     Ok(state.settings.tenancy.then(|| vec![tenant]))
 }
 
-pub(crate) async fn list(State(state): Shared, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn list(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.rejections.peers {
         Some(peers) => peers.collect().await,

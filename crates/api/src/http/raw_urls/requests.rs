@@ -43,7 +43,7 @@ enum Length {
 
 /// The place in the stream of requests.
 #[derive(Debug, Default)]
-pub(super) struct Requests {
+pub(super) struct RequestScanner {
     part: Part,
     length: Length,
     /// The beginning of the present line (or method).
@@ -57,7 +57,7 @@ fn is_escaped(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 0x80..)
 }
 
-impl Requests {
+impl RequestScanner {
     /// Whether the client speaks HTTP/2.
     pub(super) fn is_http2(&self) -> bool {
         self.part == Part::Http2
@@ -188,12 +188,12 @@ mod tests {
 
     use super::*;
 
-    fn all(requests: &mut Requests, bytes: &[u8]) -> Vec<u8> {
+    fn all(requests: &mut RequestScanner, bytes: &[u8]) -> Vec<u8> {
         requests.escape(bytes).unwrap_or_else(|| bytes.to_vec())
     }
 
     fn check(given: &str, expected: &str) {
-        let found = all(&mut Requests::default(), given.as_bytes());
+        let found = all(&mut RequestScanner::default(), given.as_bytes());
         assert_eq!(String::from_utf8_lossy(&found), expected);
     }
 
@@ -208,7 +208,7 @@ mod tests {
             "POST /%22 HTTP/1.1\r\nContent-Length: 7\r\n\r\nGET / \"GET /%22 HTTP/1.1\r\n\r\n",
         );
         let plain = "GET /api/v1/query?query=up%7B%7D HTTP/1.1\r\n\r\n";
-        assert_eq!(Requests::default().escape(plain.as_bytes()), None);
+        assert_eq!(RequestScanner::default().escape(plain.as_bytes()), None);
     }
 
     #[test]
@@ -222,7 +222,7 @@ mod tests {
         ] {
             check(text, text);
         }
-        let mut http2 = Requests::default();
+        let mut http2 = RequestScanner::default();
         all(&mut http2, b"PRI * HTTP/2.0\r\n");
         assert!(http2.is_http2());
     }
@@ -259,7 +259,7 @@ mod tests {
         fn however_the_bytes_come(requests in prop::collection::vec(request(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
             let (given, expected): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
             let (given, expected) = (given.concat(), expected.concat());
-            let (mut parser, mut found, mut rest) = (Requests::default(), Vec::new(), given.as_slice());
+            let (mut parser, mut found, mut rest) = (RequestScanner::default(), Vec::new(), given.as_slice());
             for cut in cuts.into_iter().chain([usize::MAX]) {
                 let (now, later) = rest.split_at(cut.min(rest.len()));
                 found.extend(all(&mut parser, now));

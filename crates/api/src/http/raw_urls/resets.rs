@@ -17,7 +17,7 @@ const HEADER: usize = 9;
 
 /// The place in the stream of frames.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Resets {
+pub(super) struct ResetScanner {
     header: [u8; HEADER],
     /// Bytes of the header that have been seen.
     seen: usize,
@@ -25,7 +25,7 @@ pub(super) struct Resets {
     left: usize,
 }
 
-impl Resets {
+impl ResetScanner {
     /// How many of the bytes in `slices` stand before the next code that must be changed, if there is one.
     pub(super) fn find(&self, slices: &[IoSlice<'_>]) -> Option<usize> {
         let mut ahead = *self;
@@ -102,7 +102,7 @@ mod tests {
         let expected = 9 + 17 + 13 + 12;
         // However much goes out at once.
         for step in 1..all.len() {
-            let (mut resets, mut at) = (Resets::default(), 0);
+            let (mut resets, mut at) = (ResetScanner::default(), 0);
             let mut found = Vec::new();
             while at < all.len() {
                 let slices = all[at..].chunks(5).map(IoSlice::new).collect::<Vec<_>>();

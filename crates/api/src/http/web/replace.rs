@@ -16,7 +16,7 @@ const RELOAD_FAILED: &str = "Web configuration reload has failed.";
 
 /// Where the outcome of loads is shown. Nowhere until the HTTP interface is built.
 #[derive(Default)]
-pub(super) struct Reports(OnceLock<Shown>);
+pub(super) struct ReloadReporter(OnceLock<Shown>);
 
 struct Shown {
     successful: Gauge,
@@ -24,7 +24,7 @@ struct Shown {
     clock: Arc<dyn Clock>,
 }
 
-impl Reports {
+impl ReloadReporter {
     /// From here on they are shown there.
     fn to(&self, successful: Gauge, notifications: Arc<Notifications>, clock: Arc<dyn Clock>) {
         successful.set(1);

@@ -25,7 +25,7 @@ const MAX_COST: u32 = 14;
 
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum AuthRejection {
     /// No or a wrong user and password.
     Unauthorized,
     /// Too many checks wait.
@@ -88,20 +88,22 @@ impl Users {
     }
 
     /// The user whom the value of an `Authorization` header names with the right password.
-    pub(crate) async fn check(&self, header: Option<&[u8]>) -> Result<String, Refusal> {
-        let Some((user, password)) = header.and_then(credentials) else { return Err(Refusal::Unauthorized) };
+    pub(crate) async fn check(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
+        let Some((user, password)) = header.and_then(credentials) else {
+            return Err(AuthRejection::Unauthorized);
+        };
         let key = (user, password);
         if self.right.lock().contains_key(&key) {
             return Ok(key.0);
         }
         if self.wrong.lock().contains_key(&key) {
-            return Err(Refusal::Unauthorized);
+            return Err(AuthRejection::Unauthorized);
         }
         let known = self.hashes.get(&key.0).map(Arc::clone);
         let is_known = known.is_some();
         let hash = known.unwrap_or_else(|| Arc::clone(&self.decoy));
-        let waiting = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| Refusal::Busy)?;
-        let place = Arc::clone(&self.checks).acquire_owned().await.map_err(|_| Refusal::Busy)?;
+        let waiting = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| AuthRejection::Busy)?;
+        let place = Arc::clone(&self.checks).acquire_owned().await.map_err(|_| AuthRejection::Busy)?;
         let password = key.1.clone();
         // The place goes with the work: a client that leaves frees none before the hash is done.
         let checked = tokio::task::spawn_blocking(move || {
@@ -118,7 +120,7 @@ impl Users {
             }
             remembered.insert(key, ());
         }
-        if right { Ok(user) } else { Err(Refusal::Unauthorized) }
+        if right { Ok(user) } else { Err(AuthRejection::Unauthorized) }
     }
 }
 
@@ -161,12 +163,16 @@ mod tests {
             for wrong in
                 ["alice:Secret", "alice:", "bob:secret", ":secret", "alice", "alicesecret:", "alices:ecret"]
             {
-                assert_eq!(users.check(Some(&basic(wrong))).await, Err(Refusal::Unauthorized), "{wrong}");
+                assert_eq!(
+                    users.check(Some(&basic(wrong))).await,
+                    Err(AuthRejection::Unauthorized),
+                    "{wrong}"
+                );
             }
             for header in [&b"Basic"[..], b"Basic !!", b"Bearer YWxpY2U6c2VjcmV0", b"", &[0xff; 9]] {
-                assert_eq!(users.check(Some(header)).await, Err(Refusal::Unauthorized));
+                assert_eq!(users.check(Some(header)).await, Err(AuthRejection::Unauthorized));
             }
-            assert_eq!(users.check(None).await, Err(Refusal::Unauthorized));
+            assert_eq!(users.check(None).await, Err(AuthRejection::Unauthorized));
         }
         assert_eq!(users.right.lock().len(), 1);
     }
@@ -179,7 +185,7 @@ mod tests {
             users.wrong.lock().insert((n.to_string(), Vec::new()), ());
         }
         let long = format!("alice:{}", "x".repeat(100_000));
-        assert_eq!(users.check(Some(&basic(&long))).await, Err(Refusal::Unauthorized));
+        assert_eq!(users.check(Some(&basic(&long))).await, Err(AuthRejection::Unauthorized));
         assert_eq!(users.wrong.lock().len(), MAX_REMEMBERED);
         users.check(Some(&basic("alice:no"))).await.unwrap_err();
         assert_eq!(users.wrong.lock().len(), 1);
@@ -190,7 +196,7 @@ mod tests {
     async fn more_checks_than_may_wait_are_refused() {
         let users = users();
         let held = Arc::clone(&users.waiting).acquire_many_owned(MAX_WAITING as u32).await.unwrap();
-        assert_eq!(users.check(Some(&basic("alice:secret"))).await, Err(Refusal::Busy));
+        assert_eq!(users.check(Some(&basic("alice:secret"))).await, Err(AuthRejection::Busy));
         drop(held);
         assert_eq!(users.check(Some(&basic("alice:secret"))).await, Ok("alice".to_owned()));
     }

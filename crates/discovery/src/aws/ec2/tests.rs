@@ -1,7 +1,7 @@
 //! Tests of EC2 discovery and of each credential source, against a mock of the AWS services.
 
 use http_client::Secret;
-use http_client::test_server::{Answer, Asked, Server, answer};
+use http_client::test_server::{RecordedRequest, Server, TestResponse, answer};
 
 use super::*;
 use crate::refresh::Kind;
@@ -30,7 +30,7 @@ const ZONES: &str = "<R><availabilityZoneInfo><item><zoneName>eu-1a</zoneName><z
 const STS: &str = "<R><Result><Credentials><AccessKeyId>STS</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
                    <SessionToken>t</SessionToken></Credentials></Result></R>";
 
-fn respond(asked: &Asked) -> Answer {
+fn respond(asked: &RecordedRequest) -> TestResponse {
     let form = String::from_utf8_lossy(&asked.body).into_owned();
     let action = form.split('&').find_map(|pair| pair.strip_prefix("Action=")).unwrap_or_default();
     let xml = |body: &str| answer("text/xml", body.to_owned());

@@ -8,7 +8,7 @@ use crate::config::TargetGroup;
 use crate::kubernetes::objects::{
     Address, Endpoint, EndpointSlice, Endpoints, Pod, Reference, Service, SlicePort, SubsetPort,
 };
-use crate::meta_labels::{Found, join_host_port};
+use crate::meta_labels::{MetaLabels, join_host_port};
 
 /// The label that says which service a slice belongs to.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -48,7 +48,7 @@ impl Views {
         self.other_ports(&common, &seen, &source, found);
     }
 
-    fn address_labels(&self, labels: &mut Found, address: &Address, port: &SubsetPort, ready: &str) {
+    fn address_labels(&self, labels: &mut MetaLabels, address: &Address, port: &SubsetPort, ready: &str) {
         labels
             .set("endpoint_port_name", &*port.name)
             .set("endpoint_port_protocol", &*port.protocol)
@@ -103,7 +103,7 @@ impl Views {
         self.other_ports(&common, &seen, &source, found);
     }
 
-    fn endpoint_labels(&self, labels: &mut Found, endpoint: &Endpoint, port: &SlicePort) {
+    fn endpoint_labels(&self, labels: &mut MetaLabels, endpoint: &Endpoint, port: &SlicePort) {
         let texts = [
             ("port_name", &port.name),
             ("port_protocol", &port.protocol),
@@ -145,7 +145,7 @@ impl Views {
     }
 
     /// The ports of pods that no endpoint has.
-    fn other_ports(&self, common: &Found, seen: &Seen<'_>, source: &str, found: &mut Vec<TargetGroup>) {
+    fn other_ports(&self, common: &MetaLabels, seen: &Seen<'_>, source: &str, found: &mut Vec<TargetGroup>) {
         for (pod, taken) in seen.values().filter(|(pod, _)| !pod.status.pod_ip.is_empty()) {
             for (container, is_init) in containers(pod) {
                 for port in container.ports.iter().filter(|port| !taken.contains(&port.container_port)) {
@@ -173,7 +173,7 @@ fn containers(pod: &Pod) -> impl Iterator<Item = (&crate::kubernetes::objects::C
 }
 
 /// Adds the container that has `port`; the last one counts where several say so.
-fn container_of(labels: &mut Found, pod: &Pod, port: i32, protocol: Option<&str>) {
+fn container_of(labels: &mut MetaLabels, pod: &Pod, port: i32, protocol: Option<&str>) {
     for (container, is_init) in containers(pod) {
         let Some(found) = container.ports.iter().find(|own| own.container_port == port) else { continue };
         labels

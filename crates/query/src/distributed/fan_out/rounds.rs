@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use engine::distribute::{Part, Partial, Plan, Push, plan, run};
-use engine::{Answer, EvalContext};
+use engine::distribute::{Part, Partial, Plan, Pushdown, plan, run};
+use engine::{EvalContext, EvalResult};
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
 
-use super::{FanOut, Given, Group, Question, joined};
+use super::{FanOut, FanOutRequest, FanOutResponse, Group, joined};
 use crate::error::QueryError;
-use crate::scheduler::pool::Place;
-use crate::stats::Between;
+use crate::scheduler::pool::Permit;
+use crate::stats::NetworkStats;
 
 /// A query on its way.
 pub(super) struct Rounds<'r> {
@@ -24,13 +24,16 @@ pub(super) struct Rounds<'r> {
     /// Places that share series with others among these.
     pub(super) copies: Vec<Group>,
     /// For the next work at the root.
-    pub(super) place: Option<Place>,
-    pub(super) between: Between,
+    pub(super) place: Option<Permit>,
+    pub(super) between: NetworkStats,
 }
 
 impl Rounds<'_> {
     /// The answer, or why less must be pushed. Nothing when the shard map changed meanwhile.
-    pub(super) async fn attempt(&mut self, push: Push) -> Result<Option<Result<Answer, String>>, QueryError> {
+    pub(super) async fn attempt(
+        &mut self,
+        push: Pushdown,
+    ) -> Result<Option<Result<EvalResult, String>>, QueryError> {
         let mut plan = self.plan(push)?;
         loop {
             let Some(parts) = plan.inputs().next().map(|side| Arc::<[Part]>::from(side.parts())) else {
@@ -48,10 +51,10 @@ impl Rounds<'_> {
             };
             plan = next;
         }
-        let raw = (!self.copies.is_empty()).then(|| self.plan(Push::Nothing)).transpose()?;
+        let raw = (!self.copies.is_empty()).then(|| self.plan(Pushdown::Nothing)).transpose()?;
         let (pushed, unpushed) =
             (self.question(plan.parts()), self.question(raw.as_ref().map_or(&[], Plan::parts)));
-        let mut of_copies = Between::default();
+        let mut of_copies = NetworkStats::default();
         let both = futures::future::try_join(
             self.fan.gather(&pushed, self.groups.clone(), &mut self.between),
             self.fan.gather(&unpushed, self.copies.clone(), &mut of_copies),
@@ -64,12 +67,12 @@ impl Rounds<'_> {
         Ok(Some(answer))
     }
 
-    fn plan(&self, push: Push) -> Result<Plan, Failure> {
+    fn plan(&self, push: Pushdown) -> Result<Plan, Failure> {
         Ok(plan(self.expr, self.grid, self.context, push)?)
     }
 
-    fn question(&self, parts: &[Part]) -> Question {
-        Question::Parts { parts: parts.into(), context: self.context.clone() }
+    fn question(&self, parts: &[Part]) -> FanOutRequest {
+        FanOutRequest::Parts { parts: parts.into(), context: self.context.clone() }
     }
 
     async fn compute<T: Send + 'static>(
@@ -89,13 +92,13 @@ impl Rounds<'_> {
 /// The answer (or an error of evaluation), and which series moved for it.
 fn finish(
     plan: Plan,
-    given: Vec<Given>,
-    copied: Option<(Plan, Vec<Given>)>,
+    given: Vec<FanOutResponse>,
+    copied: Option<(Plan, Vec<FanOutResponse>)>,
     context: &EvalContext,
-) -> Result<(Result<Answer, String>, Between), QueryError> {
+) -> Result<(Result<EvalResult, String>, NetworkStats), QueryError> {
     let moved_for = |partial: &Partial| {
         let (moved_series, moved_bytes) = partial.moved();
-        Between { moved_series, moved_bytes, ..Between::default() }
+        NetworkStats { moved_series, moved_bytes, ..NetworkStats::default() }
     };
     let mut all = joined(plan.parts(), given, context, &context.budget)?;
     let mut moved = moved_for(&all);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::TenancyConflict;
 use model::NodeId;
-use replication::Findings;
+use replication::ConfigMismatches;
 use serde::{Deserialize, Serialize};
 
 /// The roles that have work to do only where it is configured, with what that work is.
@@ -51,7 +51,7 @@ pub(super) struct Member {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Verdict {
     /// For the cluster's status.
-    pub(super) findings: Findings,
+    pub(super) findings: ConfigMismatches,
     /// For the top of every page.
     pub(super) banners: BTreeSet<String>,
     /// The requests that this node must reject.

@@ -4,27 +4,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use alert::Alert;
-use api::{Desk, Holder};
+use api::{AlertingLeaseHolder, ForwardedRequestHandler};
 use http::Method;
 use model::seam::BoxFuture;
 use model::text::beginning;
 use model::{Failure, time};
-use replication::coordination::{Duties, Responder};
+use replication::coordination::{Coordinator, Responder};
 use serde::Serialize;
 
 use super::state_store::NAME;
 
 /// The node that does the alerting.
-pub(super) struct There(pub(super) Duties);
+pub(super) struct RemoteLeaseHolder(pub(super) Coordinator);
 
-impl Holder for There {
+impl AlertingLeaseHolder for RemoteLeaseHolder {
     fn ask(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(self.0.ask(NAME, question))
     }
 }
 
 /// Answers other nodes while this one does it.
-struct Here(Desk);
+struct Here(ForwardedRequestHandler);
 
 impl Responder for Here {
     fn answer(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
@@ -33,7 +33,7 @@ impl Responder for Here {
 }
 
 /// Has `desk` answer what other nodes ask.
-pub(super) fn answer(duties: &Duties, desk: Desk) {
+pub(super) fn answer(duties: &Coordinator, desk: ForwardedRequestHandler) {
     duties.answer(NAME, Arc::new(Here(desk)));
 }
 
@@ -50,7 +50,7 @@ struct Posted<'a> {
 }
 
 /// Sends alerts to the node that does the alerting. Fails with [`model::Code::Invalid`] when it rejects the request as a whole.
-pub(super) async fn send(there: &There, alerts: &[Alert]) -> Result<(), Failure> {
+pub(super) async fn send(there: &RemoteLeaseHolder, alerts: &[Alert]) -> Result<(), Failure> {
     let posted: Vec<Posted<'_>> = alerts
         .iter()
         .map(|alert| Posted {

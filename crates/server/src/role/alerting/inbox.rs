@@ -13,7 +13,7 @@ use model::{Code, Failure, Labels};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::cluster::{There, send};
+use super::cluster::{RemoteLeaseHolder, send};
 
 /// Alerts that may wait. Rules send each again after a minute.
 const MOST: usize = 100_000;
@@ -153,7 +153,7 @@ impl Inbox {
     }
 
     /// Delivers for ever.
-    pub(super) async fn deliver(self: Arc<Self>, alerting: alert::Alerting, there: There) {
+    pub(super) async fn deliver(self: Arc<Self>, alerting: alert::Alerting, there: RemoteLeaseHolder) {
         let (alerting, there) = (&alerting, &there);
         let hand_over = |alerts: Vec<Alert>| async move {
             if alerting.is_here() {

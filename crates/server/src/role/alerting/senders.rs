@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use alert::{NoReply, Reply, Request};
+use alert::{Request, ServiceResponse, TransportFailure};
 use arc_swap::ArcSwap;
 use config::alertmanager::{clients, settings};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use http_client::{Call, CallError, Caller};
+use http_client::{CallError, OutboundRequest, RequestClient};
 use model::seam::{BoxFuture, Clock};
 
-pub(super) type Callers = BTreeMap<alert::Http, Arc<Caller>>;
+pub(super) type ClientsByConfig = BTreeMap<alert::HttpConfigYaml, Arc<RequestClient>>;
 
 /// HTTP clients, one for each `http_config`.
 pub(super) struct Senders {
-    callers: ArcSwap<Callers>,
+    callers: ArcSwap<ClientsByConfig>,
     clock: Arc<dyn Clock>,
 }
 
@@ -27,14 +27,14 @@ impl Senders {
     }
 
     /// Makes these the clients in use.
-    pub(super) fn set(&self, callers: Callers) {
+    pub(super) fn set(&self, callers: ClientsByConfig) {
         self.callers.store(Arc::new(callers));
     }
 
     /// The clients that a configuration needs; those that are there stay, with their connections.
-    pub(super) fn read(&self, config: &alert::Config) -> Result<Callers, String> {
+    pub(super) fn read(&self, config: &alert::Config) -> Result<ClientsByConfig, String> {
         let present = self.callers.load();
-        let mut callers = Callers::new();
+        let mut callers = ClientsByConfig::new();
         for (name, http) in clients(config) {
             if !callers.contains_key(http) {
                 let caller = match present.get(http) {
@@ -47,8 +47,8 @@ impl Senders {
         Ok(callers)
     }
 
-    fn caller(&self, http: &alert::Http) -> Result<Caller, String> {
-        let caller = Caller::new(&settings(http)?, http_client::USER_AGENT, Arc::clone(&self.clock));
+    fn caller(&self, http: &alert::HttpConfigYaml) -> Result<RequestClient, String> {
+        let caller = RequestClient::new(&settings(http)?, http_client::USER_AGENT, Arc::clone(&self.clock));
         caller.check().map_err(|error| error.to_string())?;
         Ok(caller)
     }
@@ -57,19 +57,19 @@ impl Senders {
 impl alert::Transport for Senders {
     fn send<'a>(
         &'a self,
-        http: &'a alert::Http,
+        http: &'a alert::HttpConfigYaml,
         request: &'a Request,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Reply, NoReply>> {
+    ) -> BoxFuture<'a, Result<ServiceResponse, TransportFailure>> {
         Box::pin(async move {
-            let unsent = |reason: String| NoReply { reason, sent: false };
+            let unsent = |reason: String| TransportFailure { reason, sent: false };
             let present = self.callers.load().get(http).cloned();
             let caller = match present {
                 Some(caller) => caller,
                 // Of a configuration that is no longer in force.
                 None => Arc::new(self.caller(http).map_err(unsent)?),
             };
-            let call = Call {
+            let call = OutboundRequest {
                 method: match request.method {
                     "PUT" => Method::PUT,
                     "GET" => Method::GET,
@@ -81,10 +81,10 @@ impl alert::Transport for Senders {
                 answer_limit: alert::MAX_REPLY,
                 timeout,
             };
-            let failed = |error: CallError| NoReply { reason: error.to_string(), sent: error.sent };
+            let failed = |error: CallError| TransportFailure { reason: error.to_string(), sent: error.sent };
             let (reply, credentials) = caller.deliver(call).await.map_err(failed)?;
             let text = |name| header_text(&reply.headers, name);
-            Ok(Reply {
+            Ok(ServiceResponse {
                 status: reply.status,
                 content_type: text(&CONTENT_TYPE),
                 retry_after: text(&RETRY_AFTER),

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use alert::{Change, Unwritten};
+use alert::{RecordChange, WriteError};
 use model::seam::BoxFuture;
 use parking_lot::Mutex;
-use replication::coordination::{Duties, Lease, Refused};
+use replication::coordination::{Coordinator, Lease, LeaseWriteError};
 use tokio::sync::watch;
 
 /// The duty's name.
@@ -16,16 +16,16 @@ pub(super) const PREFIX: &[u8] = b"alerting/";
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The replicated state of this cluster.
-pub(super) struct Replicated {
-    duties: Duties,
+pub(super) struct ReplicatedStateStore {
+    duties: Coordinator,
     /// Whether this node offers to do it.
     may: watch::Receiver<bool>,
     /// The right to write, and where it is told who has it.
     held: Mutex<Option<(Lease, watch::Receiver<Option<Lease>>)>>,
 }
 
-impl Replicated {
-    pub(super) fn new(duties: Duties, may: watch::Receiver<bool>) -> Self {
+impl ReplicatedStateStore {
+    pub(super) fn new(duties: Coordinator, may: watch::Receiver<bool>) -> Self {
         Self { duties, may, held: Mutex::default() }
     }
 
@@ -37,7 +37,7 @@ impl Replicated {
     }
 }
 
-impl alert::Memory for Replicated {
+impl alert::AlertStateStore for ReplicatedStateStore {
     fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(async move {
             loop {
@@ -71,14 +71,14 @@ impl alert::Memory for Replicated {
         })
     }
 
-    fn write(&self, changes: Vec<Change>) -> BoxFuture<'_, Result<(), Unwritten>> {
+    fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
             let held = self.held.lock().as_ref().map(|(lease, _)| lease.clone());
-            let lease = held.ok_or(Unwritten::Lost)?;
+            let lease = held.ok_or(WriteError::Lost)?;
             let writes = changes.into_iter().map(|(key, value)| ([PREFIX, &key].concat(), value)).collect();
             self.duties.write(&lease, writes).await.map_err(|refused| match refused {
-                Refused::Lost => Unwritten::Lost,
-                Refused::Failed(failure) => Unwritten::Failed(failure.message),
+                LeaseWriteError::Lost => WriteError::Lost,
+                LeaseWriteError::Failed(failure) => WriteError::Failed(failure.message),
             })
         })
     }

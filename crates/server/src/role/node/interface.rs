@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiMetrics, ApiState, Readiness, ReadyState, RuntimeInfo, Settings, WritePlaces};
-use config::Loaded;
+use api::{ApiMetrics, ApiState, Readiness, ReadyState, RuntimeInfo, Settings, WritePermits};
+use config::LoadedConfig;
 use model::seam::SampleSink;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +14,7 @@ use crate::role::build_info;
 use crate::role::process::ProcessMetrics;
 
 /// What the interface needs beside the configuration in force and what follows it.
-pub(super) struct Parts {
+pub(super) struct InterfaceParts {
     pub(super) sink: Arc<dyn SampleSink>,
     pub(super) registry: Arc<Registry>,
     pub(super) metrics: ApiMetrics,
@@ -27,7 +27,7 @@ pub(super) struct Parts {
     pub(super) stop: CancellationToken,
 }
 
-impl Parts {
+impl InterfaceParts {
     /// Completes `registry` with the metrics of the interface and of the process.
     pub(super) fn new(
         configuration: &Arc<Configuration>,
@@ -56,8 +56,8 @@ impl Parts {
 }
 
 /// The state of the interface.
-pub(super) fn state(configuration: &Arc<Configuration>, parts: Parts) -> ApiState {
-    let Parts { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
+pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -> ApiState {
+    let InterfaceParts { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
     let (flags, replication) = (&configuration.flags, Arc::clone(&configuration.replication));
     let typed = settings.type_and_unit_labels;
     ApiState {
@@ -89,7 +89,7 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: Parts) -> ApiStat
             0 => tokio::sync::Semaphore::MAX_PERMITS,
             most => most.min(tokio::sync::Semaphore::MAX_PERMITS),
         })),
-        writes: WritePlaces::default(),
+        writes: WritePermits::default(),
         rejections: super::rejections::of_cluster(&replication),
         otlp: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
@@ -121,7 +121,7 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: Parts) -> ApiStat
 /// A callback that reads the configuration in force.
 fn from_config<T>(
     configuration: &Arc<Configuration>,
-    read: impl Fn(&Loaded) -> T + Send + Sync + 'static,
+    read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {
     let configuration = Arc::clone(configuration);
     Arc::new(move || read(&configuration.current.load()))

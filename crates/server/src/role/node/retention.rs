@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::Loaded;
+use config::LoadedConfig;
 use config::flags::ServeFlags;
 use ingest::Ingest;
 use model::seam::Clock;
@@ -22,7 +22,7 @@ const LAG_MS: i64 = 60_000;
 
 /// The cluster settings that file and flags ask for. What is in the file goes before flags, all together; where neither says
 /// anything nothing is asked for. As upstream has it, a size alone means that time deletes nothing.
-pub(super) fn asked(flags: &ServeFlags, loaded: &Loaded) -> BTreeMap<String, String> {
+pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<String, String> {
     let (time_ms, limit) = match loaded.storage.retention {
         Some(file) if file.percentage > 0.0 => (Some(file.time_ms), Some(format!("{}%", file.percentage))),
         Some(file) => (Some(file.time_ms), Some(size_text(file.size_bytes))),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
-use remote::Remote;
-use replication::coordination::{Duties, Responder};
+use remote::RemoteWriter;
+use replication::coordination::{Coordinator, Responder};
 use replication::{Operator, Replication};
 
 /// The name under which queues exchange their status.
@@ -19,7 +19,7 @@ const FLUSH: Duration = Duration::from_secs(3);
 /// The other nodes of this one's cluster.
 pub(super) struct Cluster {
     replication: Weak<Replication>,
-    duties: Duties,
+    duties: Coordinator,
     node: NodeId,
 }
 
@@ -54,12 +54,12 @@ impl remote::Peers for Cluster {
 }
 
 /// Has `remote` respond to other nodes.
-pub(super) fn serve(duties: &Duties, remote: &Arc<Remote>) {
+pub(super) fn serve(duties: &Coordinator, remote: &Arc<RemoteWriter>) {
     duties.answer(ORDER, Arc::new(OrderResponder(Arc::clone(remote))));
     duties.answer(Operator::UNSENT, Arc::new(FlushResponder(Arc::clone(remote))));
 }
 
-struct OrderResponder(Arc<Remote>);
+struct OrderResponder(Arc<RemoteWriter>);
 
 impl Responder for OrderResponder {
     fn answer(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
@@ -67,7 +67,7 @@ impl Responder for OrderResponder {
     }
 }
 
-struct FlushResponder(Arc<Remote>);
+struct FlushResponder(Arc<RemoteWriter>);
 
 impl Responder for FlushResponder {
     fn answer(&self, _: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

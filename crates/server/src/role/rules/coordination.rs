@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
-use replication::coordination::{Duties, Participant, Responder};
+use replication::coordination::{Coordinator, Participant, Responder};
 use ruler::Peer;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -33,8 +33,8 @@ struct Change {
 }
 
 /// The table of rules of this node's cluster.
-pub(super) struct Board {
-    duties: Duties,
+pub(super) struct RuleCoordination {
+    duties: Coordinator,
     availability: Arc<Availability>,
     me: Peer,
     peers: watch::Receiver<Vec<Participant>>,
@@ -45,9 +45,9 @@ fn peer(participant: &Participant) -> Peer {
     Peer { node: participant.node.0, life: participant.life, since: participant.since }
 }
 
-impl Board {
+impl RuleCoordination {
     /// The table, on which this node does not take part yet. Must be called inside a runtime.
-    pub(super) fn new(duties: Duties, availability: Arc<Availability>) -> Result<Self, Failure> {
+    pub(super) fn new(duties: Coordinator, availability: Arc<Availability>) -> Result<Self, Failure> {
         let (changes, waiting) = mpsc::unbounded_channel();
         tokio::spawn(make(duties.clone(), waiting));
         let me = peer(&duties.me()?);
@@ -69,7 +69,7 @@ impl Board {
     }
 }
 
-impl ruler::Board for Board {
+impl ruler::CoordinationStore for RuleCoordination {
     fn me(&self) -> Peer {
         self.me
     }
@@ -117,7 +117,7 @@ impl ruler::Board for Board {
 }
 
 /// Makes changes as they come, those of a moment at once.
-async fn make(duties: Duties, mut waiting: mpsc::UnboundedReceiver<Change>) {
+async fn make(duties: Coordinator, mut waiting: mpsc::UnboundedReceiver<Change>) {
     while let Some(first) = waiting.recv().await {
         tokio::time::sleep(GATHER).await;
         let size = |change: &Change| {
@@ -136,7 +136,7 @@ async fn make(duties: Duties, mut waiting: mpsc::UnboundedReceiver<Change>) {
     }
 }
 
-async fn make_all(duties: Duties, changes: Vec<Change>) {
+async fn make_all(duties: Coordinator, changes: Vec<Change>) {
     let keys: BTreeSet<&[u8]> = changes.iter().map(|change| change.key.as_slice()).collect();
     if keys.len() == changes.len() {
         let expect = changes.iter().map(|change| (change.key.clone(), change.before.clone())).collect();
@@ -158,7 +158,7 @@ async fn make_all(duties: Duties, changes: Vec<Change>) {
     join_all(alone).await;
 }
 
-async fn make_one(duties: &Duties, change: &Change) -> Result<bool, Failure> {
+async fn make_one(duties: &Coordinator, change: &Change) -> Result<bool, Failure> {
     let Change { key, before, after, .. } = change;
     let pair = |value: &Option<Vec<u8>>| vec![(key.clone(), value.clone())];
     Ok(duties.change(pair(before), pair(after)).await?

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use model::Failure;
-use replication::coordination::Duties;
+use replication::coordination::Coordinator;
 
 const PREFIX: &str = "rules/file/";
 pub(super) const VERSION: &[u8] = b"rules/files-version";
@@ -69,11 +69,11 @@ impl RuleFile {
 
 /// The recorded spellings by path.
 #[derive(Debug, Default)]
-pub(super) struct Spellings(BTreeMap<String, String>);
+pub(super) struct RuleFileAliases(BTreeMap<String, String>);
 
-impl Spellings {
+impl RuleFileAliases {
     /// As this node's replica has them.
-    pub(super) fn read(duties: &Duties) -> Result<Self, Failure> {
+    pub(super) fn read(duties: &Coordinator) -> Result<Self, Failure> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let pairs = duties.read(PREFIX.as_bytes())?;
         Ok(Self(pairs.iter().map(|(key, value)| (text(&key[PREFIX.len()..]), text(value))).collect()))
@@ -117,7 +117,7 @@ impl Spellings {
 
     /// The spellings with `files` among them, and whether the cluster has all of them. It has not if another node came first or
     /// there is no quorum: call again then.
-    pub(super) async fn record(duties: &Duties, files: &[RuleFile]) -> Result<(Self, bool), Failure> {
+    pub(super) async fn record(duties: &Coordinator, files: &[RuleFile]) -> Result<(Self, bool), Failure> {
         let mut spellings = Self::read(duties)?;
         let key = |path: &str| format!("{PREFIX}{path}").into_bytes();
         let records = spellings.add(files);
@@ -145,7 +145,7 @@ mod tests {
             std::fs::create_dir_all(at(dir)).unwrap();
         }
         std::os::unix::fs::symlink(at("a"), at("link")).unwrap();
-        let mut spellings = Spellings::default();
+        let mut spellings = RuleFileAliases::default();
         let mut source = |path: &str, config: &str| {
             let files = [RuleFile::at(&at(path), &at(config))];
             spellings.add(&files);
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn no_two_files_and_no_namespace_share_an_identity() {
         let recorded = |path: &str| (path.to_owned(), "r.yml".to_owned());
-        let spellings = Spellings([recorded("x.yml"), recorded("y.yml")].into());
+        let spellings = RuleFileAliases([recorded("x.yml"), recorded("y.yml")].into());
         let files = ["r.yml", "x.yml", "y.yml"].map(RuleFile::titled);
         let mut all: BTreeSet<String> = spellings.sources(&files).into_values().collect();
         all.insert(spellings.of_namespace("r.yml"));

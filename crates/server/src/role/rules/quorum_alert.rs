@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use alert::{Alert, Expiry};
 use arc_swap::ArcSwap;
-use config::Loaded;
+use config::LoadedConfig;
 use model::Labels;
 use model::seam::Clock;
-use replication::coordination::{Duties, Quorum};
-use ruler::Notice;
+use replication::coordination::{Coordinator, Quorum};
+use ruler::OutgoingAlert;
 use ruler::notifier::Alertmanagers;
 use tokio::sync::watch;
 
@@ -63,7 +63,7 @@ impl Debounce {
 struct Watcher {
     alerting: Alerting,
     outside: Arc<Alertmanagers>,
-    duties: Duties,
+    duties: Coordinator,
     /// With a quorum, too, no rule is evaluated while this holds.
     rules_unassigned: watch::Receiver<bool>,
     clock: Arc<dyn Clock>,
@@ -74,7 +74,7 @@ struct Watcher {
 pub(super) fn start(
     alerting: &Alerting,
     outside: &Arc<Alertmanagers>,
-    duties: Duties,
+    duties: Coordinator,
     rules_unassigned: watch::Receiver<bool>,
     clock: &Arc<dyn Clock>,
     external_url: String,
@@ -89,7 +89,7 @@ impl Rules {
     /// To be run while the node waits to become ready, which it does not without a quorum.
     pub(in crate::role) async fn while_starting(
         &self,
-        loaded: &ArcSwap<Loaded>,
+        loaded: &ArcSwap<LoadedConfig>,
         scraper: &scrape::Manager,
     ) -> Infallible {
         tokio::time::sleep(SLOW_START).await;
@@ -113,7 +113,7 @@ impl Rules {
 impl Watcher {
     async fn run(self) {
         let (built_in, mut debounce) = (self.alerting.served(), Debounce::default());
-        let (mut firing, mut next_hold, mut next_resend) = (None::<Notice>, FALL_BACK, 0);
+        let (mut firing, mut next_hold, mut next_resend) = (None::<OutgoingAlert>, FALL_BACK, 0);
         // Checks in a row in which no node had the role to evaluate rules.
         let mut unassigned = 0u64;
         loop {
@@ -135,7 +135,7 @@ impl Watcher {
                 (next_hold, next_resend) = (FALL_BACK, 0);
                 if let Some(notice) = firing.take() {
                     tracing::info!("quorum restored: {NAME} is resolved");
-                    self.send(Notice { ends_at: now, evaluated_at: now, ..notice }).await;
+                    self.send(OutgoingAlert { ends_at: now, evaluated_at: now, ..notice }).await;
                 }
                 continue;
             }
@@ -160,8 +160,8 @@ impl Watcher {
                     tracing::error!(summary = fresh.annotations.get("summary"), "{NAME} fires");
                 }
                 // A reload may change the external labels; the alert stays the same.
-                let Notice { labels, starts_at, .. } = firing.take().unwrap_or_else(|| fresh.clone());
-                self.send(firing.insert(Notice { labels, starts_at, ..fresh }).clone()).await;
+                let OutgoingAlert { labels, starts_at, .. } = firing.take().unwrap_or_else(|| fresh.clone());
+                self.send(firing.insert(OutgoingAlert { labels, starts_at, ..fresh }).clone()).await;
             }
         }
     }
@@ -174,11 +174,11 @@ impl Watcher {
             || !self.alerting.is_offered_by(&quorum.reached)
     }
 
-    async fn send(&self, notice: Notice) {
+    async fn send(&self, notice: OutgoingAlert) {
         let link = format!("{}/cluster", self.external_url);
         let notices = self.outside.relabel(vec![notice]);
         self.outside.send(&notices, |_| link.clone());
-        for Notice { labels, annotations, starts_at, ends_at, evaluated_at, .. } in notices {
+        for OutgoingAlert { labels, annotations, starts_at, ends_at, evaluated_at, .. } in notices {
             let alert = Alert {
                 labels,
                 annotations,
@@ -198,7 +198,7 @@ impl Watcher {
         if !self.alerting.has_role || self.outside.known().0.is_empty() {
             return;
         }
-        let notice = |alert: Alert| Notice {
+        let notice = |alert: Alert| OutgoingAlert {
             labels: alert.labels,
             annotations: alert.annotations,
             starts_at: alert.starts_at,
@@ -207,13 +207,13 @@ impl Watcher {
             expr: alert.generator_url,
             evaluated_at: now,
         };
-        let notices: Vec<Notice> =
+        let notices: Vec<OutgoingAlert> =
             self.alerting.served().rule_alerts().await.into_iter().map(notice).collect();
         self.outside.send(&notices, |notice| notice.expr.clone());
     }
 }
 
-fn notice(quorum: &Quorum, external_labels: &Labels, now: i64) -> Notice {
+fn notice(quorum: &Quorum, external_labels: &Labels, now: i64) -> OutgoingAlert {
     let what = match (quorum.of_meta_group, quorum.lost_shards.len()) {
         (false, _) => "The Isobar cluster has lost its quorum".to_owned(),
         (true, 1) => "A shard of the Isobar cluster has lost its quorum".to_owned(),
@@ -226,7 +226,7 @@ fn notice(quorum: &Quorum, external_labels: &Labels, now: i64) -> Notice {
     let summary = format!("{what}: node {} {cause}.", quorum.node);
     let description = "Rules are not evaluated, so no new alert can fire; firing alerts stay firing. Writes and queries fail. \
                        Restore the nodes or the network between them.";
-    Notice {
+    OutgoingAlert {
         labels: external_labels.with("alertname", NAME).with("severity", "critical"),
         annotations: Labels::empty().with("summary", &summary).with("description", description),
         starts_at: now,

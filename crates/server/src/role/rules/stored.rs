@@ -11,7 +11,7 @@ use api::{Namespaces, RuleStore};
 use model::seam::BoxFuture;
 use model::{Failure, TenantId};
 use promql::ParseOptions;
-use replication::coordination::{Duties, DutyWrite};
+use replication::coordination::{CoordinationWrite, Coordinator};
 use ruler::{Defaults, Group, GroupSpec, RuleFile};
 
 const STORED: &str = "rules/stored/";
@@ -21,8 +21,8 @@ const TRIES: (usize, Duration) = (20, Duration::from_millis(50));
 
 /// The groups that were stored over HTTP.
 #[derive(Clone)]
-pub(super) struct Stored {
-    duties: Duties,
+pub(super) struct StoredRuleGroups {
+    duties: Coordinator,
     options: ParseOptions,
 }
 
@@ -39,8 +39,8 @@ fn names(key: &[u8]) -> Option<(TenantId, String, String)> {
     Some((tenant, name()?, name()?))
 }
 
-impl Stored {
-    pub(super) fn new(duties: Duties, options: ParseOptions) -> Self {
+impl StoredRuleGroups {
+    pub(super) fn new(duties: Coordinator, options: ParseOptions) -> Self {
         Self { duties, options }
     }
 
@@ -82,7 +82,7 @@ impl Stored {
     /// Makes the changes that `plan` finds; false when it finds none.
     async fn change(
         &self,
-        plan: impl Fn() -> Result<Option<Vec<DutyWrite>>, Failure>,
+        plan: impl Fn() -> Result<Option<Vec<CoordinationWrite>>, Failure>,
     ) -> Result<bool, Failure> {
         let (tries, pause) = TRIES;
         for _ in 0..tries {
@@ -110,7 +110,7 @@ impl Stored {
     }
 }
 
-impl RuleStore for Stored {
+impl RuleStore for StoredRuleGroups {
     fn list(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
         let mut found = Namespaces::new();
         for (_, namespace, group) in self.specs(&format!("{}/", tenant.as_str()))? {
@@ -142,7 +142,7 @@ impl RuleStore for Stored {
             let wanted = group.map(|group| key(tenant, namespace, group));
             let plan = || {
                 let pairs = self.duties.read(&prefix)?.into_iter();
-                let gone: Vec<DutyWrite> = pairs
+                let gone: Vec<CoordinationWrite> = pairs
                     .filter(|(key, _)| wanted.as_ref().is_none_or(|wanted| wanted == key))
                     .map(|(key, _)| (key, None))
                     .collect();

@@ -38,7 +38,7 @@ pub struct Digest {
 
 /// A day that is being read for its digest, metric by metric.
 #[derive(Debug)]
-pub struct Digesting {
+pub struct DigestBuilder {
     day: i64,
     from: u64,
     left: Vec<(TenantId, String)>,
@@ -118,7 +118,7 @@ impl Shard {
     }
 
     /// Begins to read a day for its digest.
-    pub fn begin_digest(self: &Arc<Self>, day: i64) -> Result<Digesting, Failure> {
+    pub fn begin_digest(self: &Arc<Self>, day: i64) -> Result<DigestBuilder, Failure> {
         let from = self.days.changed_at(day);
         let tenants = self.state.read().head.tenants.clone();
         let mut left = Vec::new();
@@ -127,13 +127,13 @@ impl Shard {
             let names = self.reader().label_values(&named, NAME, 0)?;
             left.extend(names.into_iter().chain([String::new()]).map(|name| (tenant.clone(), name)));
         }
-        Ok(Digesting { day, from, left, hash: 0 })
+        Ok(DigestBuilder { day, from, left, hash: 0 })
     }
 
     /// Reads the next metrics, about `max_samples` of them at least; gives how many samples that were, 0 at the end.
     pub fn read_digest(
         self: &Arc<Self>,
-        digesting: &mut Digesting,
+        digesting: &mut DigestBuilder,
         max_samples: u64,
     ) -> Result<u64, Failure> {
         let mut samples = 0;
@@ -163,7 +163,7 @@ impl Shard {
     }
 
     /// The digest of a day that was read to its end; `None` where it changed meanwhile or since.
-    pub fn end_digest(&self, digesting: &Digesting) -> Option<Digest> {
+    pub fn end_digest(&self, digesting: &DigestBuilder) -> Option<Digest> {
         self.still(
             digesting.day,
             Digest { hash: digesting.hash, from: LogIndex(digesting.from), until: LogIndex(digesting.from) },

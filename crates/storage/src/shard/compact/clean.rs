@@ -13,18 +13,18 @@ use crate::head::source::NO_SERIES;
 use crate::kv::{Batch, Family, scan_prefix};
 use crate::page::{Mask, MergeInput, PageReader, merge};
 use crate::shard::keys::{self, PageKey, StateKind};
-use crate::shard::{Cleaned, Shard};
+use crate::shard::{CleanupStats, Shard};
 
 /// Refs of series that are no longer in the head, by source and slot.
-pub(in crate::shard) type Forgotten = HashMap<(u32, u32), u64>;
+pub(in crate::shard) type EvictedRefs = HashMap<(u32, u32), u64>;
 
 impl Shard {
     /// Writes the pages that hold samples of deletions that are durable anew without them, and forgets those deletions.
     /// What is deleted and lies in memory waits for a flush and another call. A damaged page is left as it is, and with
     /// it the deletions. One at a time, and not beside merges.
-    pub fn clean_deleted(&self) -> Result<Cleaned, StorageError> {
+    pub fn clean_deleted(&self) -> Result<CleanupStats, StorageError> {
         let _merging = self.merging.lock();
-        let mut done = Cleaned::default();
+        let mut done = CleanupStats::default();
         let durable = self.durable.lock().0;
         let known = Arc::clone(&self.state.read().head.tombstones);
         let known: Vec<Tombstone> = known.iter().filter(|t| t.index <= durable).cloned().collect();
@@ -58,7 +58,12 @@ impl Shard {
     }
 
     /// Cleans the pages of a day; whether any was written anew.
-    fn clean_day(&self, day: i64, known: &[Tombstone], done: &mut Cleaned) -> Result<bool, StorageError> {
+    fn clean_day(
+        &self,
+        day: i64,
+        known: &[Tombstone],
+        done: &mut CleanupStats,
+    ) -> Result<bool, StorageError> {
         let mut found: Vec<PageKey> = Vec::new();
         let overlaps = |key: &PageKey| {
             known.iter().any(|t| key.max_time > t.range.after && key.min_time <= t.range.until)
@@ -67,7 +72,7 @@ impl Shard {
             found.extend(PageKey::decode(key).filter(overlaps));
             Ok(())
         })?;
-        let mut forgotten: Option<Forgotten> = None;
+        let mut forgotten: Option<EvictedRefs> = None;
         let mut any = false;
         for key in found {
             let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else { continue };
@@ -98,7 +103,7 @@ impl Shard {
         (day, source): (i64, u32),
         page: &PageReader<Vec<u8>>,
         known: &[Tombstone],
-        forgotten: &mut Option<Forgotten>,
+        forgotten: &mut Option<EvictedRefs>,
     ) -> Result<Option<Vec<Mask>>, StorageError> {
         let in_head: Vec<Option<u64>> = {
             let head = &self.state.read().head;
@@ -132,9 +137,9 @@ impl Shard {
     }
 
     /// The series of the sealed indexes of a day.
-    fn forgotten_of(&self, day: i64) -> Result<Forgotten, StorageError> {
+    fn forgotten_of(&self, day: i64) -> Result<EvictedRefs, StorageError> {
         let n_tenants = self.state.read().head.tenants.len() as u32;
-        let mut all = Forgotten::new();
+        let mut all = EvictedRefs::new();
         for tenant in 0..n_tenants {
             let Some(sealed) = self.day_index(day, tenant)? else { continue };
             all.extend(
@@ -149,7 +154,7 @@ impl Shard {
         key: &PageKey,
         page: &PageReader<Vec<u8>>,
         masks: &[Mask],
-        done: &mut Cleaned,
+        done: &mut CleanupStats,
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
         let rewritten = merge(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {

@@ -21,13 +21,13 @@ const SERIES_WORK: u64 = 192;
 
 /// Where samples of a series are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::shard) struct Place {
+pub(in crate::shard) struct SampleLocation {
     pub(in crate::shard) source: u32,
     pub(in crate::shard) slot: u32,
     pub(in crate::shard) reference: u64,
 }
 
-impl Place {
+impl SampleLocation {
     #[inline]
     fn of(head: &Head, sid: u32) -> Self {
         let (source, slot) = head.series.place(sid);
@@ -41,19 +41,19 @@ impl Place {
 
 /// A series that a request picked.
 #[derive(Debug)]
-pub(in crate::shard) struct Pick {
+pub(in crate::shard) struct SelectedSeries {
     pub(in crate::shard) labels: Labels,
-    pub(in crate::shard) place: Place,
+    pub(in crate::shard) place: SampleLocation,
     /// Further places of the same labels: the series left the head and came back.
-    pub(in crate::shard) more: Vec<Place>,
+    pub(in crate::shard) more: Vec<SampleLocation>,
     /// Whether it is known to have a sample in the range; else only its samples tell.
     pub(in crate::shard) sure: bool,
     /// Its newest sample in the range, where only that was asked for and the head has it at hand.
     pub(in crate::shard) newest: Option<(i64, f64)>,
 }
 
-impl Pick {
-    pub(in crate::shard) fn places(&self) -> impl Iterator<Item = &Place> {
+impl SelectedSeries {
+    pub(in crate::shard) fn places(&self) -> impl Iterator<Item = &SampleLocation> {
         std::iter::once(&self.place).chain(&self.more)
     }
 }
@@ -72,15 +72,15 @@ pub(in crate::shard) fn locate(
     head: &Head,
     sids: impl Iterator<Item = u32>,
     range: TimeRange,
-) -> Vec<(Place, Presence)> {
-    let mut all: Vec<_> = sids.map(|sid| (Place::of(head, sid), Presence::Unknown)).collect();
+) -> Vec<(SampleLocation, Presence)> {
+    let mut all: Vec<_> = sids.map(|sid| (SampleLocation::of(head, sid), Presence::Unknown)).collect();
     all.iter_mut().for_each(|(place, known)| *known = presence(head, *place, range));
     all
 }
 
 /// Whether a series of the head has samples in `range`, staleness markers aside.
 #[inline]
-fn presence(head: &Head, Place { source, slot, .. }: Place, range: TimeRange) -> Presence {
+fn presence(head: &Head, SampleLocation { source, slot, .. }: SampleLocation, range: TimeRange) -> Presence {
     let source = &head.sources[source as usize];
     let state = &source.slots[slot as usize];
     if state.last <= range.after {
@@ -91,7 +91,7 @@ fn presence(head: &Head, Place { source, slot, .. }: Place, range: TimeRange) ->
 }
 
 /// The newest sample at a place of the head, unless it may be a histogram or have a start timestamp.
-fn newest_float(head: &Head, place: Place) -> Option<(i64, f64)> {
+fn newest_float(head: &Head, place: SampleLocation) -> Option<(i64, f64)> {
     let source = &head.sources[place.source as usize];
     let slot = &source.slots[place.slot as usize];
     source.extras.is_none().then(|| (slot.last, f64::from_bits(slot.bits)))
@@ -193,7 +193,7 @@ impl Shard {
         request: &SelectRequest,
         refs: Option<&HashSet<u64>>,
         projection: &Projection,
-    ) -> Result<Vec<Pick>, Failure> {
+    ) -> Result<Vec<SelectedSeries>, Failure> {
         let ((tenant, index), range, among, tombstones) = {
             let head = &self.readable()?.head;
             let Some(found) = head.index_of(&request.tenant) else { return Ok(Vec::new()) };
@@ -237,7 +237,7 @@ impl Shard {
             let mut labels_of = index.label_reader(names);
             picks.extend(found.iter().map(|&(sid, place, is_there, newest)| {
                 let sure = is_there && !is_deleted(&tombstones, place.reference, range);
-                Pick {
+                SelectedSeries {
                     labels: labels_of(sid),
                     place,
                     more: Vec::new(),
@@ -275,9 +275,9 @@ impl Shard {
                     if let Some((source, slot, reference)) = found.place(id) {
                         known.insert((source, slot), picks.len());
                         let sure = whole && !is_deleted(&tombstones, reference, times_of(day));
-                        picks.push(Pick {
+                        picks.push(SelectedSeries {
                             labels,
-                            place: Place { source, slot, reference },
+                            place: SampleLocation { source, slot, reference },
                             more: Vec::new(),
                             sure,
                             newest: None,
@@ -294,11 +294,11 @@ impl Shard {
 }
 
 /// Makes one of picks with the same labels, oldest ref first.
-fn unite(mut picks: Vec<Pick>) -> Vec<Pick> {
+fn unite(mut picks: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
     picks.sort_by(|a, b| {
         (a.labels.as_bytes(), a.place.reference).cmp(&(b.labels.as_bytes(), b.place.reference))
     });
-    let mut united: Vec<Pick> = Vec::with_capacity(picks.len());
+    let mut united: Vec<SelectedSeries> = Vec::with_capacity(picks.len());
     for pick in picks {
         match united.last_mut() {
             Some(last) if last.labels == pick.labels => {

@@ -10,7 +10,7 @@ use model::seam::{Projection, QueryBudget, SelectRequest};
 use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::pick::{Pick, Place, index_failure};
+use super::pick::{SampleLocation, SelectedSeries, index_failure};
 use super::select::Charge;
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
@@ -30,7 +30,7 @@ impl Shard {
         let charge = Charge::new(&request.budget, charged)?;
         if picks.iter().any(|pick| !pick.sure) {
             picks.sort_by_key(|pick| pick.place);
-            let unsure = picks.iter().filter(|pick| !pick.sure).flat_map(Pick::places);
+            let unsure = picks.iter().filter(|pick| !pick.sure).flat_map(SelectedSeries::places);
             let mut samples = self.samples(unsure.copied(), request, charge)?;
             let mut kept = Vec::with_capacity(picks.len());
             for pick in picks {
@@ -78,12 +78,13 @@ impl Shard {
     pub(in crate::shard) fn deleted_series(&self) -> Vec<RoaringBitmap> {
         let (mut deleted, candidates, tombstones) = {
             let head = &self.state.read().head;
-            let mut candidates: Vec<(u32, u32, Place)> = Vec::new();
+            let mut candidates: Vec<(u32, u32, SampleLocation)> = Vec::new();
             for (id, source) in (0u32..).zip(&head.sources) {
                 for slot in &source.gone {
                     let sid = source.slots.get(*slot as usize).map(|slot| slot.series);
                     if let Some(sid) = sid.filter(|sid| *sid != NO_SERIES) {
-                        let place = Place { source: id, slot: *slot, reference: head.series.reference(sid) };
+                        let place =
+                            SampleLocation { source: id, slot: *slot, reference: head.series.reference(sid) };
                         candidates.push((source.tenant, sid, place));
                     }
                 }

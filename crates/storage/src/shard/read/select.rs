@@ -13,16 +13,16 @@ use model::seam::{
     Projection, QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, Terms,
 };
 use model::{
-    Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, TenantId, TextSet, TimeRange, is_stale,
+    Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, StringSet, TenantId, TimeRange, is_stale,
 };
 
 use super::page_cache::StoredPages;
-use super::pick::{Pick, Place, clip, overlaps};
+use super::pick::{SampleLocation, SelectedSeries, clip, overlaps};
 use crate::StorageError;
 use crate::head::Tombstone;
 use crate::head::extras::Extras;
-use crate::head::out_of_order::{Late, LateSample};
-use crate::head::source::{ClosedTile, LazyPage, Open, SealedPage, Source};
+use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
+use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;
 use crate::page::{PageScratch, Precedence, SharedPage, join, slot_bit};
 use crate::shard::Shard;
@@ -42,9 +42,9 @@ struct Memory {
     /// With their groups.
     sealed: Vec<(u32, Arc<LazyPage>)>,
     closed: Vec<ClosedTile>,
-    late: Option<Arc<Late>>,
+    late: Option<Arc<OutOfOrderSamples>>,
     /// Of `late`, made when the source is first read: by slot and time, the lowest sequence at each time.
-    sorted_late: Vec<LateSample>,
+    sorted_late: Vec<OutOfOrderSample>,
 }
 
 impl Memory {
@@ -71,13 +71,13 @@ impl Memory {
     }
 
     /// The samples that are on no page, oldest first.
-    fn unsealed(&self) -> impl Iterator<Item = Open<'_>> {
+    fn unsealed(&self) -> impl Iterator<Item = OpenSamples<'_>> {
         self.closed.iter().map(ClosedTile::open).chain(self.open())
     }
 
     /// The samples of the open tile.
-    fn open(&self) -> Option<Open<'_>> {
-        self.tile.as_ref().map(|tile| Open { tile, extras: self.extras.as_deref() })
+    fn open(&self) -> Option<OpenSamples<'_>> {
+        self.tile.as_ref().map(|tile| OpenSamples { tile, extras: self.extras.as_deref() })
     }
 
     fn sort_late(&mut self) {
@@ -88,7 +88,7 @@ impl Memory {
         }
     }
 
-    fn late_of(&self, slot: u32) -> &[LateSample] {
+    fn late_of(&self, slot: u32) -> &[OutOfOrderSample] {
         let from = self.sorted_late.partition_point(|s| s.slot < slot);
         let len = self.sorted_late[from..].partition_point(|s| s.slot == slot);
         &self.sorted_late[from..from + len]
@@ -107,7 +107,8 @@ impl SeriesSource for Reader {
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let _picking = self.0.begin_picking(request)?;
         let mut picks = self.0.pick(request, None, projection)?;
-        let charged: u64 = picks.iter().map(|p| (p.labels.as_bytes().len() + size_of::<Pick>()) as u64).sum();
+        let charged: u64 =
+            picks.iter().map(|p| (p.labels.as_bytes().len() + size_of::<SelectedSeries>()) as u64).sum();
         let charge = Charge::new(&request.budget, charged)?;
         // A cursor over the database costs more than most small selects: many shards have nothing, or all of it at hand.
         let mut samples = None;
@@ -115,7 +116,7 @@ impl SeriesSource for Reader {
             request.budget.check_after(picks.len())?;
             picks.sort_unstable_by_key(|pick| pick.place);
             request.budget.check_after(picks.len())?;
-            let places = picks.iter().filter(|pick| pick.newest.is_none()).flat_map(Pick::places);
+            let places = picks.iter().filter(|pick| pick.newest.is_none()).flat_map(SelectedSeries::places);
             samples = Some(self.0.samples(places.copied(), request, Charge::new(&request.budget, 0)?)?);
         }
         Ok(Box::new(Walk { shard: &self.0, samples, picks: picks.into_iter(), charge }))
@@ -151,7 +152,7 @@ impl SeriesSource for Reader {
         request: &SelectRequest,
         terms: Terms<'_>,
         _limit: usize,
-        found: &mut TextSet,
+        found: &mut StringSet,
     ) -> Result<(), Failure> {
         self.0.add_terms(request, terms, found)
     }
@@ -285,7 +286,7 @@ struct Walk<'a> {
     shard: &'a Shard,
     /// `None` where no pick needs it.
     samples: Option<Samples<'a>>,
-    picks: std::vec::IntoIter<Pick>,
+    picks: std::vec::IntoIter<SelectedSeries>,
     /// For the picks.
     charge: Charge,
 }
@@ -330,7 +331,7 @@ impl Shard {
     /// `picking` is held for reading.
     pub(in crate::shard) fn samples(
         &self,
-        places: impl Iterator<Item = Place>,
+        places: impl Iterator<Item = SampleLocation>,
         request: &SelectRequest,
         charge: Charge,
     ) -> Result<Samples<'_>, Failure> {
@@ -383,7 +384,7 @@ impl Shard {
 
 impl Samples<'_> {
     /// Whether a place has a sample in the range that is no staleness marker.
-    pub(in crate::shard) fn has_any(&mut self, place: Place) -> Result<bool, Failure> {
+    pub(in crate::shard) fn has_any(&mut self, place: SampleLocation) -> Result<bool, Failure> {
         self.open_group(place)?;
         let range = self.range;
         if !self.tombstones.contains_key(&place.reference) {
@@ -408,7 +409,7 @@ impl Samples<'_> {
     }
 
     /// Appends the samples of one place.
-    fn read_place(&mut self, place: Place, out: &mut SeriesData) -> Result<(), Failure> {
+    fn read_place(&mut self, place: SampleLocation, out: &mut SeriesData) -> Result<(), Failure> {
         self.open_group(place)?;
         self.group.pages.iter().for_each(|open| open.page.prefetch(place.slot));
         let memory = self.memory.get(&place.source);
@@ -436,7 +437,7 @@ impl Samples<'_> {
     }
 
     /// The same where parts overlap, late rows or deletions are to be heeded.
-    fn join_place(&mut self, place: Place, out: &mut SeriesData) -> Result<(), Failure> {
+    fn join_place(&mut self, place: SampleLocation, out: &mut SeriesData) -> Result<(), Failure> {
         self.parts.clear();
         let nothing = Vec::new();
         let masks = self.tombstones.get(&place.reference).unwrap_or(&nothing);
@@ -477,7 +478,7 @@ impl Samples<'_> {
     }
 
     /// Fetches the pages of a place's group, in memory and stored, that overlap the range.
-    fn open_group(&mut self, place: Place) -> Result<(), Failure> {
+    fn open_group(&mut self, place: SampleLocation) -> Result<(), Failure> {
         let (of @ (source, group), own) = (place.group(), slot_bit(place.slot));
         if self.group.of.is_some_and(|(open, slots)| open == of && slots & own != 0) {
             return Ok(());
@@ -515,7 +516,7 @@ impl Samples<'_> {
 
 fn read_page(
     shard: &Shard,
-    place: Place,
+    place: SampleLocation,
     open: &mut OpenPage,
     at: usize,
     range: TimeRange,

@@ -15,10 +15,10 @@ const MOST: usize = 64;
 
 /// The times that the pages of a shard cover, by day and source: never less than those of the database.
 #[derive(Debug)]
-pub(in crate::shard) struct Spans(RwLock<Known>);
+pub(in crate::shard) struct Spans(RwLock<SpanTable>);
 
 #[derive(Debug)]
-struct Known {
+struct SpanTable {
     /// Days with pages that may not be among `spans`.
     unknown: BTreeSet<i64>,
     /// Oldest and newest time, both ascending. Each page lies within one.
@@ -37,7 +37,7 @@ pub(in crate::shard) struct Start {
 impl Spans {
     /// For a database that has pages of `days`.
     pub(in crate::shard) fn new(days: impl IntoIterator<Item = i64>) -> Self {
-        Self(RwLock::new(Known { unknown: days.into_iter().collect(), spans: HashMap::new() }))
+        Self(RwLock::new(SpanTable { unknown: days.into_iter().collect(), spans: HashMap::new() }))
     }
 
     /// Takes note of a page, which must be done before it is written.

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use model::seam::{SelectRequest, Terms};
-use model::{Failure, TextSet, TimeRange};
+use model::{Failure, StringSet, TimeRange};
 
-use super::pick::{Place, Presence, clip, index_failure, is_deleted, is_whole, locate, times_of};
+use super::pick::{Presence, SampleLocation, clip, index_failure, is_deleted, is_whole, locate, times_of};
 use super::select::Charge;
 use crate::head::{Tombstone, day_of};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, Witnesses};
@@ -58,7 +58,7 @@ impl Shard {
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
-        found: &mut TextSet,
+        found: &mut StringSet,
     ) -> Result<(), Failure> {
         let _picking = self.begin_picking(request)?;
         let search = {
@@ -98,7 +98,7 @@ impl Shard {
 
 impl Search<'_> {
     /// Adds what `index` has beyond `found`.
-    fn add(&self, index: &Index, found: &mut TextSet) -> Result<(), Failure> {
+    fn add(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
         let matchers = &self.request.matchers;
         let (matching, Witnesses { terms, series }) = self.ask(index, |index| {
             let matching = (!matchers.is_empty()).then(|| index.select(matchers)).transpose()?;
@@ -150,8 +150,8 @@ impl Search<'_> {
     /// Sets `has_samples` for the terms of which one of the series `asked` (position of the term, ordinal) has any.
     fn decide(&self, index: &Index, asked: &[(usize, u32)], has_samples: &mut [bool]) -> Result<(), Failure> {
         self.request.budget.check_after(asked.len())?;
-        let mut doubtful: Vec<(Place, usize)> = Vec::new();
-        let mut note = |at: usize, place: Place, known: Presence, times: TimeRange| match known {
+        let mut doubtful: Vec<(SampleLocation, usize)> = Vec::new();
+        let mut note = |at: usize, place: SampleLocation, known: Presence, times: TimeRange| match known {
             Presence::None => {}
             Presence::Some if !is_deleted(&self.tombstones, place.reference, times) => has_samples[at] = true,
             Presence::Some | Presence::Unknown => doubtful.push((place, at)),
@@ -168,7 +168,7 @@ impl Search<'_> {
                 let known = if is_whole(*day, self.range) { Presence::Some } else { Presence::Unknown };
                 for (at, id) in asked {
                     if let Some((source, slot, reference)) = sealed.place(*id) {
-                        note(*at, Place { source, slot, reference }, known, times_of(*day));
+                        note(*at, SampleLocation { source, slot, reference }, known, times_of(*day));
                     }
                 }
             }

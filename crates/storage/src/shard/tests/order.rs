@@ -35,8 +35,8 @@ fn warnings(store: &Store) -> Vec<(&'static str, u64)> {
     store.order_warnings().iter().map(|warning| (warning.reason, warning.samples)).collect()
 }
 
-fn must_wait(verdict: &Planned) -> bool {
-    matches!(verdict, Planned::Refused(ShardWriteError::Failed(failure)) if failure.code == Code::Unavailable)
+fn must_wait(verdict: &PlannedBatch) -> bool {
+    matches!(verdict, PlannedBatch::Refused(ShardWriteError::Failed(failure)) if failure.code == Code::Unavailable)
 }
 
 #[test]

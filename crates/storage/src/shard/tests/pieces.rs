@@ -7,13 +7,13 @@ use model::{Exemplar, Labels, MetricKind, MetricMetadata, ReplicaId, TimeRange};
 use proptest::prelude::*;
 
 use super::*;
-use crate::Pieces;
+use crate::BatchPieces;
 
 /// Writes a batch in entries of about `max` bytes; gives the largest one too.
 fn write(node: &mut Node, batch: ShardBatch, max: usize) -> (ShardReport, usize) {
     let batch = Arc::new(batch);
     let before = node.log.len();
-    let report = match Pieces::of(&batch, max) {
+    let report = match BatchPieces::of(&batch, max) {
         None => node.write((*batch).clone()),
         Some(mut pieces) => {
             while let Some(piece) = pieces.next() {
@@ -96,7 +96,7 @@ fn a_scrape_of_known_series_goes_whole_and_what_fits_nowhere_is_named() {
     request.samples = vec![Sample { timestamp: START, value: 1.0 }; 150_000];
     request.starts.clear();
     request.ends = (1..=150_000).map(|at| (at, 0)).collect();
-    assert!(Pieces::of(&Arc::new(request), 4 << 20).is_none());
+    assert!(BatchPieces::of(&Arc::new(request), 4 << 20).is_none());
 
     let mut node = Node::new();
     let mut request = batch(&[(0, vec![(START, 1)]), (1, vec![(START, 2)]), (2, vec![(START, 3)])], None);
@@ -111,7 +111,7 @@ fn a_scrape_of_known_series_goes_whole_and_what_fits_nowhere_is_named() {
 #[test]
 fn a_leader_that_changes_between_pieces_is_no_fault_of_the_refs() {
     let request = Arc::new(batch(&[(0, vec![(START, 1)])], None));
-    let pieces = Pieces::of(&request, 1).unwrap();
+    let pieces = BatchPieces::of(&request, 1).unwrap();
     assert!(
         matches!(pieces.error(ShardWriteError::UnknownRefs), ShardWriteError::Failed(f) if f.retry_after.is_some())
     );

@@ -8,7 +8,7 @@ use model::{Labels, LogIndex, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use proptest::prelude::*;
 
 use super::*;
-use crate::Cleaned;
+use crate::CleanupStats;
 use crate::kv::Faults;
 
 /// What the shard should hold.
@@ -492,7 +492,7 @@ fn what_is_deleted_leaves_the_disk() {
     };
     delete(&mut node, 0, TimeRange::ALL);
     delete(&mut node, 6, TimeRange { after: START + 100_000, until: START + 1_000_000 });
-    assert_eq!(node.shard.clean_deleted().unwrap(), Cleaned::default(), "not durable yet");
+    assert_eq!(node.shard.clean_deleted().unwrap(), CleanupStats::default(), "not durable yet");
     node.shard.flush().unwrap();
     assert_eq!((size(&node) >= whole, deletions(&node)), (true, 2));
     let done = node.shard.clean_deleted().unwrap();
@@ -508,7 +508,7 @@ fn what_is_deleted_leaves_the_disk() {
     node.shard.flush().unwrap();
     node.crash();
     check_reads(&node, &wanted);
-    assert_eq!(node.shard.clean_deleted().unwrap(), Cleaned::default());
+    assert_eq!(node.shard.clean_deleted().unwrap(), CleanupStats::default());
 }
 
 /// A clock that was 40 days ahead for a moment: its samples hold nothing back once it is right again.

@@ -11,7 +11,7 @@ use model::seam::Counts;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::apply_write::apply_write;
-use super::outcome::{Applied, ApplyError, ApplyWork, BatchOutcome};
+use super::outcome::{ApplyError, ApplyOutcome, ApplyWork, BatchOutcome};
 use crate::entry::{self, Decision, Entry, fold};
 use crate::head::Head;
 
@@ -21,10 +21,10 @@ pub(crate) fn apply(
     index: u64,
     bytes: &[u8],
     work: &mut ApplyWork,
-) -> Result<Applied, ApplyError> {
+) -> Result<ApplyOutcome, ApplyError> {
     let (entry_head, entry) = entry::decode(bytes)?;
     let is_write = matches!(entry, Entry::Write(_));
-    let mut applied = Applied {
+    let mut applied = ApplyOutcome {
         head: entry_head,
         batches: Vec::new(),
         is_write,

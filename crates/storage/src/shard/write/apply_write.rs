@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use model::STALE_NAN_BITS;
 use model::seam::RejectReason;
 
-use super::outcome::{Applied, ApplyError, ApplyWork, BatchOutcome};
+use super::outcome::{ApplyError, ApplyOutcome, ApplyWork, BatchOutcome};
 use crate::codec::Reader;
 use crate::entry::{
     Base, HistogramRecord, MarkRecord, RowHead, RowSet, RowStarts, SeriesDef, SlotId, SourceDef, WriteReader,
     decode_values, fold,
 };
-use crate::head::exemplars::Judgement;
+use crate::head::exemplars::ExemplarDecision;
 use crate::head::rows::{apply_histogram, apply_row};
 use crate::head::slots::{ones, set_bit};
 use crate::head::source::{NO_SERIES, Slot, Source};
@@ -26,7 +26,7 @@ type Seen = BTreeMap<u32, Vec<u64>>;
 /// A write on its way into a head.
 struct Writing<'a> {
     head: &'a mut Head,
-    applied: &'a mut Applied,
+    applied: &'a mut ApplyOutcome,
     work: &'a mut ApplyWork,
     /// Index of the entry, and the clock that it is applied by.
     place: (u64, i64),
@@ -42,7 +42,7 @@ pub(in crate::shard) fn apply_write(
     head: &mut Head,
     index: u64,
     mut write: WriteReader<'_>,
-    applied: &mut Applied,
+    applied: &mut ApplyOutcome,
     work: &mut ApplyWork,
 ) -> Result<(), ApplyError> {
     for def in std::mem::take(&mut write.sources) {
@@ -211,8 +211,8 @@ impl Writing<'_> {
             check_slot(self.head, source, slot)?;
             let timestamp = exemplar.timestamp;
             match self.head.add_exemplar(source, slot, exemplar) {
-                Judgement::New | Judgement::Repeated => outcome.written.exemplars += 1,
-                Judgement::OutOfOrder => {
+                ExemplarDecision::New | ExemplarDecision::Repeated => outcome.written.exemplars += 1,
+                ExemplarDecision::OutOfOrder => {
                     outcome.rejected.push(((source, slot), timestamp, RejectReason::OutOfOrderExemplar));
                 }
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use model::seam::SeriesData;
 use model::{LogIndex, TimeRange};
 
-use crate::head::source::Stored;
+use crate::head::source::StoredSample;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::kv::Family;
 use crate::page::{MAX_SERIES, PageReader, PageScratch, Precedence};
@@ -16,7 +16,7 @@ use crate::shard::keys::{self, PageKey};
 use crate::shard::read::spans::Spans;
 
 /// The look-ups of one plan, in a state that stays as it is meanwhile.
-pub(in crate::shard) struct LookUp<'a> {
+pub(in crate::shard) struct SampleLookup<'a> {
     shard: &'a Shard,
     head: &'a Head,
     spans: &'a Spans,
@@ -40,21 +40,25 @@ struct OpenPage {
     data: SeriesData,
 }
 
-impl<'a> LookUp<'a> {
+impl<'a> SampleLookup<'a> {
     pub(in crate::shard) fn new(shard: &'a Shard, head: &'a Head, spans: &'a Spans) -> Self {
         Self { shard, head, spans, of: None, after: i64::MAX, pages: Vec::new(), before: Default::default() }
     }
 
     /// The sample stored at (`source`, `slot`, `timestamp`). A damaged page is no answer: apply decides without it, and
     /// readers say it.
-    pub(in crate::shard) fn get(&mut self, (source, slot): (u32, u32), timestamp: i64) -> Option<Stored> {
+    pub(in crate::shard) fn get(
+        &mut self,
+        (source, slot): (u32, u32),
+        timestamp: i64,
+    ) -> Option<StoredSample> {
         let state = self.head.sources.get(source as usize)?;
         if let Some(stored) = state.stored(slot, timestamp) {
             return Some(stored);
         }
         let reference = self.head.series.reference(state.slots.get(slot as usize)?.series);
-        let mut found: Option<(Precedence, Stored)> = None;
-        let mut consider = |precedence: Precedence, stored: Stored| {
+        let mut found: Option<(Precedence, StoredSample)> = None;
+        let mut consider = |precedence: Precedence, stored: StoredSample| {
             if found.as_ref().is_none_or(|(best, _)| precedence < *best) {
                 found = Some((precedence, stored));
             }
@@ -64,7 +68,8 @@ impl<'a> LookUp<'a> {
                 && !self.head.hides(reference, closed.sequence, timestamp)
             {
                 let histogram = closed.extras.as_deref().and_then(|extras| extras.at(slot, timestamp));
-                let stored = histogram.map_or(Stored::Float(bits), |h| Stored::Histogram(Arc::clone(h)));
+                let stored =
+                    histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h)));
                 consider(closed.meta().precedence(), stored);
             }
         }
@@ -75,12 +80,12 @@ impl<'a> LookUp<'a> {
             }
             let Some((bits, histogram)) = open.sample(slot, timestamp)? else { continue };
             if !self.head.hides(reference, open.page.meta().last_sequence.0, timestamp) {
-                consider(open.page.meta().precedence(), histogram.unwrap_or(Stored::Float(bits)));
+                consider(open.page.meta().precedence(), histogram.unwrap_or(StoredSample::Float(bits)));
             }
         }
         if let Some(late) = state.late.as_ref().and_then(|late| late.get(slot, timestamp)) {
             let histogram = late.more.as_ref().and_then(|more| more.histogram.clone());
-            let stored = histogram.map_or(Stored::Float(late.bits), Stored::Histogram);
+            let stored = histogram.map_or(StoredSample::Float(late.bits), StoredSample::Histogram);
             consider(Precedence::late(LogIndex(late.sequence)), stored);
         }
         found.map(|(_, stored)| stored)
@@ -189,11 +194,11 @@ impl OpenPage {
 
     /// Bits and, if it is one, histogram of the sample of `slot` at `timestamp`; `None` outside when the page is damaged.
     #[allow(clippy::option_option, reason = "damage is not the same as no sample")]
-    fn sample(&mut self, slot: u32, timestamp: i64) -> Option<Option<(u64, Option<Stored>)>> {
+    fn sample(&mut self, slot: u32, timestamp: i64) -> Option<Option<(u64, Option<StoredSample>)>> {
         let data = self.series(slot)?;
         let Ok(row) = data.stamps.binary_search(&timestamp) else { return Some(None) };
         let histogram = data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize).ok();
-        let histogram = histogram.map(|at| Stored::Histogram(Arc::clone(&data.histograms[at].1)));
+        let histogram = histogram.map(|at| StoredSample::Histogram(Arc::clone(&data.histograms[at].1)));
         Some(Some((data.values[row].to_bits(), histogram)))
     }
 }

@@ -44,7 +44,7 @@ impl BatchOutcome {
 
 /// What became of an entry.
 #[derive(Debug)]
-pub(crate) struct Applied {
+pub(crate) struct ApplyOutcome {
     pub(crate) head: EntryHead,
     pub(crate) batches: Vec<BatchOutcome>,
     /// Whether it was a write, which the planner waits for.

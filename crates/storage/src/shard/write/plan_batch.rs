@@ -5,7 +5,7 @@ use std::ops::Range;
 use model::seam::{Counts, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use model::{Epoch, SeriesRef, TenantId};
 
-use super::lookup::LookUp;
+use super::lookup::SampleLookup;
 use super::plan_order::{BatchOrder, Candidate};
 use super::planner::{PendingBatch, PlanSample, PlanWork, Planner, Resolved, TIMES};
 use crate::entry::{BatchHead, MarkRecord, SlotId};
@@ -23,7 +23,7 @@ pub(in crate::shard) struct BatchPlan<'b> {
 }
 
 /// A series of a batch, as far as it is known.
-struct Found {
+struct ResolvedSeries {
     reference: Option<u64>,
     place: Option<SlotId>,
     /// Whether the applied state has it.
@@ -36,7 +36,7 @@ impl Planner {
         &mut self,
         work: &mut PlanWork<'_>,
         batch: &ShardBatch,
-        look_up: &mut LookUp<'_>,
+        look_up: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
         let head = work.head;
         if head.range.is_some() && batch.epoch.0 != head.epoch {
@@ -114,17 +114,17 @@ impl Planner {
         plan: &mut BatchPlan<'_>,
         (at, resolved): (usize, Resolved),
         (floats, histograms): (Range<usize>, Range<usize>),
-        look_up: &mut LookUp<'_>,
+        look_up: &mut SampleLookup<'_>,
     ) {
         let batch = plan.batch;
         let mut found = match resolved {
             Resolved::Known { reference, place } => {
-                Found { reference: Some(reference), place: Some(place), is_applied: true }
+                ResolvedSeries { reference: Some(reference), place: Some(place), is_applied: true }
             }
             Resolved::Pending { reference, place } => {
-                Found { reference: Some(reference), place: Some(place), is_applied: false }
+                ResolvedSeries { reference: Some(reference), place: Some(place), is_applied: false }
             }
-            Resolved::Unknown => Found { reference: None, place: None, is_applied: false },
+            Resolved::Unknown => ResolvedSeries { reference: None, place: None, is_applied: false },
         };
         let samples = batch.samples.get(floats.clone()).unwrap_or_default();
         // Without samples it is listed for having been seen: they came in a batch before (`pieces.rs`).
@@ -193,12 +193,12 @@ impl Planner {
         work: &mut PlanWork<'_>,
         plan: &BatchPlan<'_>,
         at: usize,
-        found: &mut Found,
+        found: &mut ResolvedSeries,
     ) -> Option<SlotId> {
         if found.place.is_none() {
             let ShardSeries::New { labels, key } = plan.batch.series.get(at)? else { return None };
             let (reference, place) = self.create(work, plan.tenant, plan.tenant_number, labels, *key);
-            *found = Found { reference: Some(reference), place: Some(place), is_applied: false };
+            *found = ResolvedSeries { reference: Some(reference), place: Some(place), is_applied: false };
         }
         found.place
     }

@@ -9,7 +9,7 @@ use model::seam::{RejectReason, ShardBatch};
 
 use super::planner::{PendingBatch, PlanWork, Planner};
 use crate::entry::{HistogramRecord, RowStarts, SlotId, WriteBuilder};
-use crate::head::exemplars::Judgement;
+use crate::head::exemplars::ExemplarDecision;
 use crate::head::source::Source;
 
 /// What waits until the batch's rows are made.
@@ -134,12 +134,12 @@ impl Planner {
                     continue;
                 }
                 (None, Some((tenant, reference))) => head.exemplars.judge(tenant, reference.0, exemplar),
-                (None, None) => Judgement::New,
+                (None, None) => ExemplarDecision::New,
             };
             match judgement {
-                Judgement::New => work.builder.records.push_exemplar(place, exemplar),
-                Judgement::Repeated => *repeated += 1,
-                Judgement::OutOfOrder => out.reject(at, timestamp, RejectReason::OutOfOrderExemplar),
+                ExemplarDecision::New => work.builder.records.push_exemplar(place, exemplar),
+                ExemplarDecision::Repeated => *repeated += 1,
+                ExemplarDecision::OutOfOrder => out.reject(at, timestamp, RejectReason::OutOfOrderExemplar),
             }
         }
     }

@@ -15,11 +15,11 @@ use model::seam::{RejectReason, ShardBatch, ShardSeries};
 use model::text::beginning;
 use model::{Failure, Histogram, STALE_NAN_BITS, TenantId};
 
-use super::lookup::LookUp;
+use super::lookup::SampleLookup;
 use super::planner::{PlanWork, Planner, Resolved};
 use crate::entry::SlotId;
 use crate::head::is_ahead;
-use crate::head::source::{NEVER, Stored};
+use crate::head::source::{NEVER, StoredSample};
 use crate::out_of_order::{Anomaly, Window};
 
 /// When to send a batch again that has to wait.
@@ -58,7 +58,7 @@ pub(in crate::shard) enum Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    fn is(self, stored: &Stored) -> bool {
+    fn is(self, stored: &StoredSample) -> bool {
         match self {
             Self::Float(bits) => stored.is_float(bits),
             Self::Histogram(histogram) => stored.is_histogram(histogram),
@@ -91,7 +91,7 @@ pub(in crate::shard) struct SeriesOrder {
 
 impl SeriesOrder {
     /// The applied sample at `timestamp`.
-    fn stored(&self, timestamp: i64, look_up: &mut LookUp<'_>) -> Option<Stored> {
+    fn stored(&self, timestamp: i64, look_up: &mut SampleLookup<'_>) -> Option<StoredSample> {
         #[cfg(feature = "seeded_bugs")]
         if self.forgets {
             return None;
@@ -101,7 +101,7 @@ impl SeriesOrder {
 
     /// Whether the series has a sample within `lookback` after `timestamp`, which is older than its newest one. Where all
     /// later samples are only planned their times are not known, and one is assumed.
-    fn continues(&self, timestamp: i64, lookback: i64, look_up: &mut LookUp<'_>) -> bool {
+    fn continues(&self, timestamp: i64, lookback: i64, look_up: &mut SampleLookup<'_>) -> bool {
         let until = timestamp.saturating_add(lookback);
         self.newest <= until
             || timestamp >= self.applied
@@ -109,7 +109,7 @@ impl SeriesOrder {
     }
 
     /// Whether the series has a sample within `lookback` before `timestamp`.
-    fn precedes(&self, timestamp: i64, lookback: i64, look_up: &mut LookUp<'_>) -> bool {
+    fn precedes(&self, timestamp: i64, lookback: i64, look_up: &mut SampleLookup<'_>) -> bool {
         let range = timestamp.saturating_sub(lookback)..=timestamp - 1;
         self.place.is_some_and(|place| look_up.has_in_order(place, range))
     }
@@ -148,7 +148,7 @@ impl BatchOrder {
         series: &mut SeriesOrder,
         timestamp: i64,
         value: Candidate<'_>,
-        look_up: &mut LookUp<'_>,
+        look_up: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
         if timestamp < *self.times.start() {
             return Err(RejectReason::TooOld);
@@ -174,7 +174,7 @@ impl BatchOrder {
         series: &SeriesOrder,
         timestamp: i64,
         is_marker: bool,
-        look_up: &mut LookUp<'_>,
+        look_up: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
         let lookback = work.out_of_order.lookback_ms;
         let continues = series.continues(timestamp, lookback, look_up);
@@ -249,7 +249,7 @@ impl Planner {
         batch: &ShardBatch,
         resolved: &[Resolved],
         order: &BatchOrder,
-        look_up: &mut LookUp<'_>,
+        look_up: &mut SampleLookup<'_>,
     ) -> Result<(), Failure> {
         if work.late_left > 0 && order.window.length_ms.is_none() {
             return Ok(());

@@ -13,7 +13,7 @@ use model::{Epoch, Labels, TenantId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::apply_write::previous_bases;
-use super::lookup::LookUp;
+use super::lookup::SampleLookup;
 use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasWork;
 use super::plan_order::PlannedTimes;
@@ -23,7 +23,7 @@ use crate::head::fences::Fences;
 use crate::head::slots::ones;
 use crate::head::source::MAX_SLOTS;
 use crate::out_of_order::OutOfOrder;
-use crate::shard::{Plan, Planned};
+use crate::shard::{Plan, PlannedBatch};
 
 /// Rejections listed one by one in a report; the first of each reason is listed besides.
 const MAX_LISTED: usize = 100;
@@ -162,7 +162,7 @@ impl Planner {
         now_ms: i64,
         max_late: usize,
         out_of_order: &OutOfOrder,
-        look_up: &mut LookUp<'_>,
+        look_up: &mut SampleLookup<'_>,
     ) -> Plan {
         let entry_head = self.head_of(head.epoch, now_ms);
         let mut work = PlanWork {
@@ -185,11 +185,11 @@ impl Planner {
         let mut pending = Vec::new();
         for batch in batches {
             verdicts.push(match self.plan_batch(&mut work, batch, look_up) {
-                Err(error) => Planned::Refused(error),
-                Ok((batch, false)) => Planned::Nothing(batch.report),
+                Err(error) => PlannedBatch::Refused(error),
+                Ok((batch, false)) => PlannedBatch::Nothing(batch.report),
                 Ok((batch, true)) => {
                     pending.push(batch);
-                    Planned::InEntry(pending.len() - 1)
+                    PlannedBatch::InEntry(pending.len() - 1)
                 }
             });
         }
