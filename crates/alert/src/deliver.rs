@@ -138,7 +138,11 @@ impl DeliveryContext {
             let redact = |error: String| progress.redactor.redact(&error);
             let (after, error) = match verdict {
                 RetryDecision::Done => {
-                    return DeliveryOutcome { attempts, message: progress.name, ..DeliveryOutcome::default() };
+                    return DeliveryOutcome {
+                        attempts,
+                        message: progress.name,
+                        ..DeliveryOutcome::default()
+                    };
                 }
                 RetryDecision::Unconfirmed(error) => {
                     return DeliveryOutcome { accepted: true, ..failed(attempts, redact(error)) };

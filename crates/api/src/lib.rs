@@ -1,11 +1,8 @@
 //! The HTTP interface: Prometheus's API, the remote write receiver, the management endpoints and the web UI.
 //!
-//! Reading order: [`ApiState`] (the state of the handlers), [`router()`] (routing, from the table in `endpoints`), then one
-//! module per family of endpoints: `query`, `read`, `region`, `federate`, `search`, `write`, `otlp`, `rejections`,
-//! `targets`, `rules`, `rule_files`, `alertmanager`, `status`, `cluster`, `features`, `notifications`, `admin`,
-//! `management`, `unimplemented`, `ui`. Around them: `params` (parameters and tenant), `error` (error responses), `encode`
-//! (JSON results), `body` (streaming, gzip, limits), `offload` (compute threads), `layers` (middleware), [`web`] (access
-//! control), [`listen`] (connections), `linger` (bodies of rejected requests).
+//! Reading order: [`ApiState`] (the state of the handlers), [`router()`] (routing, from the table in `endpoints`), then `handlers`,
+//! with one module per family of endpoints. They use `params` (parameters and tenant), `error` (error responses) and `encode` (JSON
+//! results). `http` has everything around a request: [`listen`] (connections), [`web`] (access control), middleware and bodies.
 //!
 //! Not here: query semantics (`query`, `engine`), sample storage (`model::seam::SampleSink`), Raft, scraping. This is the
 //! only crate that depends on axum.

@@ -57,7 +57,7 @@ quantile(n, v): a quantile over the series of a group
 quantile_over_time(n, r): a quantile of each series in the range
 rad(v): degrees as radians
 rate(r): increase of a counter a second, restarts allowed for
-resets(r): how often a counter began anew
+resets(r): the number of counter resets
 round(v, n): rounded to a multiple of n, 1 if left out
 scalar(v): the only series as a number; NaN when there are none or several
 sgn(v): 1, 0 or -1 by the sign

@@ -4,7 +4,7 @@
 //! applies defaults and inheritance. It returns plain values for the crates, and the effective configuration as YAML with
 //! secrets masked. Unknown keys are errors; known keys that have no effect are listed.
 //!
-//! Not here: flags, and applying a configuration.
+//! [`flags`] has the flags of a node, and [`alertmanager`] loads `alertmanager.yml`. Not here: applying a configuration.
 
 mod alerting;
 pub mod alertmanager;

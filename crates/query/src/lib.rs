@@ -1,11 +1,9 @@
 //! The query frontend: turns a query's text and parameters into a result, under limits.
 //!
-//! Path of a query: [`Frontend`] parses the text (`promql`), registers it in the table of [`active`] queries, waits for a
-//! permit of the compute pool ([`leaf`]), takes snapshots of all candidate shards concurrently ([`snapshot`]), evaluates
-//! (`engine`) over their [`union`], and returns the value with annotations and [`QueryStats`]. If some shards are on other
-//! nodes, [`fan_out`] sends them fragments of the query, which their [`runner`] evaluates. [`federation`] does the same with
-//! whole regions, served by [`region`]. Each query gets a line in the query [`log`]. [`together`] evaluates a batch of
-//! queries. Remote read and federation take the same path without an expression ([`raw`]).
+//! Path of a query: [`Frontend`] parses the text (`promql`), gets a permit and a thread from the [`scheduler`], takes snapshots of all
+//! candidate shards, and evaluates (`engine`) over their union. Shards on other nodes get fragments of the query ([`distributed`]), and
+//! [`federation`] does the same with whole regions. The result has annotations and [`QueryStats`], and gets a line in the query [`log`].
+//! [`batch`] evaluates the queries of a rule group together. Remote read and `/federate` take the same path without an expression ([`raw`]).
 //!
 //! Not here: HTTP and JSON (`api`), the internals of a shard (`storage` and `replication`, behind
 //! [`model::seam::ShardReader`]), and evaluation itself (`engine`).

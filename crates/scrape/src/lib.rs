@@ -1,7 +1,7 @@
 //! Scraping: discovers targets, fetches their metrics, and passes each scrape to a [`model::seam::SampleSink`] as one
 //! complete batch.
 //!
-//! Path of a scrape: `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) → `client` (fetch)
+//! Path of a scrape: the crate `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) → `http_client`
 //! → `append` over `cache` (text to batch) → `report` (`up` and related series) → `buffer` → the sink. `manager` owns the
 //! pools and applies configurations. If several nodes have the same jobs, `share` selects this node's targets, and
 //! `cluster_targets` merges the targets of all nodes.

@@ -1,6 +1,5 @@
-//! The Isobar binary: command line, configuration, wiring of the roles, telemetry and shutdown.
+//! The wiring of a node: builds the parts that its roles need, starts them, applies reloads, and stops them in order.
 //!
-//! Algorithms for samples and queries live in the crates that own them. A node starts in the order `flags` → `config` →
-//! `role`.
+//! Algorithms live in the crates that own them. `cli` parses the command line, and `config` the flags and files.
 
 pub mod role;

@@ -86,7 +86,7 @@ pub(crate) fn paths(table: RouteTable) -> RouteTable {
                 &["GET", "DELETE"],
                 ID,
                 ResponseMedia::Json,
-                "A silence; DELETE expires it",
+                "A silence; DELETE expires it. An unknown ID is not found",
                 at_holder(
                     MethodFilter::GET.or(MethodFilter::DELETE),
                     get(silences::show).delete(silences::expire),

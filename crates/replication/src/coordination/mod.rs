@@ -245,7 +245,7 @@ pub struct Coordinator(pub(crate) Weak<State>);
 
 impl std::fmt::Debug for Coordinator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Duties")
+        f.write_str("Coordinator")
     }
 }
 

@@ -70,8 +70,8 @@ impl Membership {
             (self.context.folder.identity().meta_replica(), cluster.members.get(&self.context.node));
         match said.map(|member| member.meta_replica) {
             Some(said) if Some(said) > own => {
-                let reason = "another process took this node's place, which was started from a copy of its data folder; stop one \
-                              of the two, and start it with an empty data folder and a name of its own (--node.name)";
+                let reason = "another process, started from a copy of this data directory, replaced this node; stop one of the \
+                              two, and start it with an empty data directory and a unique --node.name";
                 self.shut_out(reason.to_owned());
                 return Ok(());
             }

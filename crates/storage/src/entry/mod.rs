@@ -3,7 +3,7 @@
 //! An entry is {version, kind, checksum} and a body. The body of a *write* defines new sources and series in full. For every
 //! batch it then has the scrape mark, planned rejections, metadata, start timestamps, rows, histograms and exemplars. It
 //! ends with a hash of all decoded values, which detects an encoder and a decoder whose states differ. The other kinds are
-//! single decisions: delete, retention floor, eviction, range, fence. `shard/apply.rs` applies entries, and `FORMAT.md`
+//! single decisions: delete, retention floor, eviction, range, fence. `shard/write/apply.rs` applies entries, and `FORMAT.md`
 //! specifies the bytes.
 
 mod histogram;

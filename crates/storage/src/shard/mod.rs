@@ -1,31 +1,13 @@
 //! One shard's state machine: plan (leader), apply (every replica), flush, read, background work.
 //!
-//! | file | content |
+//! | module | content |
 //! |---|---|
-//! | `planner.rs` | batches → one log entry |
-//! | `plan_batch.rs` | the parts of a batch that go into the entry |
-//! | `plan_order.rs` | samples that are not newer than their series: duplicate, out of order, or waiting |
-//! | `plan_extras.rs` | start timestamps, histograms, exemplars |
-//! | `decide.rs` | deletions, retention, eviction, range, fences → an entry |
-//! | `apply.rs`, `apply_write.rs` | an entry → the head and verdicts |
-//! | `seal.rs` | closed tiles become pages |
-//! | `persist.rs`, `load.rs` | head ⇄ records of the database |
-//! | `keys.rs` | the database's keys |
-//! | `lookup.rs` | stored samples, for plans |
-//! | `pick.rs` | selection of a request's series |
-//! | `read.rs` | their samples |
-//! | `page_cache.rs` | stored pages that are kept open |
-//! | `spans.rs` | the first stored page for a time |
-//! | `present.rs` | which series have samples in a range |
-//! | `terms.rs` | the names and values of their labels |
-//! | `status.rs` | statistics for the TSDB status page |
-//! | `days.rs` | partitions |
-//! | `day_index.rs` | their sealed indexes |
-//! | `merge.rs` | background work: compact pages, seal indexes, drop expired data |
-//! | `evict.rs` | background work: evict ended series from memory |
-//! | `clean.rs` | background work: remove deleted samples from disk |
-//! | `check.rs` | reads all stored data, for comparison with other replicas |
-//! | `transfer.rs` | snapshot export and import |
+//! | `write` | batches and decisions → log entries → the head → sealed pages |
+//! | `read` | series selection, samples, label names and values |
+//! | `compact` | compaction, retention, eviction, checks for corruption |
+//! | `persist`, `load`, `keys` | head ⇄ records of the database |
+//! | `days`, `day_index` | partitions and their sealed indexes |
+//! | `transfer` | snapshot export and import |
 
 mod compact;
 mod day_index;
