@@ -9,11 +9,11 @@
 //! |---|---|
 //! | `raft` | Raft groups: openraft over our log, state machines and network |
 //! | [`meta`] | the state of the meta group: members, shard map, replicas, settings |
-//! | [`folder`] | the data directory: layout, lock, identity |
+//! | [`data_dir`] | the data directory: layout, lock, identity |
 //! | `messages` | cluster management messages between nodes |
 //! | `context` | state shared by all parts of a node; requests to peers; whether a quorum can commit |
 //! | `shard` | the local replicas of shards: write, read, catch up, compare, quarantine |
-//! | [`duties`] | leases and the coordination store |
+//! | [`coordination`] | leases and the coordination store |
 //! | `maintenance` | flush, compaction, retention |
 //! | `membership` | bootstrapping and joining a cluster, following its state |
 //! | [`node`] | the whole node, as other crates see it |

@@ -4,7 +4,7 @@
 //! Everything is a pure function. Storing and distributing the shard map and carrying out placements happen elsewhere; this
 //! crate knows neither Raft nor the network.
 //!
-//! Reading order: [`placement`] (labels to key), [`shard_map`] (key and time to shard), [`coding`] (the map as
+//! Reading order: [`placement`] (labels to key), [`shard_map`] (key and time to shard), [`encoding`] (the map as
 //! bytes), [`replicas`] (shards to nodes), [`moves`] (to other nodes), [`buckets`] (scrape targets to nodes).
 
 pub mod buckets;

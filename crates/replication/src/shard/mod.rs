@@ -1,7 +1,7 @@
 //! This node's shard replicas: writes, reads, catch-up and consistency checks.
 //!
-//! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`lead`] (other leader
-//! operations), [`catch_up`] (snapshot transfer), [`compare`], [`contents`] and [`quarantine`] (consistency), [`damages`],
+//! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`leader`] (other leader
+//! operations), [`catch_up`] (snapshot transfer), [`compare`], [`contents`] and [`quarantine`] (consistency), [`corruption`],
 //! [`status`], [`tsdb_status`], [`ready`], [`restarts`].
 
 use std::collections::BTreeMap;
