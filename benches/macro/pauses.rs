@@ -1,8 +1,8 @@
 //! For how long reads and writes of a shard wait while it does each kind of work that touches many series at once.
 //!
-//! One thread reads a series and one writes a sample to it, again and again, while the work is done beside them; what is
-//! printed is the longest that either of them took. Threads that the system lets wait count too, so the first line, with no
-//! work at all, says how much of it is the machine.
+//! One thread reads a series and another writes samples to it in a loop while the work runs; the longest
+//! latency of each is printed. Scheduling delays count too, so the first line, with no work at all, shows the
+//! machine's share.
 //!
 //! `cargo bench -p benches --bench pauses [-- SERIES]`
 

@@ -1,5 +1,6 @@
-//! Whether hostile targets slow the scrapes of others: a node scrapes 200 good targets, with and without 20 hostile ones,
-//! in turns, by reloads of its configuration; what its scrapes took is read from its own `scrape_duration_seconds`.
+//! Measures whether hostile targets slow other scrapes: a node scrapes 200 healthy targets, alternately with
+//! and without 20 hostile ones, switched by configuration reloads. Durations are read from its own
+//! `scrape_duration_seconds`.
 //!
 //! A quarter of the hostile ones each: a body without end, a body that drips, a gzip bomb, a line without end. The targets
 //! are served by this process on the same machine, so that serving hostile ones costs the node's cores too.

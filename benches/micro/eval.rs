@@ -1,5 +1,5 @@
-//! Evaluation of PromQL over series in memory: what a query costs beside reading its samples. 2,000 series, 6 hours
-//! at 15 s, a step a minute; `element` is one series at one step.
+//! Evaluation of PromQL over series in memory: the cost of a query apart from reading its samples. 2,000
+//! series, 6 hours at 15 s, a step a minute; `element` is one series at one step.
 
 use std::hint::black_box;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Parsing of PromQL: time and memory are linear in the text (`docs/internals/benchmarks.md`). The limits of a query are off here, so
-//! that texts far beyond them show it; `element` is a byte of text. What memory a tree takes is printed first.
+//! Parsing of PromQL: time and memory are linear in the text (`docs/internals/benchmarks.md`). The limits of
+//! a query are off here, so that texts far beyond them show it; `element` is a byte of text. The memory use
+//! of a tree is printed first.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints what it measures")]
 

@@ -1,4 +1,4 @@
-//! What queries that take all cores do to the latency of writes.
+//! The effect on write latency of queries that use all cores.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A blocking HTTP/1.1 client over one keep-alive connection: just what sending and querying a server on loopback needs.
+//! A minimal blocking HTTP/1.1 client over one keep-alive connection, for writing to and querying a server on
+//! loopback.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! What the measuring programs are told: how many samples, how often, and where the figures go.
+//! Options of the benchmark binaries: the number of samples and runs, and the file for the results.
 
 use std::path::PathBuf;
 

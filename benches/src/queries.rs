@@ -1,4 +1,4 @@
-//! Twenty questions about the generated samples, and how long a server takes for them.
+//! Twenty queries over the generated samples, and how long a server takes for them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;

@@ -1,7 +1,8 @@
-//! Alerts that begin and end by plan on a cluster to which things are done, and whether people were told as they must be.
+//! Alerts that fire and resolve on schedule in a cluster under faults, and the check of their notifications.
 //!
-//! Each alert holds for most of each minute, which follows from the time alone. So it is known of which slots there must be samples
-//! (I22), when each alert fires and ends whoever evaluates it (I23), and who must have been told of that, once (I24).
+//! Each alert is active for most of each minute, as a function of time alone. This determines the evaluation
+//! times that must have samples (I22), when each alert fires and resolves on any node (I23), and the
+//! receivers that must be notified, once (I24).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,6 +1,7 @@
 //! Wall clocks that are wrong: libfaketime in each process, which reads how wrong it is from a file at every look.
 //!
-//! Monotonic time stays true, as on a machine whose clock is set: what the program measures must not depend on the other.
+//! Monotonic time stays correct, as on a machine whose clock is set: durations that the binary measures must
+//! not depend on the wall clock.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,5 @@
-//! A cluster of real processes on loopback, behind the relay of [`crate::proxy`], with what can be done to its nodes.
+//! A cluster of real processes on loopback, behind the relay of [`crate::proxy`], with operations on its
+//! nodes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,8 +1,10 @@
-//! The faults: how each is made, what of it must be seen to have happened, and what must go on meanwhile.
+//! The faults: how each is injected, the evidence that it occurred, and the service that must continue
+//! meanwhile.
 //!
-//! Each one is over when it returns: processes run again, links are well, disks have space. What it returns is evidence
-//! that it happened, never 0 when it did. Here: what is done to processes; below: the list (`kinds`), and what is done to links,
-//! disks, folders, clocks, memory and CPU, to a network of packets, by clients, and between rules and the people who are told (`alerting`). Some can go on while others are made:
+//! Each fault is over when it returns: processes run again, links are healthy, disks have space. It returns
+//! evidence that it occurred, never 0 when it did. This file has the faults of processes. Submodules have the
+//! list (`kinds`) and the faults of links, disks, directories, clocks, memory and CPU, packet networks,
+//! clients, and the path from rules to receivers (`alerting`). Some can persist while others are injected:
 //! [`Standing`].
 
 mod alerting;

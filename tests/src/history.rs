@@ -1,7 +1,7 @@
-//! What clients did and saw, and the check of what they saw against what they did.
+//! The history of clients' writes and reads, and the check of the reads against the writes.
 //!
-//! A [`WriterLog`] says of each round of a writer when it was sent first and when, if ever, it was acknowledged; a
-//! [`Read`] says when a reader asked which node and what it was told. The check is set arithmetic over both, linear in
+//! A [`WriterLog`] records when each round of a writer was first sent and when, if ever, it was acknowledged;
+//! a [`Read`] records the time, node and result of a query. The check is set arithmetic over both, linear in
 //! their size:
 //!
 //! | rule | invariant | when it is broken |
@@ -9,9 +9,9 @@
 //! | acknowledged before the read began ⊆ read | I1, I5 | [`Violation::Lost`], [`Violation::Stale`] |
 //! | read ⊆ sent before the read ended, each with its own value | I3 | [`Violation::Phantom`] |
 //! | each (series, timestamp) once | I2 | [`Violation::Doubled`] |
-//! | what a reader saw once it sees again | I6 | [`Violation::Shrunk`] |
+//! | a sample that a reader saw once stays visible to it | I6 | [`Violation::Shrunk`] |
 //! | counts and sums lie between those of the two sets, and never fall | I1 to I6 by the aggregating path, I9 | [`Violation::Sums`] |
-//! | a valid request is not refused for good | I4 | [`Violation::Refused`] |
+//! | a valid request is not rejected permanently | I4 | [`Violation::Refused`] |
 //!
 //! A round of unknown fate (5xx, broken connection, timeout) may be there or not, each of its samples for itself.
 

@@ -1,15 +1,18 @@
-//! The harness of the scenario tests: real processes of the program, what they are sent, and what must be left of it.
+//! The harness of the scenario tests: real processes of the binary, their input, and the data that must
+//! survive.
 //!
-//! `receivers` is who is told of alerts, `alerts` some of which it is known what must be told, `stubs` what is scraped, `pods` an
-//! API server that says where that is.
-//! `node` starts and ends processes, `three` a cluster of them, `cluster` several behind `proxy`, the network that can be
-//! made bad. `peer` starts other programs. `oracle` sends samples (`native` the histograms among them) and reads them back,
-//! `load` does so all the time, `history` checks what was seen; `faults` are what is done to a cluster, `scenario` a whole run to the verdict. `power` is
-//! a disk whose power can be cut, `clock` wall clocks that are wrong, `packets` networks that lose them, `limits` how much
-//! memory and CPU a process may have, `trace` system calls that fail. `promqltest` runs PromQL scripts. `remote_write` makes and sends requests of both
-//! versions, `sink` takes them, `wire` has bodies that clients of another make send. `spread` evaluates queries by parts, `random_query` makes
-//! queries and series, `naive` evaluates slowly what it can. Tests that need root or a tool say so through [`tier`]: they
-//! print why they are skipped, and fail instead where `REQUIRE_TIERS` names the tier.
+//! `receivers` receives notifications, `alerts` has alerts with known notifications, `stubs` has scrape
+//! targets, and `pods` is an API server that lists them. `node` starts and ends processes, `three` a cluster
+//! of them, `cluster` several behind `proxy`, the network that can be made bad. `peer` starts other programs.
+//! `oracle` sends samples (`native` the histograms among them) and reads them back, `load` does so all the
+//! time, `history` checks the reads; `faults` injects faults into a cluster, `scenario` a whole run to the
+//! verdict. `power` is a disk whose power can be cut, `clock` wall clocks that are wrong, `packets` networks
+//! that lose them, `limits` how much memory and CPU a process may have, `trace` system calls that fail.
+//! `promqltest` runs PromQL scripts. `remote_write` makes and sends requests of both versions, `sink` takes
+//! them, `wire` has bodies that clients of another make send. `spread` evaluates queries by parts,
+//! `random_query` makes queries and series, `naive` evaluates slowly what it can. Tests that need root or a
+//! tool say so through [`tier`]: they print why they are skipped, and fail instead where `REQUIRE_TIERS`
+//! names the tier.
 
 pub mod alerts;
 pub mod clock;

@@ -1,7 +1,7 @@
-//! Clients that write and read while faults happen: threads that go on until told to stop, and remember everything.
+//! Clients that write and read while faults happen: threads that run until stopped, and record everything.
 //!
-//! A writer stays with a node until it gets no acknowledgement there, then goes on to the next one, and sends what is of
-//! unknown fate again before anything new. A reader asks another node each time.
+//! A writer stays with a node until a write is not acknowledged, then moves to the next one, and retries
+//! writes with an unknown outcome before new ones. A reader queries a different node each time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
 //! A slow evaluator of a part of the language, for floats: every step by itself, every series looked up by reading all,
 //! label sets as maps. Written from the description of the language, not from the engine, to be compared with it.
 //!
-//! It knows selectors with `offset` and `@`, subqueries, functions of a window of floats (`naive/window.rs`) and some of single
-//! floats, aggregations, arithmetic, comparison, set operators and matching. Names are dropped at once. It does not know
-//! histograms, labels made by functions, nor what looks at several steps.
+//! It knows selectors with `offset` and `@`, subqueries, functions of a window of floats (`naive/window.rs`)
+//! and some of single floats, aggregations, arithmetic, comparison, set operators and matching. Names are
+//! dropped at once. It does not know histograms, labels made by functions, or functions that read several
+//! steps.
 
 mod window;
 

@@ -1,9 +1,11 @@
-//! The native histograms of writers: each sample has one of its own, and what a node says of it is compared bit for bit.
+//! The native histograms of writers: each sample has one of its own, and a node's response for it is compared
+//! bit for bit.
 //!
-//! A histogram tells writer, round and series by its sum, as a float does by its value. Its buckets grow from round to round
-//! as those of a counter do, begin anew now and then, and change their layout; by writer and series they are exponential
-//! with integer counts, exponential with fractional counts below and above zero, or custom. All bounds are powers of two or
-//! given, so that what a node says of them is told without its arithmetic.
+//! A histogram identifies writer, round and series by its sum, as a float does by its value. Its buckets grow
+//! from round to round as those of a counter do, reset occasionally, and change their layout; by writer and
+//! series they are exponential with integer counts, exponential with fractional counts below and above zero,
+//! or custom. All bounds are powers of two or given, so that the expected response is known without its
+//! arithmetic.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! One process of the program on a free loopback port: started, asked, ended in several ways.
+//! One process of the binary on a free loopback port: started, queried, and stopped in several ways.
 //!
 //! Waiting is done on the process's own log lines, never on time alone.
 

@@ -1,9 +1,9 @@
-//! A remote-write sender that remembers what it was told, a reader that remembers what it saw, and the comparison.
+//! A remote-write sender that records its responses, a reader that records its results, and the comparison.
 //!
-//! Each sample has a value of its own (writer × 2^32 + round × 1000 + series), is sent at most once as a new one, and
-//! is in one of three states: acknowledged, refused for good, unknown (5xx, broken connection). Acknowledged samples
-//! must be there, each once and with its value; nothing may be there that was not sent; unknown ones may. The rules
-//! are carried out in [`crate::history`].
+//! Each sample has a value of its own (writer × 2^32 + round × 1000 + series), is sent at most once as a new
+//! one, and is in one of three states: acknowledged, permanently rejected, unknown (5xx, broken connection).
+//! Acknowledged samples must be there, each once and with its value; nothing may be there that was not sent;
+//! unknown ones may. The rules are implemented in [`crate::history`].
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

@@ -1,5 +1,5 @@
-//! A network of packets: each node in a namespace of its own on a bridge, with rules that drop some or all of what comes
-//! from other nodes. Needs root, `ip` and `nft`. Clients come from outside and are not touched.
+//! A network of packets: each node in a namespace of its own on a bridge, with rules that drop some or all
+//! packets from other nodes. Needs root, `ip` and `nft`. Clients come from outside and are not touched.
 
 use std::io::Write as _;
 use std::net::Ipv4Addr;

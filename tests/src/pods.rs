@@ -1,4 +1,4 @@
-//! A Kubernetes API server that keeps what it is given, mostly pods, and remembers who asked it.
+//! A Kubernetes API server that stores the objects it is given, mostly pods, and records its clients.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};

@@ -1,7 +1,8 @@
 //! A disk whose power can be cut: ext4 on a loop file, shut down without writing its journal, then mounted again.
 //!
-//! What was not fsynced before the cut is gone, as after a real loss of power; what is written after it gives EIO.
-//! It does not tear or reorder writes that the device has taken. Needs root and a loop device: ask [`missing`] first.
+//! Data not fsynced before the cut is gone, as after a real loss of power; later writes fail with EIO. It
+//! does not tear or reorder writes that the device has taken. Needs root and a loop device: check [`missing`]
+//! first.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

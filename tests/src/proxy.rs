@@ -1,14 +1,15 @@
 //! A TCP relay on loopback that stands between nodes, and between clients and nodes, and makes the network bad.
 //!
-//! Every node advertises an address of the relay, and clients use one too. The caller of a connection between nodes is
-//! known by the first message of the handshake, which names it; so each direction between two nodes is a *link* of its
-//! own, and a link's [`Condition`] holds for all connections between the two, whoever opened them: bytes from `a` to `b`
-//! are calls that `a` makes and answers that it gives. That needs peers without TLS.
+//! Every node advertises an address of the relay, and clients use one too. The caller of a connection between
+//! nodes is known by the first message of the handshake, which names it; so each direction between two nodes
+//! is a *link* of its own, and a link's [`Condition`] holds for all connections between the two, whichever
+//! node opened them: bytes from `a` to `b` are calls that `a` makes and responses that it returns. That needs
+//! peers without TLS.
 //!
-//! A *hole* keeps what is sent, as a network that drops packets does: TCP sends them again, so after healing they arrive
-//! late. A *cut* passes a number of bytes and then resets the connection. Every fault counts what it touched
-//! ([`Counters`]), so that a test can tell that it happened. Datagrams lost, doubled or reordered are not made: TCP hides
-//! them from both ends.
+//! A *hole* holds back the bytes sent, as a network that drops packets does: TCP sends them again, so after
+//! healing they arrive late. A *cut* passes a number of bytes and then resets the connection. Every fault
+//! counts the traffic it affected ([`Counters`]), so that a test can verify that it happened. Datagrams lost,
+//! doubled or reordered are not made: TCP hides them from both ends.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,8 +1,9 @@
 //! Random series and random queries over them, the same for the same seed.
 //!
-//! The series have gaps, counter resets, staleness markers, NaN and infinities, both kinds of native histograms of
-//! several layouts, classic histograms, and series that are now floats and now histograms. The queries come from a
-//! grammar of the whole language; they are well typed, but may well fail on the data, which is part of what is tested.
+//! The series have gaps, counter resets, staleness markers, NaN and infinities, both kinds of native
+//! histograms of several layouts, classic histograms, and series that are now floats and now histograms. The
+//! queries come from a grammar of the whole language; they are well typed, but may well fail on the data,
+//! which is tested too.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A server that notifications go to: it remembers what it got, and answers as it is told. And a rule to have it told.
+//! A mock receiver that records notifications and responds as configured, and a rule that triggers them.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

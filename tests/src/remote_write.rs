@@ -1,5 +1,5 @@
-//! Remote write from the sender's side: series to the bodies of 2.0 and 1.0 requests, and their sending. What a body may
-//! not say (symbols out of range, contradictions) is made by tests themselves.
+//! Remote write from the sender's side: series to the bodies of 2.0 and 1.0 requests, and their sending.
+//! Invalid bodies (symbols out of range, contradictions) are built by the tests themselves.
 
 use std::collections::HashMap;
 use std::sync::Arc;

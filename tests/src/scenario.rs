@@ -1,10 +1,11 @@
-//! One run of a cluster under load through some faults, to the verdict: what clients saw was right, every fault really
-//! happened, and after healing everything is whole again.
+//! One run of a cluster under load through some faults, to the verdict: all reads were correct, every fault
+//! really happened, and after healing everything is whole again.
 //!
-//! The order is that of [`run`]: form, load, faults one after the other (each waits until writes go on where they must,
-//! or are refused where they may not), heal, settle what is of unknown fate, fresh writes on each shard, read everything
-//! back from each node, stop all, start all, read everything back again, check the histories. Targets and moments follow
-//! from the seed; threads and sockets do not, so a seed says what was tried, not what came of it.
+//! The order is that of [`run`]: bootstrap, load, faults one after the other (each waits until writes resume
+//! where they must, or are rejected where they may not), heal, retry writes with an unknown outcome, fresh
+//! writes on each shard, read everything back from each node, stop all, start all, read everything back
+//! again, check the histories. Targets and moments follow from the seed; threads and sockets do not, so a
+//! seed fixes the faults, not their outcome.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

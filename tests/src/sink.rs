@@ -1,5 +1,5 @@
-//! A receiver of remote write 1.0 that checks the protocol, remembers what it took, and answers as it is told. It reads requests by
-//! the specification, with nothing of the program under test.
+//! A receiver of remote write 1.0 that checks the protocol, records accepted samples, and responds as
+//! configured. It reads requests by the specification, with nothing of the binary under test.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

@@ -1,5 +1,5 @@
-//! Scrape targets that remember who scraped them and when. Each answer has a number of its own as its only sample, so that
-//! every stored sample can be led back to the scrape that it came from.
+//! Scrape targets that record their scrapers and scrape times. Each response has a unique number as its only
+//! sample, so that every stored sample can be traced to its scrape.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! What an operator asks of a node's storage: deleted samples leave the disk, and a copy of the data is a data folder.
+//! The storage admin API: deleted samples leave the disk, and a snapshot is a data directory.
 
 use std::path::Path;
 

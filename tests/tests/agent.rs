@@ -1,4 +1,4 @@
-//! Samples that are sent on: by an agent, and by a node that stores them too.
+//! Samples that are forwarded: by an agent, and by a node that stores them too.
 
 #[path = "agent/cluster.rs"]
 mod cluster;

@@ -1,4 +1,4 @@
-//! Nodes whose configurations differ: what is rejected, what is shown, and who gets the work.
+//! Nodes whose configurations differ: rejected requests, reported drift, and the assignment of work.
 
 use std::path::Path;
 use std::time::Duration;

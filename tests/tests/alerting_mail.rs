@@ -1,4 +1,4 @@
-//! Mail of a running node to a server that wants TLS and a certificate of whoever sends.
+//! Email from a running node to a server that requires TLS and a client certificate.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

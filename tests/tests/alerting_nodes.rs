@@ -1,5 +1,5 @@
-//! Alerts of rules on three nodes, from the expression to the receiver, while nodes die (I23, I24); and who is told when a receiver
-//! cannot be reached.
+//! Alerts of rules on three nodes, from the expression to the receiver, while nodes die (I23, I24); and
+//! fallback receivers for an unreachable one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

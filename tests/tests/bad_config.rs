@@ -1,5 +1,5 @@
-//! Configuration files that cannot be used: a reload is answered with the reason and its place, and everything stays as it
-//! was. `docs/internals/bad-input.md` has these rows; a test compares them.
+//! Configuration files that are invalid: a reload returns the error and its position, and everything stays as
+//! it was. `docs/internals/bad-input.md` has these rows; a test compares them.
 
 use std::process::Command;
 

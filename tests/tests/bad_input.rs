@@ -1,6 +1,7 @@
-//! Bad input over HTTP against a running node: each row says what is sent, which code and words come back, and that
-//! nothing of it is stored. After each row the node's memory has grown by less than 64 MiB at its highest, and the next
-//! good request works. `docs/internals/bad-input.md` has these rows; a test compares them.
+//! Bad input over HTTP against a running node: each row gives the request and the expected status and error
+//! text, and checks that nothing of it is stored. After each row the node's memory has grown by less than 64
+//! MiB at its highest, and the next good request works. `docs/internals/bad-input.md` has these rows; a test
+//! compares them.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

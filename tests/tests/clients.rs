@@ -1,5 +1,5 @@
-//! Clients that exist, against a running node: Debian's promtool and Prometheus, Grafana's calls, client_golang's way
-//! of asking; the query log, and what is said of queries after a crash.
+//! Existing clients against a running node: Debian's promtool and Prometheus, Grafana's calls,
+//! client_golang's requests; the query log, and the report of active queries after a crash.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! Three processes on loopback: forming, a leader killed under load, a node away, status and readiness (I1, I2, I5, I12).
+//! Three processes on loopback: bootstrap, a leader killed under load, an unreachable node, status and
+//! readiness (I1, I2, I5, I12).
 
 use std::time::Duration;
 

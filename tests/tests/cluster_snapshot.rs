@@ -1,5 +1,6 @@
-//! A snapshot of a cluster of three processes: whole, of everything acknowledged before it was asked for, and startable;
-//! also where the node asked has not all shards, under load, and when its power is cut in the middle.
+//! A snapshot of a cluster of three processes is complete, contains everything acknowledged before the
+//! request, and can be started; also when the requested node lacks some shards, under load, and when its
+//! power is cut midway.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

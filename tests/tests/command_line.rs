@@ -1,4 +1,5 @@
-//! What all commands have in common, and what a node logs and takes from its configuration file at startup.
+//! Behaviour common to all commands, and a node's startup log and the settings it takes from its
+//! configuration file.
 
 use std::process::Command;
 

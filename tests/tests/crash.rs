@@ -1,5 +1,5 @@
-//! I1 to I4 with the program as people run it: killed at random, stopped under load, its power cut, its disk full,
-//! its fsync failing. Each test checks that its fault really happened.
+//! I1 to I4 with the real binary: killed at random, stopped under load, its power cut, its disk full, its
+//! fsync failing. Each test checks that its fault really happened.
 
 use std::path::Path;
 use std::process::Command;

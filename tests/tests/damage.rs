@@ -1,5 +1,6 @@
-//! I17: torn and damaged files. A torn end is cut; anything else is an exact refusal, of one shard or of the start,
-//! and never a wrong answer or a panic. The salvage command makes a damaged log usable and tells what is lost.
+//! I17: torn and corrupt files. A torn tail is truncated; anything else causes a precise error, for one shard
+//! or at startup, and never a wrong result or a panic. The salvage command makes a corrupt WAL usable and
+//! reports the losses.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! What people install: the Helm chart, the container image, the Debian package.
+//! Packaging: the Helm chart, the container image, the Debian package.
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};

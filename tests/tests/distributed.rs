@@ -1,5 +1,5 @@
-//! Queries by parts give what an evaluation over all series at once gives, bit by bit: for every row of the table of
-//! what may run where, and for random queries over random series.
+//! Queries by parts give the same result as an evaluation over all series at once, bit for bit: for every row
+//! of the pushdown table, and for random queries over random series.
 //!
 //! `ISOBAR_QUERIES` says how many random queries (default 300), `ISOBAR_SEED` which.
 

@@ -1,5 +1,5 @@
-//! What `make demo` shows, as a test: scraping three services, a Prometheus that remote-writes, PromQL over HTTP,
-//! reload, and a restart that keeps everything.
+//! The scenario of `make demo` as a test: scraping three services, a Prometheus that remote-writes, PromQL
+//! over HTTP, reload, and a restart that keeps everything.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};

@@ -1,8 +1,9 @@
 //! How long writes stand still when a leader goes (I12), a real Prometheus that keeps sending through it, and leaders that
 //! stay while the machine has no time for anything.
 //!
-//! The figures of docs/internals/faults.md come from here: `scripts/soak.sh failover`. Without `ISOBAR_FAILOVER_KILLS=N` nothing is
-//! measured, and Prometheus sees one kill instead of ten; without `ISOBAR_BUSY_MINUTES=N` no core is kept busy.
+//! The failover results in docs/internals/benchmarks.md come from here: `scripts/soak.sh failover`. Without
+//! `ISOBAR_FAILOVER_KILLS=N` nothing is measured, and Prometheus sees one kill instead of ten; without
+//! `ISOBAR_BUSY_MINUTES=N` no core is kept busy.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Three processes, each series on one of them: queries at any node see all, parts of them run where the series are, and
-//! a node that is away makes an error that names what is missing (I5, I9, I10).
+//! Three processes, each series on one of them: queries at any node see all, parts of them run where the
+//! series are, and an unreachable node causes an error that names the missing shards (I5, I9, I10).
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::encoded;

@@ -1,5 +1,6 @@
-//! Clusters of real processes under load through the faults of docs/internals/faults.md. Every scenario checks I1 to I6 of what its
-//! clients wrote and read, I14 by stopping and starting everything at its end, and what its faults name beside.
+//! Clusters of real processes under load through the faults of docs/internals/faults.md. Every scenario
+//! checks I1 to I6 on its clients' writes and reads, I14 by stopping and starting everything at its end, and
+//! the further invariants that its faults name.
 //!
 //! Here each has one short run. `make soak` makes long ones: `ISOBAR_SOAK_MINUTES`, `ISOBAR_SOAK_SEED`.
 

@@ -1,5 +1,5 @@
-//! I15: the disks of a majority of a shard's nodes are so full that their logs take no entries. Writes are refused at once,
-//! with the shard and the reason, and go on by themselves when there is space.
+//! I15: the disks of a quorum of a shard's nodes are so full that their WALs accept no entries. Writes are
+//! rejected immediately, with the shard and the reason, and resume automatically when there is space.
 
 use std::time::Duration;
 

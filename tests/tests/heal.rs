@@ -1,4 +1,4 @@
-//! I17 in a cluster: whatever is damaged of one node's data comes back from the others, without a command.
+//! I17 in a cluster: any corrupt data of one node is automatically rebuilt from the others.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,5 @@
-//! Copies move between real nodes under load: one is emptied and taken out, one dies for good (F11, I19).
+//! Replicas move between real nodes under load: one node is drained and removed, one fails permanently (F11,
+//! I19).
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! The pages in a real browser, used as a person uses them: each shows what it is for, completion, links, charts and
-//! filters do their work, nothing that a server holds becomes markup, and the browser complains about nothing.
+//! The web UI in a real browser, used as a person would: each page shows its content; completion, links,
+//! charts and filters work; no server data becomes markup; and the browser reports no errors.
 
 #[path = "pages/alerting.rs"]
 mod alerting;

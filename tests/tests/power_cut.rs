@@ -1,4 +1,4 @@
-//! I1 with a real file system: what the node log acknowledged before the power was cut is there after it.
+//! I1 with a real file system: entries that the WAL acknowledged before a power cut survive it.
 //!
 //! A child process writes and prints each acknowledgement; the power is cut while it writes; the log is opened on the
 //! disk as it was. The same run with the fsync taken out must lose something, or the harness proves nothing.

@@ -1,6 +1,6 @@
-//! Every limit of a query, on a node where they are low: the right code and kind of error, and a text that names the limit,
-//! its value and who sets it (`docs/reference/promql.md`). After each refusal the node has nothing under way and answers. Limits that a
-//! script can show stand in `tests/scripts/limits.test`.
+//! Every limit of a query, on a node where they are low: the right code and kind of error, and a text that
+//! names the limit, its value and its flag (`docs/reference/promql.md`). After each rejection the node has no
+//! active queries and still responds. Limits that a script can show are in `tests/scripts/limits.test`.
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, encoded};

@@ -1,11 +1,11 @@
-//! Random queries of the whole language over random data of every kind, answered by this program and by a Prometheus 3
-//! that is given as `ISOBAR_PROMETHEUS` (Debian's is too old): the same series, points, histograms, kinds of errors and
-//! annotations.
+//! Random queries of the whole language over random data of every kind, evaluated by Isobar and by a
+//! Prometheus 3 that is given as `ISOBAR_PROMETHEUS` (Debian's is too old): the same series, points,
+//! histograms, kinds of errors and annotations.
 //!
 //! Each hundred queries have data of their own, and so a Prometheus of their own. `ISOBAR_DIFF_QUERIES` and
-//! `ISOBAR_DIFF_SEED` choose how many queries are asked (400) and which; with `ISOBAR_DIFF_FORM` (`query=up&time=600`)
-//! both answers to that one request are shown, over the data of the first seed. What is known to differ stands in
-//! `docs/reference/promql.md`.
+//! `ISOBAR_DIFF_SEED` choose how many queries are run (400) and which; with `ISOBAR_DIFF_FORM`
+//! (`query=up&time=600`) both responses to that one request are shown, over the data of the first seed. Known
+//! differences are in `docs/reference/differences.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

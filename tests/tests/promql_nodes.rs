@@ -1,7 +1,8 @@
-//! Random queries of the whole language on three processes with 8 shards, answered byte for byte as one process answers
-//! them: values, order, annotations, errors (DESIGN 9: answers do not depend on where series are).
+//! Random queries of the whole language on three processes with 8 shards return the same bytes as on one
+//! process: values, order, annotations, errors. Results must not depend on where series are stored.
 //!
-//! `ISOBAR_NODES_QUERIES` and `ISOBAR_NODES_SEED` ask more; `ISOBAR_NODES_COPIES=3` gives each node all series.
+//! `ISOBAR_NODES_QUERIES` and `ISOBAR_NODES_SEED` run more queries; `ISOBAR_NODES_COPIES=3` gives each node
+//! all series.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::http::{Client, encoded};

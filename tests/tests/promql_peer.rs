@@ -1,10 +1,10 @@
-//! Random queries over random data, answered by this program and by Debian's Prometheus: the same series, the same
+//! Random queries over random data, evaluated by Isobar and by Debian's Prometheus: the same series, the same
 //! points, the same kind of error.
 //!
-//! Only the language of Prometheus 2.42 is asked, in ways in which it has not changed since: samples lie off the grid
-//! of evaluation, and subquery steps off the ends of their ranges, since ranges were closed on the left then. What
-//! else differs stands in `docs/reference/promql.md`. `ISOBAR_DIFF_QUERIES` and `ISOBAR_DIFF_SEED` choose how many queries are
-//! asked (400) and which.
+//! Only the language of Prometheus 2.42 is used, in ways in which it has not changed since: samples lie off
+//! the grid of evaluation, and subquery steps off the ends of their ranges, since ranges were closed on the
+//! left then. Other differences are in `docs/reference/differences.md`. `ISOBAR_DIFF_QUERIES` and
+//! `ISOBAR_DIFF_SEED` choose how many queries are run (400) and which.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! PromQL scripts, over series in memory and again over HTTP against a node: our own (`tests/scripts/*.test`) and
-//! upstream's, which are read from the folder that `ISOBAR_PROMQLTEST_DIR` names.
+//! PromQL scripts, over series in memory and again over HTTP against a node: our own (`tests/scripts/*.test`)
+//! and upstream's, which are read from the directory that `ISOBAR_PROMQLTEST_DIR` names.
 
 #![allow(clippy::print_stdout, reason = "a conformance run prints what passed")]
 

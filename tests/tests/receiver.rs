@@ -1,5 +1,6 @@
-//! What a receiver of remote write 2.0 must and should do, case by case as the checks of prometheus/compliance have it
-//! (`remotewrite/receiver`): codes, counts in the headers, and what of a request is stored.
+//! The required and recommended behaviour of a remote write 2.0 receiver, case by case as the checks of
+//! prometheus/compliance have it (`remotewrite/receiver`): codes, counts in the headers, and the parts of a
+//! request that are stored.
 
 use anyhow::{Result, ensure};
 use benches::http::Client;

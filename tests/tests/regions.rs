@@ -1,5 +1,5 @@
-//! Three regions behind one frontend: what it answers has the bits of a store that holds everything, and a region that is
-//! away is named (I9 to I11).
+//! Three regions behind one frontend: its results are bit for bit those of a single store with all data, and
+//! an unreachable region is named (I9 to I11).
 
 #[path = "regions/foreign.rs"]
 mod foreign;

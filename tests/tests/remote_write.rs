@@ -1,5 +1,6 @@
-//! Remote write 1.0 and 2.0 against a running node: every kind of sample comes back, also after a kill; and what a bad
-//! request costs: its answer, what is stored of it, the memory it took, and whether the next good one works.
+//! Remote write 1.0 and 2.0 against a running node: every kind of sample comes back, also after a kill; and
+//! the effects of a bad request: its response, the samples stored from it, the memory it took, and whether
+//! the next good one works.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};

@@ -1,4 +1,5 @@
-//! Nodes that are not what they were: a data folder from before, a lost node, a removed one. Below: who gets in at all.
+//! Nodes whose identity or state changed: an outdated data directory, a lost node, a removed one. The
+//! submodule covers peer authentication.
 
 #[path = "replace/security.rs"]
 mod security;

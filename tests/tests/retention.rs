@@ -1,4 +1,5 @@
-//! Nothing stored is lost to a clock, a default or a size: what retention deletes on a node of its own, when, and what never.
+//! Nothing stored is lost to a clock, a default or a size: which data retention deletes on a single node and
+//! when, and which it always keeps.
 
 use std::path::Path;
 use std::time::Duration;

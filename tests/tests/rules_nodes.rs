@@ -1,4 +1,4 @@
-//! Rules over several nodes, and what they tell alertmanagers outside (I22, I23).
+//! Rules over several nodes, and the alerts that they send to external Alertmanagers (I22, I23).
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Several nodes that are given one configuration share its targets (I21, I22, F3, F12): the targets' own memory of who
-//! scraped them is held against the samples that are stored.
+//! Several nodes that are given one configuration share its targets (I21, I22, F3, F12): the targets' own
+//! records of their scrapers are compared with the samples that are stored.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! Grafana's dashboards and the Compose file: every query of a panel is asked, every command is run.
+//! Grafana's dashboards and the Compose file: every panel query and every command is run.
 
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};

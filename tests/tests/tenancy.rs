@@ -1,5 +1,5 @@
-//! With `--tenancy.enabled` no path reads or writes another tenant's data: every path of the table is asked by one
-//! tenant, and nothing of another's may be in any answer.
+//! With `--tenancy.enabled` no path reads or writes another tenant's data: every path of the table is
+//! requested by one tenant, and nothing of another's may be in any response.
 
 use std::path::Path;
 

@@ -1,7 +1,8 @@
-//! House rules that hold for the whole workspace: which crate may name which, under what licences dependencies are, and that
-//! pages name files that are there.
+//! Rules for the whole workspace: which crate may depend on which, under what licences dependencies are, and
+//! that files named in the docs exist.
 //!
-//! Both lists stand where people read them (`ARCHITECTURE.md`, `deny.toml`); the tests compare them with what cargo says.
+//! Both lists are kept in documents (`ARCHITECTURE.md`, `deny.toml`); the tests compare them with cargo's
+//! metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,9 +1,10 @@
 //! The load of `make demo-cluster`: writes to and queries of a cluster, through the loss of nodes, with an account at its
 //! end.
 //!
-//! It writes a step of generated samples every half second and queries all the time. A node that is not ready, refuses connections or
-//! breaks one is left for the next, as a load balancer does; an answer that is an error, or counts fewer samples than were
-//! acknowledged before the question, is a failed query. At its end every acknowledged sample must be counted once.
+//! It writes a step of generated samples every half second and queries continuously. Like a load balancer, it
+//! moves to the next node when one is not ready, rejects connections or breaks one. A query fails if it
+//! returns an error, or counts fewer samples than were acknowledged before it began. At the end, every
+//! acknowledged sample must be counted once.
 //!
 //! Usage: `cluster-load SECONDS HOST:PORT HOST:PORT HOST:PORT`. Exit code 1 when a query failed or a sample is missing.
 

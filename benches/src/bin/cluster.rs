@@ -1,5 +1,6 @@
-//! What copies cost: the same generated samples to one node, to three nodes with one copy of each shard, and to three with
-//! three; what travels between nodes for a query; how fast a node that was away catches up, and one node grows to three.
+//! The cost of replication: the same generated samples are sent to one node, to three nodes with one replica
+//! per shard, and to three with three. Also measures query traffic between nodes, how fast a node catches up
+//! after an outage, and how fast one node grows to three.
 //!
 //! Prints Markdown tables; writes every figure of every run as JSON to `--out`. `--only writes` leaves catching up and
 //! growing out.

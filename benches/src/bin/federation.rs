@@ -1,7 +1,8 @@
-//! Three regions behind a frontend, on one machine: what goes over the links, and how long answers take beside one region alone.
+//! Three regions behind a frontend, on one machine: traffic over the links, and query latency compared with a
+//! single region.
 //!
-//! Usage: `federation --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`; the series are those of each region, and a run asks
-//! each question 50 times.
+//! Usage: `federation --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`; the series are those of
+//! each region, and a run sends each query 50 times.
 
 use std::path::Path;
 use std::time::Instant;

@@ -1,8 +1,9 @@
 //! The macro run: the same generated samples to Isobar and to the peers, in one run. Only one server has work at a time.
 //!
-//! Each is started on an empty folder and sent the steps that create the series, then the rest. The queries are timed on all in turns.
-//! Each is restarted after `kill -9`. The queries are timed as the first after a start, in turns again. Each takes writes beside queries.
-//! Prints Markdown tables; writes every figure of every run as JSON to `--out`.
+//! Each is started on an empty directory and sent the steps that create the series, then the rest. The
+//! queries are timed on all in turns. Each is restarted after `kill -9`. The queries are timed as the first
+//! after a start, in turns again. Each takes writes beside queries. Prints Markdown tables; writes every
+//! result of every run as JSON to `--out`.
 //!
 //! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs N] [--out FILE]
 //! [--queries TEXT] [--turns N]`; only the queries with `TEXT` in their names are timed.

@@ -1,7 +1,9 @@
-//! What rules and alerts cost: the same rules over the same series by Isobar and by Prometheus, one after the other.
+//! The cost of rules and alerts: Isobar and Prometheus evaluate the same rules over the same series, one
+//! after the other.
 //!
-//! For each server: send some minutes of samples, load the rules, let them run for two intervals, measure four. Then one rule
-//! gives ten thousand alerts, of which a receiver is told (Isobar), or an alertmanager (Prometheus). Prints Markdown tables.
+//! For each server: send some minutes of samples, load the rules, let them run for two intervals, measure
+//! four. Then one rule fires ten thousand alerts, which are sent to a receiver (Isobar) or an Alertmanager
+//! (Prometheus). Prints Markdown tables.
 //!
 //! Usage: `rules --isobar BIN [--prometheus BIN] [--rules N] [--series N] [--steps N] [--out FILE]`
 

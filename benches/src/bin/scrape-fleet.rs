@@ -1,10 +1,12 @@
-//! The targets of `make demo-scrape`: any number of them, which remember who scraped them and when.
+//! The targets of `make demo-scrape`: any number of them, each recording its scrapers and scrape times.
 //!
-//! While scrapers come and go it says every few seconds who scraped how many of them, and at its end (SIGTERM) it holds what is
-//! stored against what it remembers: no target may have two samples of one interval, and none may miss more than two.
+//! While scrapers join and leave, it reports the number of targets per scraper every few seconds. On SIGTERM
+//! it compares the stored samples with its records: no target may have two samples in one interval, and none
+//! may miss more than two.
 //!
-//! Usage: `scrape-fleet TARGETS INTERVAL_S FOLDER HOST:PORT`: writes `targets.json` for `file_sd_configs` into the folder, and
-//! asks the node at that address. Exit code 1 when something was stored twice, or too much is missing.
+//! Usage: `scrape-fleet TARGETS INTERVAL_S FOLDER HOST:PORT`: writes `targets.json` for `file_sd_configs`
+//! into the directory, and queries the node at that address. Exit code 1 when something was stored twice, or
+//! too much is missing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

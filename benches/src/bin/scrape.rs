@@ -1,11 +1,14 @@
-//! What scraping costs: the same targets by Isobar, Prometheus and VictoriaMetrics, one after the other, as stores and as agents.
+//! The cost of scraping: Isobar, Prometheus and VictoriaMetrics scrape the same targets, one after the other,
+//! as stores and as agents.
 //!
-//! A thousand targets answer like node-exporters, gzip where that is asked for. Each server scrapes them every 15 s; after two
-//! intervals the CPU time of four is taken. An agent sends to a receiver that answers 204. Prints a Markdown table.
+//! A thousand targets respond like node-exporters, with gzip on request. Each server scrapes them every 15 s;
+//! after two intervals the CPU time of four is taken. An agent sends to an endpoint that returns 204. Prints
+//! a Markdown table.
 //!
-//! Usage: `scrape --isobar BIN [--prometheus BIN] [--victoria BIN] [--vmagent BIN] [--targets N] [--intervals N] [--out FILE]`.
-//! `--isobar-store` and `--isobar-agent` take one of the two alone, `--intervals` fewer or more of them; without targets
-//! (`--targets 0`) it says what a server costs that has nothing to do.
+//! Usage:
+//! `scrape --isobar BIN [--prometheus BIN] [--victoria BIN] [--vmagent BIN] [--targets N] [--intervals N] [--out FILE]`.
+//! `--isobar-store` and `--isobar-agent` take one of the two alone, `--intervals` fewer or more of them;
+//! without targets (`--targets 0`) it reports the cost of an idle server.
 
 use std::fmt::Write as _;
 use std::io::Write as _;

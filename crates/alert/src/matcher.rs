@@ -1,5 +1,5 @@
-//! Matchers as alertmanager.yml, silences and filters write them: the classic syntax, and the one with quoted names and any
-//! UTF-8. A text that both accept means what the classic one says.
+//! Matchers as alertmanager.yml, silences and filters write them: the classic syntax, and the one with quoted
+//! names and any UTF-8. Input that is valid in both is parsed as classic.
 
 use model::{Labels, MatchOp, Matcher};
 

@@ -1,4 +1,4 @@
-//! What happens to a request before and after its handler: connections, TLS, authentication, middleware, bodies.
+//! Request processing around the handlers: connections, TLS, authentication, middleware, bodies.
 
 pub(crate) mod access;
 pub(crate) mod body;

@@ -1,5 +1,5 @@
-//! Columns of floats: which coding suits them, and the exceptions that would spoil it (NaN, infinities, −0, the
-//! staleness marker, the odd value with too many digits).
+//! Columns of floats: which encoding suits them, and the exceptions that would spoil it (NaN, infinities, −0,
+//! the staleness marker, the odd value with too many digits).
 //!
 //! ```text
 //! constant      tag | the bits, big endian, without trailing zero bytes

@@ -1,9 +1,9 @@
 //! Columns of samples ⇄ compressed bytes, exact for every bit pattern.
 //!
-//! A *column* is what one series (or the stamps that many series share) holds in one page: floats, stamps
-//! (any `i64`), or native histograms. [`Encoder`] makes columns out of slices, the `decode_*` functions append
-//! to vectors that the caller reuses. A column's bytes describe themselves except for the number of rows and
-//! their own length, which the page around them knows.
+//! A *column* is the data of one series (or the stamps that many series share) in one page: floats, stamps
+//! (any `i64`), or native histograms. [`Encoder`] makes columns out of slices, the `decode_*` functions
+//! append to vectors that the caller reuses. A column's bytes describe themselves except for the number of
+//! rows and their own length, which the page around them knows.
 //!
 //! | file | story |
 //! |---|---|

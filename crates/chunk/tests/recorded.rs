@@ -1,6 +1,6 @@
-//! Recorded values of real exporters come back bit for bit and take few bytes. Skipped, with a line that says so,
-//! unless `ISOBAR_RECORDED_DIR` names a folder of `*.f64` files: little endian, u64 rows, u64 columns, rows × f64
-//! scrape times, then rows × columns f64, NaN where a series was absent.
+//! Recorded values of real exporters come back bit for bit and take few bytes. Skipped, with a line that says
+//! so, unless `ISOBAR_RECORDED_DIR` names a directory of `*.f64` files: little endian, u64 rows, u64 columns,
+//! rows × f64 scrape times, then rows × columns f64, NaN where a series was absent.
 
 use std::ffi::OsStr;
 use std::fs;

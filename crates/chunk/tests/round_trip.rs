@@ -1,5 +1,5 @@
-//! Whatever goes into a column comes out of it, bit for bit; whatever else is decoded is an error or rows, and
-//! never a panic.
+//! Every column decodes to its input, bit for bit; any other bytes decode to an error or rows, and never a
+//! panic.
 
 use std::sync::Arc;
 

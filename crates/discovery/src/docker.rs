@@ -1,4 +1,5 @@
-//! Containers of a Docker daemon (`docker_sd_configs`), and what a swarm runs (`dockerswarm_sd_configs`, in `swarm`).
+//! Containers of a Docker daemon (`docker_sd_configs`), and the services, tasks and nodes of a swarm
+//! (`dockerswarm_sd_configs`, in `swarm`).
 //!
 //! Source: upstream `discovery/moby`.
 

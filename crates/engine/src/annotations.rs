@@ -1,4 +1,4 @@
-//! Infos and warnings of an evaluation: what kind, where in the query, in upstream's words.
+//! Infos and warnings of an evaluation: their kind and position in the query, with upstream's wording.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! What is known of the groups of an aggregation: accumulators that take columns in any order, join with those of
-//! other parts of the data, and give the result at the end.
+//! The state of the groups of an aggregation: accumulators that take columns in any order, merge with those
+//! of other parts of the data, and give the result at the end.
 //!
 //! Everything that could depend on the order or on the parts (rounding, the layout of histograms, mixtures of floats
 //! and histograms) is decided at the end, over all. Not here: which group a column belongs to (`eval/aggregate.rs`),

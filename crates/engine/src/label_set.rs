@@ -1,4 +1,4 @@
-//! Label sets: as upstream prints them in messages, and their pairs as bytes, for what must be fast.
+//! Label sets: as upstream prints them in messages, and their pairs as bytes, for hot paths.
 
 use model::Labels;
 use promql::quote::push_quoted;

@@ -1,8 +1,8 @@
 //! Sums across series that do not depend on their order: exact accumulators, one a step, rounded once at the end.
 //!
-//! An accumulator is two floats whose exact sum is the sum so far. What does not fit into the two (bits more than
-//! about a hundred places apart, overflow, infinities, NaN) goes to a wide fixed-point number beside them, which
-//! holds any sum of floats exactly. Not here: sums along time (`kahan.rs`).
+//! An accumulator is two floats whose exact sum is the sum so far. Any remainder that does not fit into the
+//! two (bits more than about a hundred places apart, overflow, infinities, NaN) goes to a wide fixed-point
+//! number beside them, which holds any sum of floats exactly. Not here: sums along time (`kahan.rs`).
 
 use model::Failure;
 

@@ -1,4 +1,4 @@
-//! What an evaluation gives: scalar, string, vector, matrix.
+//! The result of an evaluation: scalar, string, vector, matrix.
 
 use std::sync::Arc;
 

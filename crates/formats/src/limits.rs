@@ -1,5 +1,5 @@
-//! How large a write request may be. Only bytes count: those of its body, and those of what it is decoded to, since
-//! symbols, shared attributes and empty messages let a small body stand for much more.
+//! Size limits of a write request. Only bytes count, both of the body and of its decoded form, since symbols,
+//! shared attributes and empty messages let a small body expand greatly.
 
 use model::{Exemplar, Histogram, MetricMetadata};
 

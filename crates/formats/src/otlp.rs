@@ -1,15 +1,15 @@
 //! OTLP metrics (`ExportMetricsServiceRequest`, protobuf and JSON) to a [`WriteBatch`], as upstream translates them.
 //!
-//! JSON is first rewritten as protobuf by the schema in `schema` (`json`), so that there is one reader: `request`
-//! walks resources, scopes and metrics by offset, `point` reads one data point at a time into scratch memory that is
-//! reused, `labels` makes its label sets with the names of `names` and the texts of `value`. `answer` writes what a
-//! client gets back.
+//! JSON is first rewritten as protobuf by the schema in `schema` (`json`), so that there is one reader:
+//! `request` walks resources, scopes and metrics by offset, `point` reads one data point at a time into
+//! scratch memory that is reused, `labels` makes its label sets with the names of `names` and the texts of
+//! `value`. `answer` writes the response.
 //!
 //! Source of the translation: `storage/remote/otlptranslator/prometheusremotewrite` and the module
 //! `prometheus/otlptranslator` (3.16). Different here, on purpose: a point that cannot be translated is rejected alone
 //! and counted, where upstream gives up its metric or the whole request.
 //!
-//! Not here: HTTP, compression, and whether storage takes what came out.
+//! Not here: HTTP, compression, and whether storage accepts the result.
 
 mod json;
 mod labels;

@@ -1,9 +1,9 @@
 //! Scrapes in delimited protobuf: `io.prometheus.client.MetricFamily`, with classic and native histograms, exemplars
 //! and start timestamps.
 //!
-//! What comes out, in which order and what is refused follows upstream's `model/textparse/protobufparse.go` (3.16).
-//! Different here, on purpose: a NaN is [`crate::NORMAL_NAN`], as in the text formats, so that no target can write
-//! staleness markers; and classic buckets of one histogram are bounded.
+//! The output, its order and the rejected inputs follow upstream's `model/textparse/protobufparse.go` (3.16).
+//! Different here, on purpose: a NaN is [`crate::NORMAL_NAN`], as in the text formats, so that no target can
+//! write staleness markers; and classic buckets of one histogram are bounded.
 //!
 //! The text form of a series ([`ParsedSample::series`]) is that of `text`, so a reader of one reads the other.
 

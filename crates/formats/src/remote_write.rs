@@ -1,9 +1,9 @@
-//! Remote write: decompressed protobuf bodies to [`WriteBatch`]es, pulled series by series without structs of their
-//! own. Labels are not decoded here: a series' label region is named by its place in the buffer, and decoded by
-//! [`WriteBatch::decode_labels`] when it is new to whoever asks.
+//! Remote write: decompressed protobuf bodies to [`WriteBatch`]es, pulled series by series without structs of
+//! their own. Labels are not decoded here: a series' label region is identified by its position in the
+//! buffer, and decoded by [`WriteBatch::decode_labels`] when it is new to the caller.
 //!
-//! Version 1.0 lives in [`v1`], 2.0 in [`v2`] and `symbols`, histograms of both in `histogram`. The other way, what senders write, is in
-//! [`encode`].
+//! Version 1.0 lives in [`v1`], 2.0 in [`v2`] and `symbols`, histograms of both in `histogram`. Encoding, for
+//! senders, is in [`encode`].
 
 pub mod encode;
 mod histogram;

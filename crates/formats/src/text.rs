@@ -1,9 +1,10 @@
 //! Exposition text: Prometheus's format 0.0.4 and OpenMetrics 1.0, as pull parsers over one buffer that copy
 //! nothing, and a writer.
 //!
-//! What is accepted and refused follows upstream's `model/textparse` (3.16), lexer and all: for instance, labels
-//! without a comma between them pass in Prometheus's format and not in OpenMetrics. Two differences: a NUL byte
-//! where a line begins is an error instead of a quiet end, and label names that are not UTF-8 are errors at once.
+//! The accepted syntax follows upstream's `model/textparse` (3.16), lexer and all: for instance, labels
+//! without a comma between them pass in Prometheus's format and not in OpenMetrics. Two differences: a NUL
+//! byte where a line begins is an error instead of a quiet end, and label names that are not UTF-8 are errors
+//! at once.
 //!
 //! The grammars live in [`prometheus`] and [`openmetrics`] over `scan`; series text becomes labels in [`labels`];
 //! [`custom`] turns classic histograms into ones with custom buckets; [`Template`] reads values where all else is known;

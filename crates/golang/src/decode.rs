@@ -1,4 +1,4 @@
-//! YAML nodes into fields as Go's decoders put them there, with their words for what does not fit.
+//! Decodes YAML nodes into fields as Go's decoders do, with their error messages for mismatches.
 
 use std::collections::BTreeMap;
 

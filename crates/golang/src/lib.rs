@@ -1,4 +1,4 @@
-//! Go-compatible handling of what users write for Prometheus and Alertmanager: templates (`text/template` and
+//! Go-compatible handling of user input for Prometheus and Alertmanager: templates (`text/template` and
 //! `html/template`), `fmt` verbs, time layouts, and YAML with the position of every value.
 //!
 //! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).

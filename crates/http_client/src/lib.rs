@@ -4,7 +4,7 @@
 //! `session` (credentials, redirects) over a `transport` (connections, `tls`, `proxy`). [`auth`] obtains credentials and signs
 //! requests. [`Secret`] and [`Redactor`] keep secrets out of logs and errors.
 //!
-//! Not here: YAML (`config`), and what a response means.
+//! Not here: YAML (`config`), and the interpretation of responses.
 
 pub mod api;
 pub mod auth;

@@ -1,4 +1,5 @@
-//! URLs of HTTP requests: parsing, redirects, what may be shown, who may see credentials.
+//! URLs of HTTP requests: parsing, redirects, masking for display, and the hosts that may receive
+//! credentials.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;

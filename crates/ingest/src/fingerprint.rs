@@ -1,5 +1,6 @@
-//! What a decoder gives for a series (its label bytes, or a digest of its symbols) to a 128-bit fingerprint: xxh3 under a
-//! secret of this process, so that nobody outside can make two series collide. One series can have several fingerprints.
+//! Maps a decoder's key for a series (its label bytes, or a digest of its symbols) to a 128-bit fingerprint:
+//! xxh3 under a secret of this process, so that nobody outside can make two series collide. One series can
+//! have several fingerprints.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 

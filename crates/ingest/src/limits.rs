@@ -1,4 +1,4 @@
-//! What is accepted, and how much time and memory the router may spend on it.
+//! Limits on accepted input, and on the time and memory that the router may spend on it.
 
 use std::time::Duration;
 

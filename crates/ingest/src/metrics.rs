@@ -1,6 +1,6 @@
 //! The router's own metrics.
 //!
-//! | metric | what it counts |
+//! | metric | meaning |
 //! |---|---|
 //! | `isobar_ingest_samples_total{kind}` | floats, histograms and exemplars that were stored |
 //! | `isobar_ingest_rejected_total{reason}` | those that were not, by reason |

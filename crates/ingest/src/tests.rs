@@ -1,4 +1,4 @@
-//! The router over shards in memory that keep what they are sent, and that fail on demand.
+//! Tests of the router over in-memory shards that record their input and fail on demand.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The short list of failure codes that crosses crate and wire borders, and the failure that carries one.
 //!
-//! Each crate has its own error enum for what its callers may do differently; at a seam it becomes a
+//! Each crate has its own error enum for the cases that its callers distinguish; at a seam it becomes a
 //! [`Failure`]. The translation to HTTP lives in `api/src/error.rs` alone, the one to gRPC in `rpc`.
 
 use std::fmt;

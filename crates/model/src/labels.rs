@@ -1,8 +1,7 @@
 //! Label sets: immutable, sorted by name, unique, without empty values, in one compact allocation.
 //!
-//! The canonical bytes (per pair: varint length, name, varint length, value) are what is hashed, stored
-//! and sent between nodes. Label names and values are UTF-8. What names are allowed is not decided here
-//! but by `ingest`.
+//! The canonical bytes (per pair: varint length, name, varint length, value) are hashed, stored and sent
+//! between nodes. Label names and values are UTF-8. Names are validated by `ingest`, not here.
 
 use std::cmp::Ordering;
 use std::fmt;

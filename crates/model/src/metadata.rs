@@ -1,4 +1,4 @@
-//! What is known of a metric family besides its samples: type, help, unit.
+//! The metadata of a metric family: type, help, unit.
 
 /// A metric family's type, as exposition formats and remote write name them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]

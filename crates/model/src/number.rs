@@ -1,8 +1,8 @@
 //! Numbers as Go prints and parses them, which the HTTP API, PromQL and the exposition formats promise.
 //!
 //! Printing gives the shortest digits that parse back to the same bits, in Go's `'f'`, `'e'` and `'g'`
-//! layouts. Parsing accepts what `strconv.ParseFloat` and `strconv.ParseInt(…, 0, 64)` accept: digit
-//! separators, hexadecimal floats, `Inf`, `NaN`.
+//! layouts. Parsing accepts the syntax that `strconv.ParseFloat` and `strconv.ParseInt(…, 0, 64)` accept:
+//! digit separators, hexadecimal floats, `Inf`, `NaN`.
 //!
 //! Not here: which layout a format wants (`api`, `formats`, `promql` choose).
 

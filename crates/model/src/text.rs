@@ -1,4 +1,5 @@
-//! Text files as people save them: UTF-8 with or without a byte-order mark, UTF-16 with one; and what of a text may be shown.
+//! Text files as people save them: UTF-8 with or without a byte-order mark, UTF-16 with one; and the parts of
+//! a text that may be displayed.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,6 @@
-//! Variable-length numbers: seven bits a byte, the lowest first, the top bit of all but the last byte set. Signed ones are folded
-//! first (zigzag), so that small negative numbers are short, too. Where the length is told elsewhere, they are plain little-endian bytes.
+//! Variable-length numbers: seven bits a byte, the lowest first, the top bit of all but the last byte set.
+//! Signed ones are folded first (zigzag), so that small negative numbers are short, too. Where the length is
+//! stored elsewhere, they are plain little-endian bytes.
 
 /// Why bytes do not begin with a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

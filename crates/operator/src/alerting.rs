@@ -1,4 +1,5 @@
-//! Parts for the file of an alertmanager: what an `AlertmanagerConfig` says, kept to the alerts of its namespace.
+//! Parts of an Alertmanager configuration: the contents of an `AlertmanagerConfig`, restricted to the alerts
+//! of its namespace.
 
 use serde_json::{Map, Value, json};
 

@@ -1,8 +1,8 @@
 //! Objects of the Prometheus Operator as configuration: jobs, rule groups and routes, as the operator writes them for
 //! Prometheus and Alertmanager.
 //!
-//! Pure: objects and what their secrets hold come in, texts go out. Source of the behaviour: the operator's
-//! `pkg/prometheus/promcfg.go` and `pkg/alertmanager/amcfg.go`.
+//! Pure: the input is objects and the contents of their secrets, the output is text. Source of the behaviour:
+//! the operator's `pkg/prometheus/promcfg.go` and `pkg/alertmanager/amcfg.go`.
 //!
 //! Not here: following the objects, reading secrets, and whether a text is a good configuration.
 

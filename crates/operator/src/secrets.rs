@@ -1,4 +1,4 @@
-//! What secrets and config maps hold, as far as it is known.
+//! The known contents of secrets and config maps.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! What each kind of object becomes, beside what the operator writes for it.
+//! The translation of each kind of object, compared with the operator's output.
 
 use std::collections::BTreeMap;
 

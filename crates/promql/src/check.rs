@@ -1,6 +1,6 @@
-//! Types, argument counts and the other rules that a grammar cannot say, in upstream's order and words
-//! (`promql/parser/parse.go`, `checkAST`). Also settles what depends on types: set operators match many to
-//! many, and only two vectors are matched at all.
+//! Types, argument counts and the other rules that a grammar cannot express, in upstream's order and words
+//! (`promql/parser/parse.go`, `checkAST`). Also resolves the properties that depend on types: set operators
+//! match many to many, and only two vectors are matched at all.
 
 use model::METRIC_NAME;
 

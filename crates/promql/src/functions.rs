@@ -1,5 +1,5 @@
-//! The table of functions: each is registered here, once, with all that others ask about it: its name and signature, what
-//! it computes, whether time alone changes its result, and which series it must see together.
+//! The table of functions: each is registered here, once, with all its properties: its name and signature,
+//! its computation, whether time alone changes its result, and which series it must see together.
 //!
 //! The level is Prometheus 3.16 (`promql/parser/functions.go` plus `integral`). Not here: the computations (`engine`, which
 //! does not compile without a case for each).

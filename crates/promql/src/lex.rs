@@ -1,4 +1,4 @@
-//! Text to tokens. What a character means depends on whether braces or brackets are open, as upstream has it
+//! Text to tokens. The meaning of a character depends on whether braces or brackets are open, as in upstream
 //! (`promql/parser/lex.go`), so the lexer keeps that state; comments and spaces are skipped.
 //!
 //! Not here: the values in series descriptions (`series.rs`).

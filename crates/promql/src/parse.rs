@@ -1,10 +1,10 @@
-//! Tokens to a tree: the entrances, their options and limits, and what all parts of the parser share.
+//! Tokens to a tree: the entry points, their options and limits, and code shared by all parts of the parser.
 //!
 //! The parser is written by hand, precedence climbing over one token of look-ahead; the language is that of
 //! Prometheus 3.16 (`promql/parser/generated_parser.y`), including where its grammar generator resolved
 //! ambiguities. `expr.rs` holds operators and primaries, `selector.rs` matchers and grouping labels,
-//! `modifier.rs` what follows a selector, `duration.rs` duration expressions. The first syntax error ends the
-//! parse; findings that leave the tree whole are collected.
+//! `modifier.rs` the modifiers of a selector, `duration.rs` duration expressions. The first syntax error ends
+//! the parse; findings that leave the tree whole are collected.
 //!
 //! Not here: types (`check.rs`), the values of series descriptions (`series.rs`).
 

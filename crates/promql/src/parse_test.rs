@@ -1,4 +1,4 @@
-//! What parses, what does not and with which message; spans; limits; and that no text brings the parser down.
+//! Valid input, invalid input and its error messages, spans and limits. No input may crash the parser.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! The prettifier: what is longer than a line is broken at its operator or parentheses and indented, as
+//! The prettifier: an expression longer than a line is broken at its operator or parentheses and indented, as
 //! upstream does it (`promql/parser/prettier.go`, `prettier_rules.md`). Linear in the length of the text.
 
 use std::fmt::{self, Write};

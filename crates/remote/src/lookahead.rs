@@ -1,4 +1,4 @@
-//! Reads the queue ahead of what is sent, and summarises each record for `order`.
+//! Reads the queue ahead of the send position, and summarises each record for `order`.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,6 +1,7 @@
-//! What a record of the queue holds: series, as they are first used in a segment, then samples that name them by number.
+//! The contents of a queue record: series, as they are first used in a segment, then samples that name them
+//! by number.
 //!
-//! Each item is a byte that says what it is, then varints, texts with their length, and floats of 8 bytes. Numbers of series
+//! Each item is a type byte, then varints, texts with their length, and floats of 8 bytes. Numbers of series
 //! and timestamps are differences to the item before.
 
 use model::{Exemplar, Labels, MetricKind, MetricMetadata, Sample};

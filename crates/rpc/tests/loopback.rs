@@ -1,4 +1,5 @@
-//! Calls of every kind between two nodes over loopback, and what happens when one of them goes away.
+//! Calls of every kind between two nodes over loopback, and their behaviour when one node becomes
+//! unreachable.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

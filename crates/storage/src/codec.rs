@@ -1,4 +1,4 @@
-//! Varints, zigzag and length-prefixed bytes: what entries and state records are made of.
+//! Varints, zigzag and length-prefixed bytes: the building blocks of entries and state records.
 
 use model::varint::{self, VarintError};
 pub(crate) use model::varint::{push as put_varint, unzigzag, zigzag};

@@ -1,5 +1,6 @@
-//! The node's policy for out-of-order samples, and the warnings about them. Only leaders use it, when they plan an entry:
-//! what a plan leaves out never reaches the log, so replicas with other settings or of other versions apply the same.
+//! The node's policy for out-of-order samples, and the warnings about them. Only leaders use it, when they
+//! plan an entry: samples that a plan omits never reach the log, so replicas with other settings or of other
+//! versions apply the same.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,9 @@
 //! Short time slices for the threads that a write passes.
 //!
-//! A write wakes half a dozen threads one after the other. Where no core is idle, Linux has each wait until a query, a merge or a
-//! compaction ends its slice, unless the one that wakes has asked for a shorter one (since 6.12; older kernels take no notice). That
-//! needs no right, and changes no thread's share of the processor.
+//! A write wakes half a dozen threads one after the other. Where no core is idle, Linux has each wait until a
+//! query, a merge or a compaction ends its slice, unless the one that wakes has requested a shorter one
+//! (since 6.12; older kernels ignore it). That needs no privilege, and changes no thread's share of the
+//! processor.
 
 use std::io;
 

@@ -1,12 +1,13 @@
 //! Which scraper has which targets: these are in buckets, and buckets are given to scrapers by a consistent hash that is
 //! weighted, bounded and sticky.
 //!
-//! A target's bucket is the top of its placement key, so that what a bucket's owner writes goes to one shard or two. Each
-//! bucket prefers one scraper, by a hash of both (rendezvous hashing), and stays where it is while it can:
+//! A target's bucket is the top of its placement key, so that the writes of a bucket's owner go to one shard
+//! or two. Each bucket prefers one scraper, by a hash of both (rendezvous hashing), and stays where it is
+//! while it can:
 //!
 //! - a scraper that is gone gives up its buckets, and only those move;
 //! - a new one gets those that prefer it, its even share;
-//! - then whoever has more than [`MOST`] percent of the mean gives some away, as few as will do.
+//! - then a scraper with more than [`MOST`] percent of the mean gives some away, as few as will do.
 
 use std::cmp::Reverse;
 

@@ -1,6 +1,7 @@
-//! The shard map as bytes, for the meta group's key-value state. Whoever stores them adds a version byte and a
-//! checksum; the order of fields is: epoch, scheme, number of versions, and for each version its day (zigzag),
-//! number of ranges, and for each range the distance to the previous first key and the shard. All are LEB128.
+//! The shard map as bytes, for the meta group's key-value state. The caller that stores them adds a version
+//! byte and a checksum; the order of fields is: epoch, scheme, number of versions, and for each version its
+//! day (zigzag), number of ranges, and for each range the distance to the previous first key and the shard.
+//! All are LEB128.
 
 use model::{Epoch, ShardId};
 

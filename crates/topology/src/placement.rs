@@ -6,9 +6,10 @@
 //! | with `instance` | hash(tenant, `job`, `instance`) | hash(labels without name, `job`, `instance`, `le`, `quantile`) |
 //! | without | hash(tenant, labels without name, `le`, `quantile`) | the same hash |
 //!
-//! The name is `__name__`, `__type__` and `__unit__`: what PromQL drops together. So the series of a target are
-//! neighbours, the series of a classic histogram or summary share one key, and so do the two sides of `a / b` and all
-//! series that become the same when their names are dropped. A change here is a new placement scheme ([`crate::shard_map::SCHEME`]).
+//! The name is `__name__`, `__type__` and `__unit__`, which PromQL drops together. So the series of a target
+//! are neighbours, the series of a classic histogram or summary share one key, and so do the two sides of
+//! `a / b` and all series that become the same when their names are dropped. A change here is a new placement
+//! scheme ([`crate::shard_map::SCHEME`]).
 
 use model::labels::push_pair;
 use model::{Labels, METRIC_NAME, TenantId};

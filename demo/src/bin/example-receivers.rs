@@ -1,5 +1,6 @@
-//! Stand-ins for Slack (port 8010) and PagerDuty (8011): they print what they are told, a line a message, and answer as the
-//! services do, also to what these would refuse. Used by `make demo`; nothing here is part of the product.
+//! Mocks of Slack (port 8010) and PagerDuty (8011): they print one line per notification and respond as the
+//! services do, also to requests that those would reject. Used by `make demo`; nothing here is part of the
+//! product.
 //!
 //! Usage: `example-receivers [PORT [PORT]]`; port 0 takes a free one. The addresses are printed first, one a line.
 

@@ -1,17 +1,17 @@
-//! What is fuzzed: a function for every decoder of bytes or text that the product does not make itself in the same
-//! process. Each takes any bytes, and panics when what comes out is not sane.
+//! Fuzz targets: a function for every decoder of bytes or text that the product does not make itself in the
+//! same process. Each takes any bytes, and panics when the result is invalid.
 //!
 //! `tests/corpus.rs` replays the files of `fuzz/corpus` and mutations of them under an allocator that counts; the
 //! package `fuzz` looks for new inputs. Its README says how.
 //!
 //! | file | decoders |
 //! |---|---|
-//! | `outside.rs` | what targets, senders and readers send |
+//! | `outside.rs` | input from targets, senders and readers |
 //! | `text.rs` | PromQL, selectors, expressions, numbers and times, relabelling |
 //! | `columns.rs` | columns of chunks |
 //! | `product.rs` | PromQL evaluated, parameters, JSON, files of configuration |
-//! | `stored.rs` | pages, indexes, entries, the node log, state from other nodes |
-//! | `peers.rs` | what nodes send each other |
+//! | `stored.rs` | pages, indexes, entries, the WAL, state from other nodes |
+//! | `peers.rs` | messages between nodes |
 //!
 //! The last three, and the seeds that the encoders make, need nearly all of the product: the feature `whole` (on unless
 //! switched off) has them. Without it a fuzzer is built in a few minutes.

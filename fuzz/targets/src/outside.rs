@@ -1,4 +1,4 @@
-//! What comes from outside: expositions, remote write and read, OTLP, compression, headers.
+//! External input: expositions, remote write and read, OTLP, compression, headers.
 
 use formats::otlp::{Context, OtlpEncoding, Settings, Strategy, translate};
 use formats::protobuf::{self, Histograms, Item, Value};

@@ -1,4 +1,4 @@
-//! What nodes send each other. Whoever is at the other end has proved that it knows the secret, and is still not trusted.
+//! Messages between nodes. The peer has proved that it knows the secret, and is still not trusted.
 
 use std::sync::LazyLock;
 

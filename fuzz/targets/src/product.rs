@@ -1,4 +1,5 @@
-//! What needs the product to be read, or a second opinion: evaluation, parameters, JSON, files of configuration.
+//! Input that needs the whole product to be read, or a reference implementation: evaluation, parameters,
+//! JSON, configuration files.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Where fuzzing begins: beside the files of `fuzz/corpus`, what the encoders make of small values. Made anew each time,
-//! so that they are of the version that the decoders read.
+//! Fuzzing seeds in addition to the files of `fuzz/corpus`: small values, encoded. They are regenerated each
+//! time, so that they have the version that the decoders read.
 
 use std::sync::Arc;
 use std::time::Duration;

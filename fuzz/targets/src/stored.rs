@@ -1,5 +1,5 @@
-//! What is on the disk. Checksums are made right first, so that what lies behind them is reached: they find damage, not
-//! a defect of whoever wrote.
+//! Data on disk. Checksums are corrected first, so that the code behind them is reached: they detect
+//! corruption, not a bug in the writer.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! F13: nodes die, or are frozen, at each step from a rule to the people who are told; and receivers that do not do what they
-//! should. With F10: who tells people has a wrong clock.
+//! F13: nodes are killed or frozen at each step from a rule to its notification, and receivers misbehave.
+//! With F10: the notifying node has a wrong clock.
 //!
-//! Steps are known from the debug log of the process, and are stretched by a slow network between the nodes: what is done at the
-//! line that begins a step is done within it.
+//! Steps are detected in the debug log of the process, and are stretched by a slow network between the nodes:
+//! a fault injected at the line that begins a step falls within that step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

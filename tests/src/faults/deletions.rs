@@ -1,5 +1,5 @@
-//! F16: tens of thousands of series of one target, gone for good, are deleted with one request. What is written to the same shard
-//! meanwhile hardly waits.
+//! F16: tens of thousands of series of one target, all ended, are deleted with one request. Concurrent writes
+//! to the same shard are barely delayed.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! F12: a node's data folder is an older state of it, as after a restored backup or a virtual machine's snapshot.
+//! F12: a node's data directory is rolled back to an older state, as after a restored backup or a virtual
+//! machine's snapshot.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,6 @@
-//! F16: a scrape and a request whose samples do not fit into one entry of a shard's log, nor into one message between nodes.
-//! They are stored whole, whoever is asked, and the load of the same shards goes on.
+//! F16: a scrape and a request whose samples do not fit into one entry of a shard's log, nor into one message
+//! between nodes. They are stored whole, whichever node is queried, and the load of the same shards
+//! continues.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;

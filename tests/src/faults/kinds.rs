@@ -1,4 +1,5 @@
-//! The list of faults, and what each needs, puts to the test and cannot be together with.
+//! The list of faults, with the requirements of each, the invariants it tests and the faults it cannot be
+//! combined with.
 
 /// What can go wrong. Names of the list in docs/internals/faults.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

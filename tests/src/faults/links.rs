@@ -1,4 +1,5 @@
-//! F4, F5: what the relay does to links between nodes and of clients: holes, single broken links, delays, resets.
+//! F4, F5: faults that the relay injects into peer and client links: holes, single broken links, delays,
+//! resets.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! F15: ten times the writes or queries, clients that are slow or do nothing, and storms of new connections. The load goes
-//! on meanwhile; what is too much is refused at once, with the word when to come again; no node ends or grows without
-//! bound (I25, I11).
+//! F15: ten times the writes or queries, clients that are slow or do nothing, and storms of new connections.
+//! The load continues meanwhile; excess requests are rejected immediately with `Retry-After`; no node exits
+//! or grows without bound (I25, I11).
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};

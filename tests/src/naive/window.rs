@@ -1,4 +1,4 @@
-//! What functions make of the samples of one window.
+//! Functions over the samples of one window.
 
 /// The value of the function `name` over the samples of a window; nothing where it has none.
 pub(super) fn of_window(

@@ -1,4 +1,4 @@
-//! The one system call that safe crates do not offer: telling a file system to stop at once.
+//! The one system call that safe crates do not offer: shutting down a file system immediately.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;

@@ -1,5 +1,5 @@
-//! What a query answered, as far as a script can compare it: from an evaluation in this process, where a histogram is
-//! whole, or from JSON, where it is its count, its sum and its populated buckets.
+//! The result of a query, as far as a script can compare it: from an evaluation in this process, where a
+//! histogram is whole, or from JSON, where it is its count, its sum and its populated buckets.
 
 use std::sync::Arc;
 

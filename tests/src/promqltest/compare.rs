@@ -1,4 +1,4 @@
-//! Whether an answer is what an `eval` expects.
+//! Compares a result with the expectation of an `eval`.
 
 use model::{Histogram, Labels};
 use promql::series::SeriesValue;

@@ -1,5 +1,6 @@
-//! Scripts against running nodes, asked in turn: samples go in by remote write 2.0, a tenant for each `clear`, with the times they have
-//! in the script (from 1970); queries are asked of `/api/v1/query` and `query_range`.
+//! Scripts against running nodes, queried in turn: samples go in by remote write 2.0, a tenant for each
+//! `clear`, with the times they have in the script (from 1970); queries are sent to `/api/v1/query` and
+//! `query_range`.
 
 use std::collections::VecDeque;
 

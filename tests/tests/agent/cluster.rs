@@ -1,4 +1,4 @@
-//! What a cluster sends on while its receiver or its storage is away.
+//! Remote write from a cluster while its endpoint or its storage is unavailable.
 
 use std::path::Path;
 

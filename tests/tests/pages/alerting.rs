@@ -1,4 +1,5 @@
-//! The pages of rules, alerts, silences and notifications, over a node that evaluates rules and tells the stand-ins of the demo.
+//! The pages of rules, alerts, silences and notifications, over a node that evaluates rules and notifies the
+//! mock receivers of the demo.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;

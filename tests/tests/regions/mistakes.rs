@@ -1,4 +1,4 @@
-//! What acts on the local cluster alone, and lists of regions that do not fit what is behind them.
+//! Operations that act only on the local cluster, and region lists that do not match the stores behind them.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Regions that are copies or federations, or need not be asked; and their rules, alerts and targets.
+//! Regions that are duplicates or federations, or can be skipped; and their rules, alerts and targets.
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};

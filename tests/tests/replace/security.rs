@@ -1,4 +1,5 @@
-//! Who gets in as a node: a secret that is changed, certificates that run out, and passwords that make a secret.
+//! Peer authentication: secret rotation, expiring certificates, and the secret generated when passwords are
+//! configured.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! The notification log: what each receiver was last sent for each group, used to detect changes and schedule repeats.
+//! The notification log: the last notification sent to each receiver for each group, used to detect changes
+//! and schedule repeats.
 
 use std::collections::BTreeSet;
 

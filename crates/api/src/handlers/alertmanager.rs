@@ -1,5 +1,5 @@
-//! Alertmanager's API v2: alerts, their groups, silences, receivers. What amtool, Grafana's Alertmanager source, Prometheus
-//! and vmalert call works unchanged, with upstream's words for what is wrong.
+//! Alertmanager's API v2: alerts, their groups, silences, receivers. Requests from amtool, Grafana's
+//! Alertmanager data source, Prometheus and vmalert work unchanged, with upstream's error messages.
 
 pub(crate) mod forward;
 pub(crate) mod forwarded;

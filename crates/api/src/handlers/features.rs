@@ -1,4 +1,5 @@
-//! What this server can do, in upstream's categories and names (`/api/v1/features`): only what works is true.
+//! This server's features, in upstream's categories and names (`/api/v1/features`): only working features are
+//! true.
 
 use axum::extract::State;
 use axum::response::Response;

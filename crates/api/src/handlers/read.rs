@@ -1,8 +1,8 @@
 //! Remote read (`/api/v1/read`): raw samples for other Prometheus servers, as samples in one block or as a stream of
 //! chunks (upstream: `storage/remote/read_handler.go`). Errors are plain text, as readers expect here.
 //!
-//! Series are encoded as they come and sorted by labels before they are sent; what is held encoded counts against the
-//! query's memory.
+//! Series are encoded as they come and sorted by labels before they are sent; the encoded series count
+//! against the query's memory.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Mimir's API of rule groups: `/config/v1/rules`. What is changed here is the same on all nodes, and each tenant has its own.
+//! Mimir's rule group API: `/config/v1/rules`. Changes apply to all nodes, and each tenant has its own
+//! groups.
 
 use axum::body::Body;
 use axum::extract::{Path, Request, State};

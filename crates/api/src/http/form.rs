@@ -1,5 +1,5 @@
-//! Names and values that clients send: query strings, forms, and forms in parts (`multipart/form-data`, what `curl -F`
-//! and some desktop clients send). Decoded as Go's `net/http` does.
+//! Names and values that clients send: query strings, forms, and multipart forms (`multipart/form-data`, as
+//! sent by `curl -F` and some desktop clients). Decoded as Go's `net/http` does.
 
 use std::convert::Infallible;
 

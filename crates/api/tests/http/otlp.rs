@@ -1,4 +1,4 @@
-//! OTLP over HTTP: what a client gets back, and what reaches the sink.
+//! OTLP over HTTP: the responses, and the samples that reach the sink.
 
 use std::io::Write as _;
 

@@ -1,4 +1,4 @@
-//! Rejected writes: their list, who sees it, their counter; and that what a retry cures is never a 4xx.
+//! Rejected writes: their list, its visibility and their counter. A retryable failure is never a 4xx.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Objects of a cluster with what discovery needs of them, and no more: a large cluster has many.
+//! Kubernetes objects with only the fields that discovery needs, because a large cluster has many.
 //!
 //! Fields are named as in the API.
 

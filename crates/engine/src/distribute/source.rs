@@ -1,4 +1,4 @@
-//! Raw series that moved to the root, as the source of what is evaluated there.
+//! Raw series that moved to the root, as the source for the evaluation there.
 
 use model::seam::{SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource};
 use model::{Code, Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};

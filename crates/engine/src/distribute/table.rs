@@ -1,8 +1,8 @@
-//! The one table of what may run where. It is closed: every kind of functions (`promql::functions` says of which each is),
-//! every aggregation and every other construct of the language has exactly one row, and `walk.rs` pushes nothing that the
-//! table does not allow.
+//! The pushdown table: where each construct may run. It is exhaustive: every kind of function (declared in
+//! `promql::functions`), every aggregation and every other construct of the language has exactly one row, and
+//! `walk.rs` pushes nothing that the table does not allow.
 //!
-//! A region is to a frontend what a node with its shards is to a region, so the same table holds for both.
+//! A frontend treats a region as a region treats a node with its shards, so the same table applies to both.
 
 use promql::functions::{self, Function, Scope};
 

@@ -1,8 +1,8 @@
 //! A plan as canonical text, and back: the form in which a part of a query travels.
 //!
-//! The text has other offsets than the query that the user wrote, so the spans of the original travel beside it, in
-//! the order in which a walk from the top meets the expressions. What does not come back as exactly the same plan is
-//! not sent: then its series move instead.
+//! The text has other offsets than the query that the user wrote, so the spans of the original travel beside
+//! it, in the order in which a walk from the top meets the expressions. A part that does not parse back to
+//! exactly the same plan is not sent; its series move instead.
 
 use model::{METRIC_NAME, MatchOp, Matcher};
 use promql::ast::{

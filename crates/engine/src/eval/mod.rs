@@ -1,7 +1,8 @@
 //! Evaluation of a plan over a step grid.
 //!
-//! Vectors are produced as a stream of columns, series by series, so that `sum by (…) (rate(…))` never holds a
-//! matrix; whoever needs all series at once collects them and is charged for it. One file per family.
+//! Vectors are produced as a stream of columns, series by series, so that `sum by (…) (rate(…))` never holds
+//! a matrix; an operation that needs all series at once collects them and is charged for it. One file per
+//! family.
 
 mod aggregate;
 mod binary;

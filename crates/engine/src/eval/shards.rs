@@ -1,5 +1,5 @@
-//! Evaluation shard by shard, which the source may have done side by side: what may be pushed to a node (`distribute`) may be
-//! pushed to a thread, with the same bits.
+//! Evaluation shard by shard, which the source may run in parallel: any part that can be pushed down to a
+//! node (`distribute`) can be pushed to a thread, with bit-identical results.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, Ordering};

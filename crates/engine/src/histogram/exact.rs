@@ -1,10 +1,11 @@
 //! Sums and means of native histograms across series: exact, and the same whatever the order of the series and however
 //! they were grouped before.
 //!
-//! What was added is kept apart by layout (schema, width of the zero bucket, custom bounds) in exact accumulators.
-//! Only at the end are the layouts reconciled, all at once: to the coarsest schema, to the smallest zero bucket that
-//! covers those of all and cuts no populated bucket, to the custom bounds that all have. For two histograms that is
-//! what `add.rs` does one after the other. Not here: sums along time (`sum.rs`), which go in order.
+//! Added histograms are kept separate by layout (schema, width of the zero bucket, custom bounds) in exact
+//! accumulators. Only at the end are the layouts reconciled, all at once: to the coarsest schema, to the
+//! smallest zero bucket that covers those of all and cuts no populated bucket, to the custom bounds that all
+//! have. For two histograms this matches the pairwise addition in `add.rs`. Not here: sums along time
+//! (`sum.rs`), which go in order.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Functions of a range of samples of one series: what `rate(x[5m])` does at one step.
+//! Functions over a range of samples of one series, such as `rate(x[5m])` at one step.
 //!
 //! Each takes a [`Window`] of borrowed slices and gives a float, a histogram or nothing. How windows slide over a
 //! series is in `eval/ranges.rs`.

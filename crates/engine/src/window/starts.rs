@@ -1,4 +1,4 @@
-//! What start (created) timestamps of neighbouring samples say about counter resets.
+//! Counter reset detection from the start (created) timestamps of adjacent samples.
 
 /// Whether the counter was reset between two samples, by their start timestamps (0 = not known).
 pub(super) fn is_reset(previous_start: i64, previous: i64, start: i64, time: i64) -> bool {

@@ -1,5 +1,6 @@
-//! The messages of OTLP metrics, with the field numbers of `opentelemetry-proto` 1.x: what JSON names stand for which
-//! protobuf fields. The reader of the protobuf coding (`request`, `point`, `value`) names the same numbers.
+//! The messages of OTLP metrics, with the field numbers of `opentelemetry-proto` 1.x: the mapping from JSON
+//! names to protobuf fields. The reader of the protobuf encoding (`request`, `point`, `value`) names the same
+//! numbers.
 
 /// A field of a message.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
-//! Samples as chunks in Prometheus's encodings `XOR`, `HISTOGRAM` and `FLOAT_HISTOGRAM`, which are a wire format here:
-//! remote readers decode them. A chunk begins anew after 120 samples, and wherever its encoding cannot go on: floats
-//! beside histograms, another layout of buckets, a possible counter reset.
+//! Samples as chunks in Prometheus's encodings `XOR`, `HISTOGRAM` and `FLOAT_HISTOGRAM`, which are a wire
+//! format here: remote readers decode them. A new chunk starts after 120 samples, and wherever its encoding
+//! cannot continue: floats beside histograms, another layout of buckets, a possible counter reset.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Bodies made by a small encoder of the schema, and what the decoders make of them.
+//! Tests of the decoders, with bodies from a small encoder of the schema.
 
 use model::seam::WriteBatch;
 use model::{LabelsBuilder, TenantId, stale_nan};

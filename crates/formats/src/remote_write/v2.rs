@@ -1,5 +1,5 @@
-//! Remote write 2.0: `io.prometheus.write.v2.Request`. Labels come as references into a table of symbols (`symbols.rs`); what
-//! repeats is counted as if it were written out.
+//! Remote write 2.0: `io.prometheus.write.v2.Request`. Labels come as references into a table of symbols
+//! (`symbols.rs`); repeated symbols count at their expanded size.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! What both grammars share: a place in the buffer, the classes of characters, names, quoted texts, label lists,
-//! and errors that show where.
+//! Code shared by both grammars: the buffer position, character classes, names, quoted strings, label lists,
+//! and errors with their position.
 
 use model::MetricKind;
 

@@ -1,5 +1,5 @@
-//! Expositions that differ in their values alone: what stands between the values is compared as a whole, so that of a target
-//! whose series stay the same no name or label is read again.
+//! Expositions that differ only in their values: the text between the values is compared as a whole, so no
+//! name or label is parsed again while a target's series stay the same.
 
 use std::hash::{BuildHasher as _, RandomState};
 

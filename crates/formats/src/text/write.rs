@@ -1,5 +1,5 @@
-//! Writing expositions: Prometheus's text format, label by label, and OpenMetrics rewritten as Prometheus's format
-//! for those who accept only that.
+//! Writing expositions: Prometheus's text format, label by label, and OpenMetrics rewritten as Prometheus's
+//! format for clients that accept only that.
 
 use std::collections::HashSet;
 

@@ -1,7 +1,7 @@
 //! Go's `text/template` and `html/template` over [`Value`]s.
 //!
-//! `lex` → `parse` → `node` (the tree) → `exec`, which asks `builtins` and the caller's [`Functions`]; in HTML `html` escapes
-//! each value by where it stands in the output.
+//! `lex` → `parse` → `node` (the tree) → `exec`, which calls `builtins` and the caller's [`Functions`]; in
+//! HTML `html` escapes each value by its context in the output.
 
 mod builtins;
 mod exec;

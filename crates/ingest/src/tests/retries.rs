@@ -1,4 +1,4 @@
-//! What a retry cures never reaches the sender as a rejection, and large batches keep their order.
+//! A retryable failure never reaches the sender as a rejection, and large batches keep their order.
 
 use super::*;
 use crate::plan::MAX_PART_SERIES;

@@ -1,5 +1,5 @@
-//! A parser of Go's regular expressions (`regexp/syntax` with the flags Perl and DotNL): what it accepts, what
-//! it means, and its error texts.
+//! A parser of Go's regular expressions (`regexp/syntax` with the flags Perl and DotNL): its syntax,
+//! semantics and error messages.
 
 use super::{RegexError, unicode};
 

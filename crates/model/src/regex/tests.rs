@@ -1,4 +1,4 @@
-//! What is accepted and refused, what matches, and that the fast paths agree with the engine.
+//! Accepted and rejected patterns, matching, and agreement of the fast paths with the engine.
 
 use proptest::prelude::*;
 

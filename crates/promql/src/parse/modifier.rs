@@ -1,4 +1,4 @@
-//! What may follow an expression: `[range]`, `[range:step]`, `offset`, `@`, `anchored`, `smoothed`.
+//! Modifiers that may follow an expression: `[range]`, `[range:step]`, `offset`, `@`, `anchored`, `smoothed`.
 
 use super::{Context, ParseResult, Parser};
 use crate::ast::{

@@ -1,7 +1,7 @@
 //! Which shards a query may need: the matchers and sample times of each of its selectors.
 //!
-//! The times are an upper bound of what the evaluation reads; they only matter where the shard map has several
-//! versions.
+//! The times are an upper bound of the range that the evaluation reads; they only matter where the shard map
+//! has several versions.
 
 use model::seam::ShardReader;
 use model::{Matcher, ShardId, StepGrid, TenantId, TimeRange};

@@ -1,9 +1,10 @@
 //! Distributed queries: sends fragments to the nodes that hold the series, merges their results, and evaluates the rest
 //! locally. The local shards are treated like any other node's.
 //!
-//! If a node cannot respond (no leader, a different shard map), its shards are reassigned and retried within the deadline.
-//! Shards that are still missing cause an error that names them, never a partial result. Not here: what is pushed down
-//! (`engine::distribute`), the transport (`ShardReader::fragment`), and single-node queries (`frontend.rs`).
+//! If a node cannot respond (no leader, a different shard map), its shards are reassigned and retried within
+//! the deadline. Shards that are still missing cause an error that names them, never a partial result. Not
+//! here: pushdown planning (`engine::distribute`), the transport (`ShardReader::fragment`), and single-node
+//! queries (`frontend.rs`).
 
 mod rounds;
 

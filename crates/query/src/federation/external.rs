@@ -1,5 +1,6 @@
-//! The `external_labels` of a Prometheus. It adds them to what remote read returns and to nothing else, and matches selectors
-//! against stored series, which lack them. So selectors are translated on the way there, and applied again to what comes back.
+//! The `external_labels` of a Prometheus. It adds them to remote read responses and to nothing else, and
+//! matches selectors against stored series, which lack them. So selectors are translated on the way there,
+//! and applied again to the response.
 
 use model::{Labels, METRIC_NAME, MatchOp, Matcher};
 

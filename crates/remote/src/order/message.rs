@@ -1,4 +1,5 @@
-//! What nodes exchange about their queues. Messages are little-endian words of 8 bytes, the first of which is the version.
+//! Messages that nodes exchange about their queues. They are little-endian words of 8 bytes, the first of
+//! which is the version.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The oldest unconfirmed records of one node's queue, reduced to what decides their order.
+//! The oldest unconfirmed records of one node's queue, reduced to the fields that decide their order.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};

@@ -1,7 +1,7 @@
 //! Adapts the bandwidth of outgoing snapshot transfers to their effect on write latency.
 //!
-//! While writes are much slower than without a transfer, the limit drops to half of what was sent, down to 1 MiB/s.
-//! Otherwise it grows by a tenth each second, up to `--cluster.snapshot-rate`.
+//! While writes are much slower than without a transfer, the limit drops to half of the actual rate, down to
+//! 1 MiB/s. Otherwise it grows by a tenth each second, up to `--cluster.snapshot-rate`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,5 @@
-//! The operator's interface to the cluster: status and changes, including what the settings allow and what retention is
-//! about to delete.
+//! The operator's interface to the cluster: status and changes, including the validation of settings and the
+//! data that retention is about to delete.
 
 use std::sync::Arc;
 use std::time::Duration;

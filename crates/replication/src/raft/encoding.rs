@@ -1,7 +1,7 @@
 //! Encoding of the data that replication keeps in storage: memberships in log entries, and marks in state machines.
 //!
-//! A mark is what openraft needs to know of a state machine: the last applied log id and the current membership. Both begin
-//! with a version byte; the WAL and the database provide the checksums.
+//! A mark is the state that openraft needs from a state machine: the last applied log id and the current
+//! membership. Both begin with a version byte; the WAL and the database provide the checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 

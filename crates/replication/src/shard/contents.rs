@@ -1,5 +1,5 @@
-//! Compares the stored contents of completed days between replicas. State hashes cover what was applied, not what a disk has
-//! kept.
+//! Compares the stored contents of completed days between replicas. State hashes cover the applied entries,
+//! not the data that a disk has kept.
 //!
 //! Each node reads its days on schedule (`maintenance::scrub`) and remembers a digest of each, with the range of log entries
 //! for which it is valid. The shard's leader compares digests that are valid at a common entry. If a quorum of at least

@@ -1,4 +1,4 @@
-//! The fault schedule of a run: what breaks, when and for how long, as determined by the seed.
+//! The fault schedule of a run: the kind, time and duration of each fault, as determined by the seed.
 
 use super::entropy::Rng;
 use super::node::{ClockDrift, ShutdownKind};

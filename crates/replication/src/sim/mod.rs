@@ -1,8 +1,8 @@
 //! Deterministic simulation of whole clusters: real nodes over a network, disks and clocks with seeded faults.
 //!
-//! A run uses one thread and simulated time: each node has its own runtime, whose clock advances only when the simulation
-//! ticks. A seed therefore reproduces a run message by message. docs/internals/faults.md lists what is real and what is
-//! simulated.
+//! A run uses one thread and simulated time: each node has its own runtime, whose clock advances only when
+//! the simulation ticks. A seed therefore reproduces a run message by message. docs/internals/faults.md lists
+//! the real and the simulated parts.
 //!
 //! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`duty`] and [`check`] (invariants), [`faults`],
 //! [`world`] (a run). Each run is a separate process; this file starts the runs, compares them and summarizes.

@@ -1,4 +1,4 @@
-//! Series of a select ⇄ bytes: records, several in a part; a long series goes on in further records.
+//! Series of a select ⇄ bytes: records, several in a part; a long series continues in further records.
 //!
 //! A record: flags, labels (only where a series begins), how many samples, timestamps as differences of differences,
 //! floats against the one before, then start timestamps and histograms where there are some.

@@ -1,4 +1,5 @@
-//! Tests of the whole scraper against local servers, driven by what reaches the sink and never by sleeping.
+//! Tests of the whole scraper against local servers, driven by the samples that reach the sink and never by
+//! sleeping.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

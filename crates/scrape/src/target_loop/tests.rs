@@ -1,4 +1,4 @@
-//! Whole scrapes of an HTTP server on this machine, without timers: what reaches the sink.
+//! Whole scrapes of an HTTP server on this machine, without timers: checks the samples that reach the sink.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -1,4 +1,5 @@
-//! What a process runs: a cluster `node` with some or all `roles`, or an `agent`, which only forwards samples.
+//! The modes of a process: a cluster `node` with some or all `roles`, or an `agent`, which only forwards
+//! samples.
 
 mod agent;
 mod agreement;

@@ -1,6 +1,6 @@
 //! Remote write: the configured endpoints and the transport to them.
 //!
-//! `crates/remote` decides what to send and when to retry; this module connects it to the HTTP client.
+//! `crates/remote` handles batching and retries; this module connects it to the HTTP client.
 
 mod peers;
 

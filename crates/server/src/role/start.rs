@@ -1,4 +1,4 @@
-//! What a node and an agent have in common when they start: their ports, the configuration, and the HTTP server.
+//! Startup shared by a node and an agent: their ports, the configuration, and the HTTP server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Values of a row against base values: one bit "changed" a slot, a code of four bits a changed value, and the bytes
-//! that the code asks for. Exact for every bit pattern.
+//! Values of a row against base values: one bit "changed" a slot, a code of four bits a changed value, and
+//! the bytes that the code specifies. Exact for every bit pattern.
 //!
 //! | code | meaning | bytes |
 //! |---|---|---|

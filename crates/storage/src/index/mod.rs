@@ -13,7 +13,7 @@
 //! | `query.rs` | matchers, label names and values, the same over both kinds of index |
 //! | `seal.rs` | the bytes of an ended partition's index (drawn in `FORMAT.md`) |
 //! | `sealed.rs` | look-ups in those bytes |
-//! | `cardinality.rs` | figures for the status page |
+//! | `cardinality.rs` | statistics for the status page |
 //!
 //! Not here: which ordinal belongs to which source and slot, samples, the database.
 

@@ -1,4 +1,5 @@
-//! Look-ups in the bytes of a sealed index, decoding only what they touch. The drawing of the bytes is in `seal.rs`.
+//! Look-ups in the bytes of a sealed index, decoding only the parts that they touch. The byte layout is in
+//! `seal.rs`.
 
 use std::borrow::Cow;
 

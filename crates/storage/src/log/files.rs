@@ -1,7 +1,7 @@
 //! The file layer of the WAL: a small trait, implemented for the disk and for memory with injected faults.
 //!
-//! It offers only what an append-only log needs: create with reserved space, write and read at an offset, fsync of a file
-//! and of the directory, and remove. It does not interpret the bytes.
+//! It offers only the operations that an append-only log needs: create with reserved space, write and read at
+//! an offset, fsync of a file and of the directory, and remove. It does not interpret the bytes.
 
 use std::fs::{File, OpenOptions};
 use std::io;

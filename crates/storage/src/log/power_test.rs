@@ -1,8 +1,8 @@
 //! I1 at the log: random histories on faulty files, cut or killed at random places, against a plain model.
 //!
-//! After each cut: whatever was acknowledged is there with its bytes, nothing is there that nobody wrote, votes
-//! never go back, and the log takes appends again. The same histories on a log without its fsync must lose
-//! something, or the harness would prove nothing.
+//! After each cut: every acknowledged entry is intact, no unwritten entry appears, votes never go back, and
+//! the log takes appends again. The same histories on a log without its fsync must lose something, or the
+//! harness would prove nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

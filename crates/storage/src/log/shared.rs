@@ -1,4 +1,4 @@
-//! What callers and the flusher share: the groups, the queue, the cache, and reading.
+//! State shared by callers and the flusher: the groups, the queue, the cache, and reading.
 //!
 //! One lock over all of it, held for bookkeeping only; files are read and written outside of it.
 

@@ -1,4 +1,4 @@
-//! The flusher: the one thread that writes. Also opens the log, since that decides where writing goes on.
+//! The flusher: the one thread that writes. Also opens the log, since that decides where writing continues.
 //!
 //! A batch is everything that waits, up to a bound: one write, one `fdatasync`, then the callbacks. When a batch
 //! does not fit, the log rolls: a roll record ends the old segment, and the next one (made ahead of time, its

@@ -1,4 +1,4 @@
-//! Keys of the database: big-endian, so that what belongs together lies together. Drawn in `FORMAT.md`.
+//! Keys of the database: big-endian, so that related records are adjacent. Documented in `FORMAT.md`.
 //!
 //! Pages: retention class u8, day u32, shard u32, source u32, group u32, late u8, oldest time u64,
 //! newest time u64, number u64.

@@ -1,5 +1,5 @@
-//! Loading a shard: what `persist.rs` wrote gives the head as it was at the mark, open tiles included, so that replay of the
-//! log from there makes the same decisions.
+//! Loading a shard: the records that `persist.rs` wrote restore the head as it was at the mark, open tiles
+//! included, so that replay of the log from there makes the same decisions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Which rule files are the same file, however nodes spell their paths.
 //!
-//! A file is known by its path relative to the configuration file, by its absolute path, and by that with symbolic links resolved.
-//! The first node that loads it records its own spelling under all of these, and that spelling identifies the file's groups on every
-//! node. It is also what identifies them on nodes that record nothing, so that no group runs twice during an upgrade.
+//! A file is known by its path relative to the configuration file, by its absolute path, and by that with
+//! symbolic links resolved. The first node that loads it records its own spelling under all of these, and
+//! that spelling identifies the file's groups on every node. It also identifies them on nodes that record
+//! nothing, so that no group runs twice during an upgrade.
 //!
 //! | key | value |
 //! |---|---|

@@ -2,8 +2,8 @@
 //! that lists them. The current day has no index yet; if many series wait for one, it gets an index of only those series,
 //! and queries also use the head.
 //!
-//! This is not part of the replicated state: what a replica still has in memory affects no entry, because a slot remains
-//! known by its newest sample.
+//! This is not part of the replicated state: the series that a replica still has in memory affect no entry,
+//! because a slot remains known by its newest sample.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What is more than floats: histograms, start timestamps, exemplars, metadata.
+//! Data other than floats: histograms, start timestamps, exemplars, metadata.
 
 use std::sync::Arc;
 

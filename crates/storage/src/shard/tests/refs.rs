@@ -1,4 +1,4 @@
-//! Refs, epochs and ranges: what a leader checks before it plans.
+//! Refs, epochs and ranges: a leader's checks before it plans.
 
 use std::sync::Arc;
 

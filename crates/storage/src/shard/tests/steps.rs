@@ -1,4 +1,4 @@
-//! A shard does what an obvious model does: random steps, and histories made by hand.
+//! A shard behaves like a simple model, over random steps and handwritten histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

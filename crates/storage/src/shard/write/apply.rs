@@ -1,8 +1,9 @@
 //! Applies a log entry to a head: a pure function of both.
 //!
-//! The order of the entry's parts is the order of the effects: sources, series, then batch after batch its rows,
-//! histograms and exemplars, then its scrape mark (whose staleness markers follow from the state), metadata; tiles are
-//! closed as soon as they are full; at the end the clock moves. What comes out is hashed with the entry, so that replicas that differ are found.
+//! The order of the entry's parts is the order of the effects: sources, series, then batch after batch its
+//! rows, histograms and exemplars, then its scrape mark (whose staleness markers follow from the state),
+//! metadata; tiles are closed as soon as they are full; at the end the clock moves. The outcome is hashed
+//! with the entry, so that replicas that differ are found.
 
 use std::collections::BTreeSet;
 

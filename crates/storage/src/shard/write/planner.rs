@@ -1,8 +1,9 @@
 //! The leader's side of a shard: batches → one log entry.
 //!
-//! A plan reads the applied state and knows what is proposed and not applied yet, so plans may follow each other. What
-//! it cannot know (the outcome of the plans before it) it leaves to apply: it only rejects and leaves out what the
-//! applied state already decides. Series that are not applied yet travel with their definition every time.
+//! A plan reads the applied state and knows the entries that are proposed but not yet applied, so plans can
+//! be pipelined. The outcome of earlier plans is unknown and is left to apply: a plan rejects or omits data
+//! only where the applied state already decides. Series that are not applied yet carry their definition every
+//! time.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
