@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Three nodes of the released version under load become this one, node by node, and the released one again. At its end: how many
+# Three nodes of an earlier version under load are upgraded to this one, node by node, and rolled back. At its end: how many
 # queries failed and how many samples were lost (none, or the exit code is 1).
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new binary
 set -euo pipefail

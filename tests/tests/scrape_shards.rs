@@ -1,4 +1,4 @@
-//! Several nodes that are given one configuration share its targets (I21, I22, F3, F12): the targets' own
+//! Several nodes that are given one configuration share its targets (I21, F3, F12): the targets' own
 //! records of their scrapers are compared with the samples that are stored.
 
 use std::collections::BTreeMap;
@@ -117,7 +117,7 @@ fn violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) -> Ve
             let (passed, owners) = (slot(after) - slot(before), (who(old), who(new)));
             if passed == 0 {
                 found.push(format!(
-                    "I22 doubled: {name} has samples of {owners:?} at {before} and {after}, in one interval"
+                    "I21 doubled: {name} has samples of {owners:?} at {before} and {after}, in one interval"
                 ));
             } else if passed > 3 {
                 found.push(format!(

@@ -80,11 +80,7 @@ impl ApiMetrics {
             "Time until the response headers are sent, by handler",
             metrics.duration.clone(),
         );
-        registry.register(
-            "isobar_http_panics",
-            "Requests that failed with an internal error",
-            metrics.panics.clone(),
-        );
+        registry.register("isobar_http_panics", "Requests whose handler panicked", metrics.panics.clone());
         registry.register("isobar_http_connections", "Open HTTP connections", metrics.connections.clone());
         registry.register(
             "isobar_http_connections_refused",

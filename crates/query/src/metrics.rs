@@ -69,11 +69,7 @@ impl Metrics {
             metrics.failures.clone(),
         );
         registry.register("isobar_query_waiting", "Queries waiting in the queue", metrics.waiting.clone());
-        registry.register(
-            "isobar_query_panics",
-            "Queries that failed with an internal error",
-            metrics.panics.clone(),
-        );
+        registry.register("isobar_query_panics", "Queries that panicked", metrics.panics.clone());
         registry.register(
             "isobar_query_snapshot_retries",
             "Shard snapshot requests that were retried",

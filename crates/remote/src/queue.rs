@@ -131,7 +131,7 @@ impl Queue {
             let gone = record.before.saturating_sub(self.read.samples);
             if gone > 0 {
                 let to = &self.sender.to.settings;
-                tracing::error!(remote = %to.name, url = %to.url, samples = gone, "remote write queue limit reached; dropped unsent samples");
+                tracing::error!(remote = %to.name, url = %to.url, samples = gone, "dropped unsent samples: the remote write queue reached its size or age limit, or the disk was full");
                 self.sender.figures.dropped(0, QUEUE, gone);
             }
             self.sender.outstanding.progress.read(mark);

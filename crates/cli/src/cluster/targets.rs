@@ -59,8 +59,8 @@ pub(super) fn draw(answer: &Value, unhealthy: bool) -> String {
         })
         .collect();
     let head: &[&str] = match shared {
-        true => &["STATE", "JOB", "TARGET", "NODE", "ASSIGNMENT", "LAST ERROR"],
-        false => &["STATE", "JOB", "TARGET", "LAST ERROR"],
+        true => &["STATE", "JOB", "TARGET", "NODE", "ASSIGNMENT", "LAST ERROR OR WARNING"],
+        false => &["STATE", "JOB", "TARGET", "LAST ERROR OR WARNING"],
     };
     out + "\n" + &table(head, &rows)
 }
@@ -84,7 +84,7 @@ mod tests {
 3 targets, 2 up; by node: a 2, b 1
 NOTE: node c does not answer
 
-STATE  JOB  TARGET      NODE  ASSIGNMENT    LAST ERROR
+STATE  JOB  TARGET      NODE  ASSIGNMENT    LAST ERROR OR WARNING
 down   j    http://y/m  b     has bucket 7  refused
 up     j    http://x/m  a     has bucket 7
 up     j    http://z/m  a     has bucket 7
@@ -93,6 +93,9 @@ up     j    http://z/m  a     has bucket 7
         assert_eq!(draw(&answer, true).lines().count(), 5);
         let alone =
             json!({"data": {"activeTargets": [{"health": "up", "scrapePool": "j", "scrapeUrl": "u"}]}});
-        assert_eq!(draw(&alone, false), "1 targets, 1 up\n\nSTATE  JOB  TARGET  LAST ERROR\nup     j    u\n");
+        assert_eq!(
+            draw(&alone, false),
+            "1 targets, 1 up\n\nSTATE  JOB  TARGET  LAST ERROR OR WARNING\nup     j    u\n"
+        );
     }
 }
