@@ -297,11 +297,12 @@ fn who_was_away_too_long_is_sent_state() {
             write_through(&nodes[0], shard, 50, step).await;
         }
         // What is flushed is purged although the third lacks it, as when the log is too long.
-        for node in &nodes {
-            node.flush().await.unwrap();
-            purge_all(node).await;
-        }
+        // A follower applies entries some time after their commit, and only applied entries can be flushed and purged.
         until("the log is purged", async || {
+            for node in &nodes {
+                node.flush().await.unwrap();
+                purge_all(node).await;
+            }
             nodes.iter().all(|node| {
                 let groups = node.parts.context.groups.read();
                 let group = groups.values().find(|g| g.name == format!("shard {shard}")).unwrap();
