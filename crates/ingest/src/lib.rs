@@ -4,7 +4,7 @@
 //! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) → [`cache`](mod@cache) (hash to shard
 //! and ref) → [`validate`](mod@validate) (only on a cache miss) → [`plan`](mod@plan) (one part per shard) →
 //! [`send`](mod@send) (until each part is committed) → [`report`](mod@report). A scrape with the same series as the previous
-//! one reuses its plan ([`scrape_plan`](mod@known)).
+//! one reuses its plan ([`scrape_plan`]).
 //!
 //! Not here: wire formats, HTTP, storage, consensus. Values that could differ between replicas ("now", the retention floor)
 //! are fixed in the parts. The shard's leader decides on out-of-bounds, out-of-order and duplicate samples.
