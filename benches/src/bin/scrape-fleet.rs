@@ -4,7 +4,7 @@
 //! it compares the stored samples with its records: no target may have two samples in one interval, and none
 //! may miss more than two.
 //!
-//! Usage: `scrape-fleet TARGETS INTERVAL_S FOLDER HOST:PORT`: writes `targets.json` for `file_sd_configs`
+//! Usage: `scrape-fleet TARGETS INTERVAL_S DIRECTORY HOST:PORT`: writes `targets.json` for `file_sd_configs`
 //! into the directory, and queries the node at that address. Exit code 1 when something was stored twice, or
 //! too much is missing.
 
@@ -153,8 +153,8 @@ fn account(address: &str, scrapes: &Scrapes, targets: usize, interval_ms: i64) -
 #[tokio::main]
 async fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [targets, interval, folder, address] = args.as_slice() else {
-        anyhow::bail!("usage: scrape-fleet TARGETS INTERVAL_S FOLDER HOST:PORT");
+    let [targets, interval, directory, address] = args.as_slice() else {
+        anyhow::bail!("usage: scrape-fleet TARGETS INTERVAL_S DIRECTORY HOST:PORT");
     };
     let (targets, interval_ms) = (targets.parse()?, interval.parse::<i64>()? * 1000);
     // No address that a node takes for its own: each would scrape it.
@@ -162,7 +162,7 @@ async fn main() -> Result<()> {
     let own = listener.local_addr()?;
     let listed = |n: usize| serde_json::json!({"targets": [own.to_string()], "labels": {"instance": format!("t{n}"), "__metrics_path__": format!("/t{n}")}});
     let all: Vec<Value> = (0..targets).map(listed).collect();
-    std::fs::write(std::path::Path::new(folder).join("targets.json"), serde_json::to_vec(&all)?)?;
+    std::fs::write(std::path::Path::new(directory).join("targets.json"), serde_json::to_vec(&all)?)?;
     let scrapes = Scrapes::default();
     let answered = Arc::clone(&scrapes);
     tokio::spawn(async move {

@@ -233,7 +233,7 @@ fn reject_tenancy_conflict(
     };
     let Some(reason) = reason else { return Ok(()) };
     if let Some(caller) = caller {
-        caller.journal.refused(&caller.name, &caller.client, &request.method, request.uri.path(), reason);
+        caller.journal.rejected(&caller.name, &caller.client, &request.method, request.uri.path(), reason);
     }
     Err(ApiError::busy(reason.clone(), Duration::from_secs(1)))
 }

@@ -59,22 +59,22 @@ pub(crate) struct Caller {
 #[derive(Debug)]
 pub(crate) struct AccessLog {
     changes: Bucket,
-    refusals: Bucket,
+    rejections: Bucket,
 }
 
 impl Default for AccessLog {
     fn default() -> Self {
         Self {
             changes: Bucket::new(Duration::from_millis(100), 200),
-            refusals: Bucket::new(Duration::from_secs(1), 50),
+            rejections: Bucket::new(Duration::from_secs(1), 50),
         }
     }
 }
 
 impl AccessLog {
-    /// A user, or who says to be one, was refused.
-    pub(crate) fn refused(&self, user: &str, client: &str, method: &Method, path: &str, why: &str) {
-        if let Some(left_out) = self.refusals.take() {
+    /// Logs that a user, or a client that claims to be one, was rejected.
+    pub(crate) fn rejected(&self, user: &str, client: &str, method: &Method, path: &str, why: &str) {
+        if let Some(left_out) = self.rejections.take() {
             tracing::warn!(user = %cut(user, 100), client, %method, path = %cut(path, SHOWN), left_out, "request rejected: {why}");
         }
     }
@@ -170,17 +170,17 @@ pub(crate) fn foreign_page(headers: &HeaderMap, authority: Option<&str>, state: 
 pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Caller>().cloned() else { return next.run(request).await };
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let refuse = |why: &str, told: String| {
-        caller.journal.refused(&caller.name, &caller.client, &method, &path, why);
-        forbidden(told).into_response()
+    let reject = |why: &str, message: String| {
+        caller.journal.rejected(&caller.name, &caller.client, &method, &path, why);
+        forbidden(message).into_response()
     };
     if reach == AccessScope::Node && caller.tenants.is_some() {
-        let told = format!(
+        let message = format!(
             "user {:?} is restricted to tenants (isobar.user_tenants of the web configuration), and this endpoint covers the \
              whole node",
             caller.name
         );
-        return refuse("a tenant-restricted user requested a node-wide endpoint", told);
+        return reject("a tenant-restricted user requested a node-wide endpoint", message);
     }
     if reach == AccessScope::Node {
         request.extensions_mut().insert(NodeWide);
@@ -189,10 +189,10 @@ pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) 
         return next.run(request).await;
     }
     if let Some(page) = &caller.foreign {
-        let told = format!(
+        let message = format!(
             "rejected a cross-site request for a change from another site ({page}); --web.cors.origin sets the allowed origins"
         );
-        return refuse("cross-site request for a change", told);
+        return reject("cross-site request for a change", message);
     }
     if reach == AccessScope::Stores {
         return next.run(request).await;

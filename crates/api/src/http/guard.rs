@@ -80,7 +80,7 @@ async fn admit(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Re
                 if given.is_some() {
                     let user = users::name_in(given).unwrap_or_default();
                     let (method, path) = (request.method(), request.uri().path());
-                    guard.journal.refused(&user, &client, method, path, "wrong user or password");
+                    guard.journal.rejected(&user, &client, method, path, "wrong user or password");
                 }
                 let headers = [(header::WWW_AUTHENTICATE, "Basic")];
                 return Err((StatusCode::UNAUTHORIZED, headers, "Unauthorized\n").into_response());

@@ -52,9 +52,9 @@ pub(crate) struct FanOut<'f> {
     pub(crate) memory_bytes: u64,
     /// A label that each series gets when it is read, and its value.
     pub(crate) label: Option<(String, String)>,
-    /// Who is told what an answer lacks, where it may lack something.
+    /// Collects the missing regions, where a partial response is allowed.
     pub(crate) lacks: Option<&'f MissingRegions>,
-    /// Who is told what regions warn of.
+    /// Collects the warnings of regions.
     pub(crate) warnings: Option<&'f Warnings>,
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn is_here(groups: &[Group]) -> bool {
     groups.iter().all(|(node, _)| node.is_none())
 }
 
-/// Whether reading `shards` on this node failed because one of them has left it meanwhile: they are to be placed anew.
+/// Whether reading `shards` on this node failed because one of them has left it meanwhile: they must be located again.
 pub(crate) fn has_left<T>(
     reader: &dyn ShardReader,
     shards: &[ShardId],
@@ -164,19 +164,19 @@ impl FanOut<'_> {
         limit: usize,
         groups: Vec<Group>,
     ) -> Result<Option<LookupResponse>, QueryError> {
-        let mut told = ask.nothing();
+        let mut merged = ask.nothing();
         let question = FanOutRequest::Lookup { ask, selectors, range, limit };
         let mut between = NetworkStats::default();
         let Some(all) = self.gather(&question, groups, &mut between).await? else { return Ok(None) };
         for given in all {
             let one = match given {
                 FanOutResponse::Bytes(bytes, _) => LookupResponse::decode(&bytes)?,
-                FanOutResponse::Response(told) => told,
+                FanOutResponse::Response(response) => response,
                 FanOutResponse::Partial(_) => continue,
             };
-            told = told.join(one, limit);
+            merged = merged.join(one, limit);
         }
-        Ok(Some(told))
+        Ok(Some(merged))
     }
 
     /// What each of the groups gives, all asked at once.
