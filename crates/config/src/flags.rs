@@ -11,7 +11,7 @@ use clap::Parser;
 
 pub use cluster::{ClusterFlags, Factor};
 pub(crate) use from_file::check_value;
-pub use from_file::with_file_values;
+pub use from_file::{check_file_values, with_file_values};
 pub use upstream::split_ignored;
 
 mod cluster;

@@ -32,14 +32,21 @@ pub fn with_file_values(flags: ServeFlags, args: &[String]) -> Result<ServeFlags
     let env = |name: &str| std::env::var(name).ok();
     let dir = path.parent().unwrap_or("".as_ref());
     let (loaded, _) = crate::load_main(&text, &file, dir, &env).map_err(|error| error.to_string())?;
-    merge(args, loaded.isobar.flags, flags.agent).map_err(|error| format!("{file}: isobar.cluster: {error}"))
+    merge(args, loaded.isobar.flags, &flags).map_err(|error| format!("{file}: {error}"))
+}
+
+/// Fails when a node would not start with the file's `values` and no flags.
+pub fn check_file_values(values: &BTreeMap<&'static str, String>) -> Result<(), String> {
+    merge(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"])).map(drop)
 }
 
 fn merge(
     args: &[String],
     values: BTreeMap<&'static str, String>,
-    is_agent: bool,
-) -> Result<ServeFlags, clap::Error> {
+    given: &ServeFlags,
+) -> Result<ServeFlags, String> {
+    let joins = !given.cluster.join.is_empty() || values.contains_key("cluster.join");
+    let is_agent = given.agent || (given.role == "scrape" && !joins);
     let mut all = vec!["isobar serve".to_owned()];
     for (flag, value) in &values {
         let long = format!("--{flag}");
@@ -54,7 +61,13 @@ fn merge(
         }
     }
     all.extend_from_slice(args);
-    Ok(ServeFlags { file_values: values, ..ServeFlags::try_parse_from(all)? })
+    let flags = ServeFlags::try_parse_from(all).map_err(|error| match error.kind() {
+        ErrorKind::MissingRequiredArgument => {
+            "isobar.cluster: tls_cert_file, tls_key_file and tls_ca_file must be set together".to_owned()
+        }
+        _ => format!("isobar.cluster: {error}"),
+    })?;
+    Ok(ServeFlags { file_values: values, ..flags })
 }
 
 #[cfg(test)]
@@ -69,9 +82,10 @@ mod tests {
             .map_err(|error| error.to_string())
     }
 
-    fn flags(block: &str, args: &[&str]) -> Result<ServeFlags, clap::Error> {
+    fn flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
+        let given = ServeFlags::parse_from(["isobar"].iter().chain(args));
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        merge(&args, load(block).unwrap().isobar.flags, args.contains(&"--agent".to_owned()))
+        merge(&args, load(block).unwrap().isobar.flags, &given)
     }
 
     #[test]
@@ -103,6 +117,8 @@ mod tests {
         assert_eq!((given.cluster.join, given.cluster.shards), (vec!["b:1".to_owned()], 16));
         assert_eq!((given.query_timeout, given.query_memory), (Millis(1_000), Bytes(1 << 30)));
         assert!(flags(block, &["--agent"]).unwrap().cluster.join.is_empty());
+        assert_eq!(flags(block, &["--role=scrape"]).unwrap().cluster.join, ["a:1"]);
+        assert_eq!(flags("{cluster: {name: c}}", &["--role=scrape"]).unwrap().cluster.name, None);
     }
 
     #[test]
@@ -113,7 +129,8 @@ mod tests {
             let error = load(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
             assert!(error.starts_with("p.yml:1:"), "{key}: {error}");
         }
-        assert!(flags("{cluster: {tls_cert_file: c}}", &[]).is_err());
+        let values = load("{cluster: {tls_cert_file: c}}").unwrap().isobar.flags;
+        assert!(check_file_values(&values).unwrap_err().ends_with("must be set together"));
         assert_eq!(
             load("{query: {timeout: 1s, max_series: 5}}").unwrap().not_active,
             ["isobar.query.max_series"]

@@ -1,5 +1,6 @@
 //! Startup shared by a node and an agent: their ports, the configuration, and the HTTP server.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,10 +33,16 @@ pub(super) fn load(flags: &ServeFlags, web: &WebSource) -> Result<LoadedConfig, 
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     match flags.config_path() {
-        Some(file) => config::load_file(&file, &env).inspect(|loaded| {
-            if loaded.isobar.flags != flags.file_values {
+        Some(file) => config::load_file(&file, &env).map(|mut loaded| {
+            let (old, new) = (&flags.file_values, &loaded.isobar.flags);
+            let changed: BTreeSet<_> =
+                old.keys().chain(new.keys()).filter(|flag| old.get(*flag) != new.get(*flag)).collect();
+            if !changed.is_empty() {
                 tracing::warn!("changes to isobar.cluster and isobar.query take effect only after a restart");
             }
+            let pending = changed.iter().map(|flag| format!("the new value for --{flag} (needs a restart)"));
+            loaded.not_active.extend(pending);
+            loaded
         }),
         None => {
             let scheme = if web.load().tls().is_some() { "https" } else { "http" };
