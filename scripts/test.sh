@@ -171,6 +171,8 @@ lint)
     lint_sources
     ;;
 check)
+    # A hundred simulated clusters would take half of the time.
+    export ISOBAR_SIM_SEEDS=${ISOBAR_SIM_SEEDS:-10}
     lint_sources
     stage "clippy" clippy
     stage "test data" test_data
