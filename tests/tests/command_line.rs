@@ -14,7 +14,7 @@ fn run(args: &[&str]) -> Result<(Option<i32>, String, String)> {
 
 #[test]
 fn every_command_prints_help() -> Result<()> {
-    let named = "serve,query,alert,cluster,federation,check,check config,check rules,check web-config,test,test rules,\
+    let named = "serve,query,alert,cluster,federation,check,check config,check metrics,check rules,check web-config,test,test rules,\
                  backfill,backfill rules,tsdb,tsdb salvage,version";
     let mut pending: Vec<String> = named.split(',').map(str::to_owned).collect();
     let mut seen = 0;
@@ -98,5 +98,8 @@ fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Res
     std::fs::write(&file, "isobar: {cluster: {shards: 4}}")?;
     node.signal("HUP")?;
     node.wait_for("take effect only after a restart")?;
+    node.eventually(tests::cluster::PATIENCE, "the change is listed as not active", |node| {
+        Ok(node.get("/api/v1/status/not_active")?.1.contains("--cluster.shards").then_some(()))
+    })?;
     Ok(())
 }

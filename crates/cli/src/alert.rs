@@ -13,6 +13,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use golang::Time;
 use http::Method;
+use http_client::api::escape;
 use model::MatchOp;
 use model::seam::{Clock as _, SystemClock};
 use model::time::parse_rfc3339;
@@ -20,7 +21,6 @@ use promql::quote::printable;
 use serde_json::{Map, Value, json};
 
 use self::client::Client;
-use crate::query::escape;
 
 #[derive(Parser, Debug)]
 #[command(

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use http::Method;
+use http_client::api::escape;
 use model::seam::{Clock, SystemClock};
 use model::{number, time};
 use promql::ParseOptions;
 use serde_json::Value;
 
-use crate::query::{Server, escape};
+use crate::query::Server;
 
 /// Evaluations of a rule in one request: servers answer queries of up to 11,000 points.
 const POINTS: i64 = 10_000;

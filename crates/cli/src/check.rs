@@ -2,6 +2,9 @@
 //! name, rules among them, with promtool's arguments, output and exit codes (0 good, 1 not, 2 wrong usage, 3 lint findings with
 //! `--lint-fatal`).
 
+mod families;
+mod metrics;
+
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,6 +15,7 @@ use promql::ParseOptions;
 
 const USAGE: &str = "\
 isobar check config [--syntax-only] FILE...   check configuration files and the files they refer to
+isobar check metrics [--extended]             lint the metrics on standard input
 isobar check rules [FILE...]                  check rule files
 isobar check web-config FILE...               check web configuration files, including certificates and keys
 ";
@@ -64,6 +68,7 @@ pub fn run(args: Vec<String>) -> ExitCode {
     let mut args = args.into_iter();
     match args.next().as_deref() {
         Some("config") => {}
+        Some("metrics") => return metrics::run(args.collect()),
         Some("rules") => return crate::rules::check(args.collect()),
         Some("web-config") => return check_web(args.collect()),
         Some(help) if crate::is_help(help) => {
@@ -143,6 +148,9 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
         }
     };
     if let Some(error) = options.agent.then(|| config::check_agent(&loaded).err()).flatten() {
+        checked.fail(&error);
+    }
+    if let Err(error) = config::flags::check_file_values(&loaded.isobar.flags) {
         checked.fail(&error);
     }
     let mut rule_files = Vec::new();

@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use http::{Method, StatusCode};
+use http_client::api::escape;
 use model::seam::{Clock as _, SystemClock};
 use replication::{Replication, ReplicationConfig};
 use serde_json::Value;
 
-use crate::query::{Server, escape};
+use crate::query::Server;
 
 /// Between two pictures of `--watch`.
 const WATCH: Duration = Duration::from_secs(1);

@@ -31,12 +31,12 @@ pub type Serve = fn(ServeFlags) -> anyhow::Result<()>;
 
 const USAGE: &str = "\
 isobar [serve] [flags]             run a node (isobar serve --help lists the flags)
-isobar query instant EXPR          evaluate an expression (also: range, series, labels)
+isobar query instant SERVER EXPR   evaluate an expression (also: range, series, labels)
 isobar alert query                 show alerts (also: silence, routes, add, log, check-config; amtool's arguments)
 isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, move,
                                    drain, undrain, rebalance, maintenance, replace, remove, recover)
 isobar federation status           show the regions that a node queries, and their availability
-isobar check config FILE...        check configuration files (also: web-config, rules)
+isobar check config FILE...        check configuration files (also: web-config, rules, metrics)
 isobar test rules FILE...          run unit tests of rules
 isobar backfill rules FILE...      backfill recording rules over a past time range
 isobar tsdb salvage DIR            quarantine corrupt records of a stopped node, so that it starts

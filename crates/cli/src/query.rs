@@ -16,6 +16,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use config::load_client_file;
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+use http_client::api::escape;
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
 use model::seam::{Clock, SystemClock};
 use model::text::without_passwords;
@@ -251,18 +252,6 @@ impl Form {
         self.add("end", &seconds(end));
         Ok(())
     }
-}
-
-pub(crate) fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
 }
 
 fn seconds(ms: i64) -> String {

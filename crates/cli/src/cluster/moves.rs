@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use http::Method;
+use http_client::api::escape;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 
 use super::render::{list, size, table, text};
 use super::{At, call};
-use crate::query::escape;
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_secs(1);
