@@ -17,8 +17,8 @@ use crate::parse::{ParseOptions, Parser};
 pub use start_timestamp::{StartTimestamps, parse_start_timestamps};
 use values::Values;
 
-/// How many values one description may stand for.
-pub const MAX_VALUES: u64 = 4 << 20;
+/// How many values of one description may be expanded.
+pub const MAX_VALUES: u64 = 64 << 20;
 
 /// A series and its values at equal distances.
 #[derive(Clone, Debug)]
@@ -76,10 +76,23 @@ impl SeriesDescription {
         &self,
         combine: &mut dyn FnMut(&Histogram, &Histogram, bool) -> Result<Histogram, String>,
     ) -> Result<Vec<SeriesValue>, String> {
+        self.expand_first(u64::MAX, combine)
+    }
+
+    /// As [`Self::expand`], up to `most` values. Fails if these are more than [`MAX_VALUES`].
+    pub fn expand_first(
+        &self,
+        most: u64,
+        combine: &mut dyn FnMut(&Histogram, &Histogram, bool) -> Result<Histogram, String>,
+    ) -> Result<Vec<SeriesValue>, String> {
+        if self.items.iter().fold(0u64, |total, item| total.saturating_add(item.count)).min(most) > MAX_VALUES
+        {
+            return Err(format!("the series has more values than the limit of {MAX_VALUES}"));
+        }
         let mut all = Vec::new();
         for item in &self.items {
             let mut current = item.first.clone();
-            for index in 0..item.count {
+            for index in 0..item.count.min(most - all.len() as u64) {
                 if index > 0 {
                     match (&item.change, &mut current) {
                         (Some(SeriesChange::Float(change)), SeriesValue::Float(value)) => *value += change,
@@ -105,7 +118,7 @@ impl SeriesDescription {
     }
 }
 
-/// Reads a series description. At most [`MAX_VALUES`] values.
+/// Reads a series description.
 pub fn parse_series(text: &str, options: &ParseOptions) -> Result<SeriesDescription, ParseErrors> {
     let text = text.trim_end();
     let metric_end = metric_length(text);

@@ -84,7 +84,6 @@ fn errors_name_their_place() {
             "up 1x",
             "1:6: parse error: invalid repetition in series values: strconv.ParseUint: parsing \"\": invalid syntax",
         ),
-        ("up 1x99999999999", "1:17: parse error: the series has more values than the limit of 4194304"),
         ("up {{sum:1 sum:2}}", "1:12: parse error: duplicate key \"sum\" in histogram"),
         ("up {{foo:1}}", "1:6: parse error: bad histogram descriptor found: \"foo\""),
         ("up{a} 1", "1:5: parse error: unexpected \"}\" in label set, expected \"=\""),
@@ -122,4 +121,14 @@ fn start_timestamps() {
         read("up@st -1m-1m").unwrap().unwrap_err(),
         "invalid ST item \"-1m-1m\": invalid repeat count"
     );
+}
+
+#[test]
+fn only_the_expanded_values_count_against_the_limit() {
+    let series = parse_series("up 0 1+1x99999999999 5", &ParseOptions::ALL).unwrap();
+    let mut no_histograms = |_: &_, _: &_, _| Err(String::new());
+    let first = series.expand_first(3, &mut no_histograms).unwrap();
+    assert_eq!(format!("{first:?}"), "[Float(0.0), Float(1.0), Float(2.0)]");
+    let error = series.expand(&mut no_histograms).unwrap_err();
+    assert_eq!(error, "the series has more values than the limit of 67108864");
 }

@@ -2,7 +2,7 @@
 
 use model::number;
 
-use super::{MAX_VALUES, SeriesChange, SeriesItem, SeriesValue, histogram};
+use super::{SeriesChange, SeriesItem, SeriesValue, histogram};
 use crate::parse::parse_number;
 use crate::quote::quote;
 
@@ -13,13 +13,12 @@ pub(super) type ValueError = (usize, String);
 pub(super) struct Values<'a> {
     pub(super) text: &'a str,
     pub(super) at: usize,
-    total: u64,
 }
 
 impl<'a> Values<'a> {
     /// The values begin at byte `at` of `text`.
     pub(super) fn new(text: &'a str, at: usize) -> Self {
-        Self { text, at, total: 0 }
+        Self { text, at }
     }
 
     /// All values up to the end.
@@ -76,10 +75,6 @@ impl<'a> Values<'a> {
         } else {
             1
         };
-        self.total = self.total.saturating_add(count);
-        if self.total > MAX_VALUES {
-            return Err((self.at, format!("the series has more values than the limit of {MAX_VALUES}")));
-        }
         Ok(SeriesItem { first, change, count })
     }
 

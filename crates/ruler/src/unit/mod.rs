@@ -120,6 +120,13 @@ pub fn run(
     tested
 }
 
+impl TestGroup {
+    /// The time of the last test, from the start, ms.
+    fn last_eval_time(&self) -> i64 {
+        self.alerts.iter().map(|test| test.at).chain(self.exprs.iter().map(|test| test.at)).max().unwrap_or(0)
+    }
+}
+
 /// A sample that waits for its time.
 struct Waiting {
     labels: Labels,
@@ -155,11 +162,18 @@ impl<'a> Bench<'a> {
         options: &'a ParseOptions,
     ) -> Result<Self, String> {
         let mut waiting = Vec::new();
+        // Samples after the last test are never loaded.
+        let needed = (group.last_eval_time() / interval.max(1)).unsigned_abs() + 1;
         for (series, values) in &group.series {
             let text = format!("{series} {values}");
             let described = parse_series(&text, options).map_err(|error| format!("{text}: {error}"))?;
             let mut combine = |a: &Histogram, b: &Histogram, subtract: bool| engine.combine(a, b, subtract);
-            for (index, value) in described.expand(&mut combine)?.into_iter().enumerate() {
+            for (index, value) in described
+                .expand_first(needed, &mut combine)
+                .map_err(|error| format!("{series}: {error}"))?
+                .into_iter()
+                .enumerate()
+            {
                 let value = match value {
                     SeriesValue::Omitted => continue,
                     SeriesValue::Float(value) => SampleValue::Float(value),
@@ -193,7 +207,7 @@ impl<'a> Bench<'a> {
 
     /// The time of the last test, and all series up to it.
     fn dump(&self) -> (String, String) {
-        let end = self.last() / 1000 + 1;
+        let end = self.group.last_eval_time() / 1000 + 1;
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: Matcher::new(METRIC_NAME, MatchOp::NotEqual, "").into_iter().collect(),
@@ -202,12 +216,6 @@ impl<'a> Bench<'a> {
         };
         let data = text::series(&self.data, &request).unwrap_or_else(|failure| failure.to_string());
         (golang::format_go_duration(end.saturating_mul(1_000_000_000)), data)
-    }
-
-    /// The time of the last test, from the start, ms.
-    fn last(&self) -> i64 {
-        let alerts = self.group.alerts.iter().map(|test| test.at);
-        alerts.chain(self.group.exprs.iter().map(|test| test.at)).max().unwrap_or(0)
     }
 
     fn push(&mut self, labels: &Labels, at: i64, value: &SampleValue) {
@@ -247,7 +255,7 @@ impl<'a> Bench<'a> {
             )];
         }
         alerts.sort_by_key(|test| test.at);
-        let last = self.last();
+        let last = self.group.last_eval_time();
         let mut alerts = alerts.into_iter().peekable();
         let mut at = 0;
         while at <= last {
