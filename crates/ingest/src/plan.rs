@@ -429,6 +429,7 @@ impl<'a> Planner<'a> {
                             min_timestamp: self.bounds.0,
                             max_timestamp: self.bounds.1,
                             token: self.batch.token,
+                            is_delta: self.batch.is_delta,
                             ..ShardBatch::default()
                         },
                         origins: Vec::with_capacity(share),

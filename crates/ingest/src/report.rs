@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::seam::{Counts, RejectReason, ShardReport, WriteBatch, WriteReport};
+use model::seam::{Counts, RejectReason, RunningTotal, ShardReport, WriteBatch, WriteReport};
 use model::time::format_rfc3339;
 
 use crate::part::Part;
@@ -17,6 +17,7 @@ pub(crate) struct WriteOutcome {
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
     texts: Vec<String>,
     examples: BTreeMap<RejectReason, String>,
+    totals: Vec<RunningTotal>,
 }
 
 impl WriteOutcome {
@@ -47,6 +48,9 @@ impl WriteOutcome {
         for (reason, n) in &report.rejected {
             *self.rejected.entry(*reason).or_default() += n;
         }
+        self.totals.extend(report.totals.iter().filter_map(|total| {
+            Some(RunningTotal { series: part.origins.get(total.series as usize)?.series, ..total.clone() })
+        }));
         for (at, timestamp, reason) in &report.rejections {
             if !self.wants_text(*reason) {
                 continue;
@@ -63,6 +67,9 @@ impl WriteOutcome {
                 }
                 RejectReason::TooFarAhead => {
                     format!("is too far in the future, the newest accepted is {}", part.batch.max_timestamp)
+                }
+                RejectReason::DuplicateTimestamp if batch.is_delta => {
+                    "differs from the delta already added for that time; give each sender its own service.instance.id".into()
                 }
                 RejectReason::DuplicateTimestamp => {
                     "has a different value than the one stored at that time".into()
@@ -85,7 +92,7 @@ impl WriteOutcome {
     }
 
     pub(crate) fn into_report(self) -> WriteReport {
-        let Self { written, rejected, texts, examples } = self;
-        WriteReport { written, rejected, first_reasons: texts, examples }
+        let Self { written, rejected, texts, examples, totals } = self;
+        WriteReport { written, rejected, first_reasons: texts, examples, totals }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::seam::{BoxFuture, RejectReason, SampleSink, WriteBatch, WriteReport};
+use model::seam::{BatchSeries, BoxFuture, RejectReason, SampleSink, WriteBatch, WriteReport};
 use model::{Failure, TenantId};
 
 use crate::RemoteWriter;
@@ -44,7 +44,8 @@ impl SampleSink for Tap {
                 if report.rejected.contains_key(&RejectReason::Fenced) {
                     return Ok(report);
                 }
-                forward(&self.remote, &intake, copy).await;
+                let stored = if copy.is_delta { totals_of(&copy, &report) } else { copy };
+                forward(&self.remote, &intake, stored).await;
                 Ok(report)
             }),
         }
@@ -64,6 +65,35 @@ impl SampleSink for Forwarder {
             Ok(WriteReport::default())
         })
     }
+}
+
+/// The running totals that storage made of `deltas`, with the exemplars: endpoints would take increments for counter values.
+fn totals_of(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
+    let mut batch = WriteBatch {
+        buffer: deltas.buffer.clone(),
+        decode_labels: deltas.decode_labels,
+        spelling: deltas.spelling.clone(),
+        exemplars: deltas.exemplars.clone(),
+        ..WriteBatch::new(deltas.tenant.clone())
+    };
+    for total in &report.totals {
+        let Some(source) = deltas.series.get(total.series as usize) else { continue };
+        let mut series = BatchSeries { labels: source.labels.clone(), ..BatchSeries::default() };
+        if let Some(histogram) = &total.histogram {
+            series.histograms = batch.histograms.len() as u32..batch.histograms.len() as u32 + 1;
+            batch.histograms.push((total.sample.timestamp, Arc::clone(histogram)));
+            batch.histogram_starts.push(total.start);
+        } else {
+            series.samples = batch.samples.len() as u32..batch.samples.len() as u32 + 1;
+            batch.samples.push(total.sample);
+            batch.starts.push(total.start);
+        }
+        batch.series.push(series);
+    }
+    for source in deltas.series.iter().filter(|series| !series.exemplars.is_empty()) {
+        batch.series.push(BatchSeries { samples: 0..0, histograms: 0..0, ..source.clone() });
+    }
+    batch
 }
 
 async fn forward(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {

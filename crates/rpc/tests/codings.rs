@@ -79,7 +79,7 @@ prop_compose! {
         scrape in prop::option::of((any::<u64>(), any::<i64>())),
         token in prop::option::of((any::<u16>(), any::<u64>(), any::<i64>())),
         (min_timestamp, max_timestamp) in any::<(i64, i64)>(),
-        (with_starts, with_untracked) in any::<(bool, bool)>(),
+        (with_starts, with_untracked, is_delta) in any::<(bool, bool, bool)>(),
         exemplars in prop::collection::vec((0..12_u32, labels(), float(), any::<i64>()), 0..4),
         metadata in prop::collection::vec(("[a-z]{0,8}", 0..8_u64, ".{0,9}", ".{0,4}"), 0..3),
     ) -> ShardBatch {
@@ -92,6 +92,7 @@ prop_compose! {
             token: token.map(|(bucket, epoch, due)| FencingToken { bucket, epoch, due }),
             min_timestamp,
             max_timestamp,
+            is_delta,
             ..ShardBatch::default()
         };
         for (known, labels, key, samples, histograms, untracked) in parts {
@@ -192,8 +193,13 @@ proptest! {
         written: (u64, u64, u64),
         rejections in prop::collection::vec((any::<u32>(), any::<i64>()), 0..5),
         count: u64,
+        totals in prop::collection::vec((any::<(u32, i64, i64)>(), float(), prop::option::of(histogram())), 0..3),
     ) {
+        let totals = totals.into_iter().map(|((series, timestamp, start), value, histogram)| {
+            model::seam::RunningTotal { series, sample: Sample { timestamp, value }, histogram, start }
+        });
         let original = ShardReport {
+            totals: totals.collect(),
             incarnation,
             refs: refs.into_iter().map(|reference| reference.map(SeriesRef)).collect(),
             written: Counts { samples: written.0, histograms: written.1, exemplars: written.2 },

@@ -10,6 +10,7 @@ mod codec;
 pub mod entry;
 pub mod error;
 pub mod head;
+mod histogram_sum;
 pub mod index;
 pub mod kv;
 pub mod log;

@@ -11,8 +11,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::seam::{RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
+use model::seam::{RejectReason, RunningTotal, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use model::{Failure, Histogram, MetricMetadata};
+
+use crate::histogram_sum;
 
 /// Bytes of an entry beside what is counted below.
 const ENTRY: usize = 256;
@@ -159,6 +161,8 @@ impl BatchPieces {
         }
         let origin = |at: u32| self.origins.get(at as usize).map_or(0, |origin| *origin as u32);
         all.rejections.extend(report.rejections.into_iter().map(|(at, time, why)| (origin(at), time, why)));
+        let totals = report.totals.into_iter();
+        all.totals.extend(totals.map(|total| RunningTotal { series: origin(total.series), ..total }));
     }
 
     /// What the error of the piece given last says of the batch: refs that only the pieces before made known were lost with
@@ -219,6 +223,7 @@ impl BatchPieces {
             max_timestamp: batch.max_timestamp,
             token: batch.token,
             ignores_window: batch.ignores_window,
+            is_delta: batch.is_delta,
             ..ShardBatch::default()
         };
         if with_known {
@@ -284,6 +289,8 @@ impl Cutter {
 
 fn cut_samples(batch: &ShardBatch, cutter: &mut Cutter, report: &mut ShardReport) {
     let start = if batch.starts.is_empty() { 0 } else { START };
+    // The entry holds a delta's running total, which has more buckets.
+    let growth = if batch.is_delta { 2 * NUMBER * histogram_sum::MAX_BUCKETS as usize } else { 0 };
     let mut last_timestamp = None;
     let mut at: BatchOffsets = (0, 0);
     for (number, series) in batch.series.iter().enumerate() {
@@ -303,7 +310,7 @@ fn cut_samples(batch: &ShardBatch, cutter: &mut Cutter, report: &mut ShardReport
         while at.1 < until.1 {
             let next = (at.0, at.1 + 1);
             if let Some((timestamp, histogram)) = batch.histograms.get(at.1)
-                && (too_large || !cutter.add(Step::Samples(at, next), definition + size(histogram)))
+                && (too_large || !cutter.add(Step::Samples(at, next), definition + size(histogram) + growth))
             {
                 let reason =
                     if too_large { RejectReason::LabelLimit } else { RejectReason::InvalidHistogram };

@@ -76,6 +76,8 @@ pub struct WriteBatch {
     pub token: Option<FencingToken>,
     /// Set for a backfill of recording rules, to which the out-of-order time window does not apply.
     pub backfill: bool,
+    /// The samples are increments, which the shard leader adds to the running total of their series.
+    pub is_delta: bool,
 }
 
 impl WriteBatch {
@@ -96,6 +98,7 @@ impl WriteBatch {
             scrape: None,
             token: None,
             backfill: false,
+            is_delta: false,
         }
     }
 
@@ -247,6 +250,19 @@ impl RejectReason {
     }
 }
 
+/// The sample that was stored for a delta: the sum of all deltas of its series so far.
+#[derive(Clone, Debug)]
+pub struct RunningTotal {
+    /// Index of the series in the batch.
+    pub series: u32,
+    /// Timestamp and, unless there is a histogram, value.
+    pub sample: Sample,
+    /// The value, if it is a histogram.
+    pub histogram: Option<Arc<Histogram>>,
+    /// Start timestamp of the first delta in the sum; 0 = unknown.
+    pub start: i64,
+}
+
 /// What became of a batch whose valid part is committed.
 #[derive(Clone, Debug, Default)]
 pub struct WriteReport {
@@ -258,6 +274,8 @@ pub struct WriteReport {
     pub first_reasons: Vec<String>,
     /// One such text for each reason, where the sink has one.
     pub examples: BTreeMap<RejectReason, String>,
+    /// For a batch of deltas; in time order for each series.
+    pub totals: Vec<RunningTotal>,
 }
 
 impl WriteReport {
@@ -328,6 +346,8 @@ pub struct ShardBatch {
     pub max_timestamp: i64,
     /// The out-of-order time window does not apply. Older nodes cannot decode a batch that has it set.
     pub ignores_window: bool,
+    /// See [`WriteBatch::is_delta`]. Older nodes cannot decode a batch that has it set.
+    pub is_delta: bool,
 }
 
 /// The answer to a committed [`ShardBatch`].
@@ -343,6 +363,8 @@ pub struct ShardReport {
     pub rejections: Vec<(u32, i64, RejectReason)>,
     /// All rejections by reason.
     pub rejected: BTreeMap<RejectReason, u64>,
+    /// For a batch of deltas; in time order for each series.
+    pub totals: Vec<RunningTotal>,
 }
 
 /// Why a [`ShardBatch`] was not committed.

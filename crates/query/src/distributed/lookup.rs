@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::union::distinct_metadata;
+
 /// First byte of a lookup; fragments begin with the small number of their coding's version.
 pub(crate) const LOOKUP: u8 = 0xf1;
 
@@ -98,9 +100,7 @@ impl LookupResponse {
             ),
             (Self::Metadata(mut all), Self::Metadata(more)) => {
                 all.extend(more);
-                all.sort_by_cached_key(|m| (m.family.clone(), m.kind, m.help.clone(), m.unit.clone()));
-                all.dedup();
-                Self::Metadata(all)
+                Self::Metadata(distinct_metadata(all))
             }
             (Self::Digest(mut all), Self::Digest(more)) => {
                 all.join(more);

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use model::seam::{
     Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork, Terms,
 };
-use model::{Exemplar, Failure, Labels, MetricMetadata, StringSet, TenantId};
+use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 
 /// Label sets that take several times as long as it takes to start a thread.
 const WORTH_THREADS: usize = 512;
@@ -163,11 +163,17 @@ impl SeriesSource for Union {
         for shard in &self.shards {
             all.append(&mut shard.metadata(tenant, family)?);
         }
-        let order = |m: &MetricMetadata| (m.family.clone(), m.kind, m.help.clone(), m.unit.clone());
-        all.sort_by_cached_key(order);
-        all.dedup();
-        Ok(all)
+        Ok(distinct_metadata(all))
     }
+}
+
+/// Sorted by family, without duplicates. Many clients read only a family's first entry, so entries with a type and a help text come
+/// first, in their given order: storage lists the newest first.
+pub(crate) fn distinct_metadata(mut all: Vec<MetricMetadata>) -> Vec<MetricMetadata> {
+    let mut seen = HashSet::new();
+    all.retain(|m| seen.insert((m.family.clone(), m.kind, m.help.clone(), m.unit.clone())));
+    all.sort_by_cached_key(|m| (m.family.clone(), m.kind == MetricKind::Unknown, m.help.is_empty()));
+    all
 }
 
 fn cut<T>(all: &mut Vec<T>, limit: usize) {

@@ -10,6 +10,7 @@ use super::{CallContext, Frontend, Options, selectors_text, until_stopped};
 use crate::distributed::candidates::SelectorNeeds;
 use crate::distributed::fan_out::{has_left, is_here};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
+use crate::distributed::union::distinct_metadata;
 use crate::error::QueryError;
 use crate::scheduler::pool::PermitPool;
 
@@ -84,7 +85,7 @@ impl Frontend {
         let ask = LookupRequest::Metadata(family.map(str::to_owned));
         let run = async {
             match self.lookup("metadata", ask, Vec::new(), TimeRange::ALL, 0, options).await? {
-                LookupResponse::Metadata(all) => Ok(all),
+                LookupResponse::Metadata(all) => Ok(distinct_metadata(all)),
                 _ => Err(unexpected()),
             }
         };

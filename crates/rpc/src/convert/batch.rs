@@ -20,6 +20,8 @@ const STARTS: u8 = 8;
 const HISTOGRAM_STARTS: u8 = 16;
 const TOKEN: u8 = 32;
 const IGNORES_WINDOW: u8 = 64;
+/// The last free bit: another flag needs a new version.
+const DELTA: u8 = 128;
 
 /// The bytes of `batch`.
 pub fn encode(batch: &ShardBatch) -> Vec<u8> {
@@ -33,7 +35,8 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
             | flag(!batch.starts.is_empty(), STARTS)
             | flag(!batch.histogram_starts.is_empty(), HISTOGRAM_STARTS)
             | flag(batch.token.is_some(), TOKEN)
-            | flag(batch.ignores_window, IGNORES_WINDOW),
+            | flag(batch.ignores_window, IGNORES_WINDOW)
+            | flag(batch.is_delta, DELTA),
     );
     if let Some(tenant) = &batch.tenant {
         out.bytes(tenant.as_str().as_bytes());
@@ -127,10 +130,8 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     let mut bytes = WireDecoder(bytes);
     bytes.version(VERSION)?;
     let flags = bytes.byte()?;
-    if flags & !(TENANT | SCRAPE | UNTRACKED | STARTS | HISTOGRAM_STARTS | TOKEN | IGNORES_WINDOW) != 0 {
-        return Err(Malformed("a batch has unknown flags"));
-    }
-    let mut batch = ShardBatch { ignores_window: flags & IGNORES_WINDOW != 0, ..ShardBatch::default() };
+    let (ignores_window, is_delta) = (flags & IGNORES_WINDOW != 0, flags & DELTA != 0);
+    let mut batch = ShardBatch { ignores_window, is_delta, ..ShardBatch::default() };
     if flags & TENANT != 0 {
         batch.tenant = Some(tenant(bytes.text()?)?);
     }

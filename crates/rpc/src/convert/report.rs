@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use model::seam::{Counts, RejectReason, ShardReport, ShardWriteError};
-use model::{Epoch, NodeId, SeriesRef};
+use model::seam::{Counts, RejectReason, RunningTotal, ShardReport, ShardWriteError};
+use model::{Epoch, NodeId, Sample, SeriesRef};
 
 use super::encoding::{ABSENT, Malformed, WireDecoder, WireEncoder};
 use super::status;
@@ -15,6 +15,8 @@ const UNKNOWN_REFS: u8 = 1;
 const WRONG_OWNER: u8 = 2;
 const NOT_LEADER: u8 = 3;
 const FAILED: u8 = 4;
+/// Only for a batch of deltas, which older nodes do not send.
+const REPORT_WITH_TOTALS: u8 = 5;
 
 const REASONS: [RejectReason; 12] = [
     RejectReason::InvalidLabels,
@@ -38,8 +40,13 @@ pub type WriteResponse = Result<ShardReport, ShardWriteError>;
 pub fn encode(answer: &WriteResponse) -> Vec<u8> {
     let mut out = WireEncoder(vec![VERSION]);
     match answer {
-        Ok(report) => {
+        Ok(report) if report.totals.is_empty() => {
             out.byte(REPORT);
+            put_report(&mut out, report);
+        }
+        Ok(report) => {
+            out.byte(REPORT_WITH_TOTALS);
+            put_totals(&mut out, &report.totals);
             put_report(&mut out, report);
         }
         Err(ShardWriteError::NotLeader { leader }) => {
@@ -65,6 +72,9 @@ pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
     bytes.version(VERSION)?;
     let answer = match bytes.byte()? {
         REPORT => Ok(take_report(&mut bytes)?),
+        REPORT_WITH_TOTALS => {
+            Ok(ShardReport { totals: take_totals(&mut bytes)?, ..take_report(&mut bytes)? })
+        }
         NOT_LEADER => {
             let leader = bytes.fixed()?;
             Err(ShardWriteError::NotLeader { leader: (leader != 0).then_some(NodeId(leader)) })
@@ -124,7 +134,34 @@ fn take_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> {
         let reason = reason_of(bytes.byte()?)?;
         rejected.insert(reason, bytes.varint()?);
     }
-    Ok(ShardReport { incarnation, refs, written, rejections, rejected })
+    Ok(ShardReport { incarnation, refs, written, rejections, rejected, totals: Vec::new() })
+}
+
+fn put_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {
+    out.varint(totals.len() as u64);
+    for total in totals {
+        out.varint(total.series.into());
+        out.zigzag(total.sample.timestamp);
+        out.float(0, total.sample.value.to_bits());
+        out.zigzag(total.start);
+        out.byte(total.histogram.is_some().into());
+        if let Some(histogram) = &total.histogram {
+            out.histogram(histogram);
+        }
+    }
+}
+
+fn take_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal>, Malformed> {
+    let mut totals = Vec::new();
+    for _ in 0..bytes.count(5)? {
+        totals.push(RunningTotal {
+            series: bytes.small()?,
+            sample: Sample { timestamp: bytes.zigzag()?, value: f64::from_bits(bytes.float(0)?) },
+            start: bytes.zigzag()?,
+            histogram: if bytes.byte()? == 0 { None } else { Some(bytes.histogram()?) },
+        });
+    }
+    Ok(totals)
 }
 
 fn number_of(reason: RejectReason) -> u8 {

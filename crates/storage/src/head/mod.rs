@@ -7,6 +7,7 @@
 //! | `extras.rs` | native histograms and start timestamps |
 //! | `out_of_order.rs` | out-of-order samples |
 //! | `exemplars.rs` | exemplars and their eviction |
+//! | `metadata.rs` | type, help and unit of metric families |
 //! | `slots.rs` | sets of slots |
 //! | `source.rs` | a source: slots, tiles, sealed pages, out-of-order rows; how a tile becomes pages |
 //! | `rows.rs` | applying a row to a source: accepted, duplicate, rejected, out of order |
@@ -19,6 +20,7 @@
 pub(crate) mod exemplars;
 pub(crate) mod extras;
 pub(crate) mod fences;
+pub(crate) mod metadata;
 pub(crate) mod out_of_order;
 pub(crate) mod rows;
 pub(crate) mod series;
@@ -27,7 +29,7 @@ pub(crate) mod source;
 pub(crate) mod targets;
 pub(crate) mod tile;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -37,6 +39,7 @@ use crate::codec::DecodeError;
 use crate::index::SharedIndex;
 use exemplars::{Budget, ExemplarDecision, Exemplars};
 use fences::Fences;
+use metadata::MetadataTable;
 use series::SeriesTable;
 use slots::set_bit;
 use source::{BuiltPage, NO_SERIES, Source};
@@ -66,9 +69,6 @@ pub(crate) fn is_ahead(timestamp: i64, clock: i64) -> bool {
 
 /// So long after an eviction, ms on the shard's clock, no entry names the series any more that was planned before it.
 const SETTLE_MS: i64 = 30_000;
-
-/// The most metadata entries a shard keeps; further families are left out.
-const MAX_METADATA: usize = 1 << 20;
 
 /// Samples of series in a range that a deletion hides.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ pub(crate) struct Head {
     pub(crate) series: SeriesTable,
     pub(crate) targets: Targets,
     pub(crate) fences: Fences,
-    pub(crate) metadata: BTreeMap<(u32, String), MetricMetadata>,
+    pub(crate) metadata: MetadataTable,
     pub(crate) exemplars: Exemplars,
     /// By index of the deletion; shared with whoever looks at them without the shard's lock.
     pub(crate) tombstones: Arc<Vec<Tombstone>>,
@@ -250,15 +250,11 @@ impl Head {
         true
     }
 
-    /// Adopts a family's metadata.
-    pub(crate) fn set_metadata(&mut self, tenant: u32, item: MetricMetadata) {
+    /// Adds an entry to a family's metadata.
+    pub(crate) fn add_metadata(&mut self, tenant: u32, item: MetricMetadata) {
         let key = (tenant, item.family.clone());
-        if self.metadata.len() >= MAX_METADATA && !self.metadata.contains_key(&key) {
-            return;
-        }
-        if self.metadata.get(&key) != Some(&item) {
-            self.changes.metadata.push(key.clone());
-            self.metadata.insert(key, item);
+        if self.metadata.add(tenant, item) {
+            self.changes.metadata.push(key);
         }
     }
 

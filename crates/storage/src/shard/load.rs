@@ -236,13 +236,16 @@ pub(crate) fn load(
         };
         let body = open(what, value)?;
         let mut reader = Reader::new(&body);
-        let mut read = || -> Result<MetricMetadata, DecodeError> {
+        let read = |reader: &mut Reader<'_>| -> Result<MetricMetadata, DecodeError> {
             let kind = MetricKind::from_number(u64::from(reader.byte()?));
             let (help, unit) = (reader.text()?.to_owned(), reader.text()?.to_owned());
             Ok(MetricMetadata { family: family.to_owned(), kind, help, unit })
         };
-        let item = read().map_err(bad(what))?;
-        head.metadata.insert((tenant, family.to_owned()), item);
+        let mut entries = vec![read(&mut reader).map_err(bad(what))?];
+        while !reader.is_empty() {
+            entries.push(read(&mut reader).map_err(bad(what))?);
+        }
+        head.metadata.load(tenant, family, entries);
         Ok(())
     })?;
     scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Tombstone), |key, value| {

@@ -124,7 +124,9 @@ impl FlushImage {
         let metadata = changes
             .metadata
             .iter()
-            .filter_map(|key| Some((metadata_key(key.0, &key.1), metadata_record(head.metadata.get(key)?))))
+            .map(|(tenant, family)| {
+                (metadata_key(*tenant, family), metadata_record(head.metadata.of_family(*tenant, family)))
+            })
             .collect();
         let is_new = |t: &&Tombstone| changes.tombstones.contains(&t.index);
         let tombstones = head.tombstones.iter().filter(is_new).cloned().collect();
@@ -459,10 +461,14 @@ fn metadata_key(tenant: u32, family: &str) -> Vec<u8> {
     key
 }
 
-fn metadata_record(item: &MetricMetadata) -> Vec<u8> {
-    let mut out = vec![item.kind as u8];
-    put_bytes(&mut out, item.help.as_bytes());
-    put_bytes(&mut out, item.unit.as_bytes());
+/// The newest entry comes first: earlier versions read only that one.
+fn metadata_record(entries: &[MetricMetadata]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for item in entries {
+        out.push(item.kind as u8);
+        put_bytes(&mut out, item.help.as_bytes());
+        put_bytes(&mut out, item.unit.as_bytes());
+    }
     seal_record(STATE_VERSION, &out)
 }
 

@@ -5,6 +5,7 @@
 //! | `steps.rs` | random writes, scrapes, deletions and maintenance against a naive model, with power cuts; determinism |
 //! | `extras.rs` | histograms, start timestamps, exemplars, metadata |
 //! | `order.rs` | out-of-order samples: the window, staleness markers, interleaving, waiting for a flush |
+//! | `deltas.rs` | running totals of deltas: retries, reordering, failover |
 //! | `status.rs` | the TSDB status over several shards |
 //! | `pages.rs` | creation of pages, pages per read, and the page cache |
 //! | `pieces.rs` | large batches in several entries |
@@ -15,6 +16,7 @@
 //! | `format.rs` | the examples of FORMAT.md |
 
 mod corruption;
+mod deltas;
 mod extras;
 mod fences;
 mod format;

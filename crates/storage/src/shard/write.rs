@@ -7,6 +7,7 @@ pub(super) mod decide;
 pub(super) mod lookup;
 pub(super) mod outcome;
 pub(super) mod plan_batch;
+pub(super) mod plan_deltas;
 pub(super) mod plan_extras;
 pub(super) mod plan_order;
 pub(super) mod planner;

@@ -198,12 +198,8 @@ impl SeriesSource for Reader {
         let head = &state.head;
         let Some(tenant) = head.find_tenant(tenant.as_str()) else { return Ok(Vec::new()) };
         Ok(match family {
-            Some(family) => head.metadata.get(&(tenant, family.to_owned())).cloned().into_iter().collect(),
-            None => head
-                .metadata
-                .range((tenant, String::new())..(tenant + 1, String::new()))
-                .map(|(_, item)| item.clone())
-                .collect(),
+            Some(family) => head.metadata.of_family(tenant, family).to_vec(),
+            None => head.metadata.of_tenant(tenant).cloned().collect(),
         })
     }
 }

@@ -165,8 +165,13 @@ fn metadata_comes_back() {
     request.metadata = vec![item("a", "three")];
     node.write(request);
     node.crash();
+    node.shard.flush().unwrap();
+    node.crash();
     let reader = node.shard.reader();
     let tenant = TenantId::anonymous();
-    assert_eq!(reader.metadata(&tenant, None).unwrap(), [item("a", "three"), item("b", "two")]);
+    assert_eq!(
+        reader.metadata(&tenant, None).unwrap(),
+        [item("a", "three"), item("a", "one"), item("b", "two")]
+    );
     assert_eq!(reader.metadata(&tenant, Some("b")).unwrap(), [item("b", "two")]);
 }

@@ -89,7 +89,7 @@ impl Writing<'_> {
         if !batch.metadata.is_empty() {
             let tenant = self.head.tenant(&batch.tenant)?;
             for item in batch.metadata {
-                self.head.set_metadata(tenant, item);
+                self.head.add_metadata(tenant, item);
             }
         }
         self.applied.batches.push(outcome);

@@ -91,42 +91,46 @@ impl<'a> SampleLookup<'a> {
         found.map(|(_, stored)| stored)
     }
 
-    /// Whether a slot has a sample in `range` that came in order. Late ones do not count, so that a backfill is judged the same
-    /// before and after a flush.
-    pub(in crate::shard) fn has_in_order(
+    /// Whether a slot has an in-order sample in `range`.
+    pub(in crate::shard) fn has_in_order(&mut self, place: (u32, u32), range: RangeInclusive<i64>) -> bool {
+        self.newest_in_order(place, range).is_some()
+    }
+
+    /// The timestamp of a slot's newest in-order sample in `range`. Out-of-order samples do not count, so that a backfill is
+    /// judged the same before and after a flush.
+    pub(in crate::shard) fn newest_in_order(
         &mut self,
         (source, slot): (u32, u32),
         range: RangeInclusive<i64>,
-    ) -> bool {
+    ) -> Option<i64> {
         let head = self.head;
         let state = &head.sources[source as usize];
         let reference = head.series.reference(state.slots[slot as usize].series);
-        let is_visible =
-            |stamps: &[i64], sequence| stamps.iter().any(|t| !head.hides(reference, sequence, *t));
+        let newest_visible =
+            |stamps: &[i64], sequence| stamps.iter().copied().rfind(|t| !head.hides(reference, sequence, *t));
         // A deletion removes samples from the open tile instead of hiding them.
         let open = state.tile.iter().map(|tile| (tile, u64::MAX));
-        for (tile, sequence) in open.chain(state.closed.iter().map(|closed| (&closed.tile, closed.sequence)))
-        {
+        let closed = state.closed.iter().rev().map(|closed| (&closed.tile, closed.sequence));
+        for (tile, sequence) in open.chain(closed) {
             let mut stamps = Vec::new();
             tile.series(slot, &range, &mut stamps, &mut Vec::new());
-            if is_visible(&stamps, sequence) {
-                return true;
+            if let Some(newest) = newest_visible(&stamps, sequence) {
+                return Some(newest);
             }
         }
         let (first, last) = range.into_inner();
-        (day_of(first)..=day_of(last)).any(|day| {
-            let is_open = self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS)).is_some();
-            is_open
-                && self.pages.iter_mut().any(|open| {
-                    let meta = open.page.meta();
-                    if meta.late || open.page.max_time() < first || open.page.min_time() > last {
-                        return false;
-                    }
-                    let stamps = open.series(slot).map_or(&[][..], |data| &data.stamps);
-                    let within =
-                        stamps.partition_point(|t| *t < first)..stamps.partition_point(|t| *t <= last);
-                    is_visible(stamps.get(within).unwrap_or_default(), meta.last_sequence.0)
-                })
+        (day_of(first)..=day_of(last)).rev().find_map(|day| {
+            self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
+            let newest_of_page = |open: &mut OpenPage| {
+                let meta = open.page.meta();
+                if meta.late || open.page.max_time() < first || open.page.min_time() > last {
+                    return None;
+                }
+                let stamps = &open.series(slot)?.stamps;
+                let within = stamps.partition_point(|t| *t < first)..stamps.partition_point(|t| *t <= last);
+                newest_visible(stamps.get(within)?, meta.last_sequence.0)
+            };
+            self.pages.iter_mut().filter_map(newest_of_page).max()
         })
     }
 

@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use model::seam::{Counts, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
-use model::{Epoch, SeriesRef, TenantId};
+use model::{Epoch, MetricMetadata, SeriesRef, TenantId};
 
 use super::lookup::SampleLookup;
 use super::plan_order::{BatchOrder, Candidate};
-use super::planner::{PendingBatch, PlanSample, PlanWork, Planner, Resolved, TIMES};
+use super::planner::{PendingBatch, PlanSample, PlanWork, Planner, Resolved};
 use crate::entry::{BatchHead, MarkRecord, SlotId};
 
 /// A batch, and what is planned of it so far.
@@ -51,9 +51,8 @@ impl Planner {
         let tenant_number = head.find_tenant(tenant.as_str());
         let resolved = self.resolve(head, batch, tenant, tenant_number)?;
 
-        let oldest = batch.min_timestamp.max(head.floor).max(*TIMES.start());
-        let newest = batch.max_timestamp.min(*TIMES.end());
-        let order = BatchOrder::new(work, batch, tenant, oldest..=newest);
+        let order = BatchOrder::new(work, batch, tenant);
+        let (oldest, newest) = order.times.clone().into_inner();
         self.check_can_decide(work, batch, &resolved, &order, look_up).map_err(ShardWriteError::Failed)?;
         let (refs, slots) = (vec![None; batch.series.len()], vec![None; batch.series.len()]);
         let report = ShardReport { incarnation: self.incarnation, refs, ..ShardReport::default() };
@@ -89,13 +88,8 @@ impl Planner {
             self.expect_markers(work, mark.target, &out.slots);
         }
 
-        let mut metadata = Vec::new();
-        for item in &batch.metadata {
-            let known = tenant_number.and_then(|t| head.metadata.get(&(t, item.family.clone())));
-            if known != Some(item) {
-                metadata.push(item.clone());
-            }
-        }
+        let is_new = |item: &&MetricMetadata| !tenant_number.is_some_and(|t| head.metadata.contains(t, item));
+        let metadata: Vec<_> = batch.metadata.iter().filter(is_new).cloned().collect();
         let is_empty = work.builder.rows.is_empty() && work.builder.records.is_empty();
         if is_empty && mark.is_none() && metadata.is_empty() {
             return Ok((out, false));

@@ -16,14 +16,14 @@ use model::text::beginning;
 use model::{Failure, Histogram, STALE_NAN_BITS, TenantId};
 
 use super::lookup::SampleLookup;
-use super::planner::{PlanWork, Planner, Resolved};
+use super::planner::{PlanWork, Planner, Resolved, TIMES};
 use crate::entry::SlotId;
 use crate::head::is_ahead;
 use crate::head::source::{NEVER, StoredSample};
 use crate::out_of_order::{Anomaly, Window};
 
 /// When to send a batch again that has to wait.
-const RETRY: Duration = Duration::from_secs(1);
+pub(in crate::shard) const RETRY: Duration = Duration::from_secs(1);
 /// Characters of a series' labels that an example shows.
 const SHOWN_LABELS: usize = 300;
 
@@ -90,6 +90,11 @@ pub(in crate::shard) struct SeriesOrder {
 }
 
 impl SeriesOrder {
+    /// Whether its newest sample is planned but not applied yet.
+    pub(in crate::shard) fn is_in_flight(&self) -> bool {
+        self.newest > self.applied
+    }
+
     /// The applied sample at `timestamp`.
     fn stored(&self, timestamp: i64, look_up: &mut SampleLookup<'_>) -> Option<StoredSample> {
         #[cfg(feature = "seeded_bugs")]
@@ -117,8 +122,10 @@ impl SeriesOrder {
 
 /// Which timestamps of a batch are accepted, and what was noticed about them.
 pub(in crate::shard) struct BatchOrder {
-    times: RangeInclusive<i64>,
-    window: Window,
+    pub(in crate::shard) times: RangeInclusive<i64>,
+    pub(in crate::shard) window: Window,
+    /// Deltas may interleave: their sum is right in any order.
+    is_delta: bool,
     /// Of all in-order samples.
     newest: i64,
     /// How many samples, and series and timestamp of the first one.
@@ -126,18 +133,27 @@ pub(in crate::shard) struct BatchOrder {
 }
 
 impl BatchOrder {
-    pub(in crate::shard) fn new(
-        work: &PlanWork<'_>,
-        batch: &ShardBatch,
-        tenant: &TenantId,
-        times: RangeInclusive<i64>,
-    ) -> Self {
+    pub(in crate::shard) fn new(work: &PlanWork<'_>, batch: &ShardBatch, tenant: &TenantId) -> Self {
+        let oldest = batch.min_timestamp.max(work.head.floor).max(*TIMES.start());
+        let times = oldest..=batch.max_timestamp.min(*TIMES.end());
         let window = if batch.ignores_window {
             Window::UNLIMITED
         } else {
             work.out_of_order.window(tenant, work.now_ms)
         };
-        Self { times, window, newest: NEVER, anomalies: BTreeMap::new() }
+        Self { times, window, is_delta: batch.is_delta, newest: NEVER, anomalies: BTreeMap::new() }
+    }
+
+    /// Fails for a timestamp outside the accepted range.
+    #[inline]
+    pub(in crate::shard) fn check_bounds(&self, timestamp: i64) -> Result<(), RejectReason> {
+        if timestamp < *self.times.start() {
+            return Err(RejectReason::TooOld);
+        }
+        if timestamp > *self.times.end() {
+            return Err(RejectReason::TooFarAhead);
+        }
+        Ok(())
     }
 
     /// Whether a sample belongs into the entry, or is a success without; or why it is rejected.
@@ -150,12 +166,7 @@ impl BatchOrder {
         value: Candidate<'_>,
         look_up: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
-        if timestamp < *self.times.start() {
-            return Err(RejectReason::TooOld);
-        }
-        if timestamp > *self.times.end() {
-            return Err(RejectReason::TooFarAhead);
-        }
+        self.check_bounds(timestamp)?;
         if let Some(stored) = series.stored(timestamp, look_up) {
             return if value.is(&stored) { Ok(false) } else { Err(RejectReason::DuplicateTimestamp) };
         }
@@ -179,7 +190,7 @@ impl BatchOrder {
         let lookback = work.out_of_order.lookback_ms;
         let continues = series.continues(timestamp, lookback, look_up);
         let mut note = |anomaly| self.anomalies.entry(anomaly).or_insert((0, series.at, timestamp)).0 += 1;
-        if continues && !is_marker && series.precedes(timestamp, lookback, look_up) {
+        if continues && !is_marker && !self.is_delta && series.precedes(timestamp, lookback, look_up) {
             note(Anomaly::Interleaved);
         }
         if !self.window.accepts(timestamp, series.newest) {

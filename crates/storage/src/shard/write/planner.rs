@@ -185,7 +185,8 @@ impl Planner {
         let mut verdicts = Vec::with_capacity(batches.len());
         let mut pending = Vec::new();
         for batch in batches {
-            verdicts.push(match self.plan_batch(&mut work, batch, look_up) {
+            let plan = if batch.is_delta { Self::plan_deltas } else { Self::plan_batch };
+            verdicts.push(match plan(self, &mut work, batch, look_up) {
                 Err(error) => PlannedBatch::Refused(error),
                 Ok((batch, false)) => PlannedBatch::Nothing(batch.report),
                 Ok((batch, true)) => {

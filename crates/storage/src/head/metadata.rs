@@ -1,0 +1,62 @@
+//! Type, help and unit of metric families. Senders may disagree about a family, so each distinct entry is kept.
+
+use std::collections::BTreeMap;
+
+use model::MetricMetadata;
+
+/// The most families of a shard; further ones are ignored.
+const MAX_FAMILIES: usize = 1 << 20;
+/// The most entries of a family, as in Mimir; a further one replaces the oldest.
+const MAX_ENTRIES: usize = 10;
+
+/// The entries of each tenant's families, newest first.
+#[derive(Debug, Default)]
+pub(crate) struct MetadataTable(BTreeMap<(u32, String), Vec<MetricMetadata>>);
+
+impl MetadataTable {
+    pub(crate) fn of_family(&self, tenant: u32, family: &str) -> &[MetricMetadata] {
+        self.0.get(&(tenant, family.to_owned())).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn of_tenant(&self, tenant: u32) -> impl Iterator<Item = &MetricMetadata> {
+        self.0.range((tenant, String::new())..(tenant + 1, String::new())).flat_map(|(_, entries)| entries)
+    }
+
+    pub(crate) fn contains(&self, tenant: u32, item: &MetricMetadata) -> bool {
+        self.of_family(tenant, &item.family).contains(item)
+    }
+
+    /// Returns whether the table changed.
+    pub(crate) fn add(&mut self, tenant: u32, item: MetricMetadata) -> bool {
+        let known = self.of_family(tenant, &item.family);
+        if known.contains(&item) || (known.is_empty() && self.0.len() >= MAX_FAMILIES) {
+            return false;
+        }
+        let entries = self.0.entry((tenant, item.family.clone())).or_default();
+        entries.truncate(MAX_ENTRIES - 1);
+        entries.reserve_exact(1);
+        entries.insert(0, item);
+        true
+    }
+
+    /// Restores what [`Self::of_family`] returned.
+    pub(crate) fn load(&mut self, tenant: u32, family: &str, entries: Vec<MetricMetadata>) {
+        self.0.insert((tenant, family.to_owned()), entries);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_family_keeps_its_newest_distinct_entries() {
+        let item =
+            |help: usize| MetricMetadata { family: "a".into(), help: help.to_string(), ..Default::default() };
+        let mut table = MetadataTable::default();
+        assert!((0..12).all(|help| table.add(1, item(help))));
+        assert!(!table.add(1, item(5)));
+        assert_eq!(table.of_family(1, "a"), (2..12).rev().map(item).collect::<Vec<_>>());
+        assert_eq!([0, 1, 2].map(|tenant| table.of_tenant(tenant).count()), [0, 10, 0]);
+    }
+}

@@ -1,0 +1,169 @@
+//! Adds a delta histogram to a running total, by the rules of the OpenTelemetry Collector's `deltatocumulative` processor.
+
+use std::collections::BTreeMap;
+
+use model::Histogram;
+use model::histogram::{ResetHint, Span, exponential_bound};
+
+/// The widest range of bucket indexes on each side of a total; a wider one lowers the resolution. A delta with one
+/// observation has the finest resolution, so totals would otherwise grow to thousands of buckets.
+pub(crate) const MAX_BUCKETS: i64 = 160;
+const MIN_SCHEMA: i8 = -4;
+
+/// Populated buckets by index.
+type Buckets = BTreeMap<i64, f64>;
+
+/// `None` if the two have different custom bounds, or only one has custom bounds.
+pub(crate) fn sum(total: &Histogram, delta: &Histogram) -> Option<Histogram> {
+    let is_custom = total.has_custom_buckets();
+    let bounds = |histogram: &Histogram| histogram.custom_values.clone().unwrap_or_default();
+    if is_custom != delta.has_custom_buckets() || bounds(total) != bounds(delta) {
+        return None;
+    }
+    let mut out = Histogram {
+        integer: total.integer && delta.integer,
+        schema: total.schema.min(delta.schema),
+        zero_threshold: total.zero_threshold.max(delta.zero_threshold),
+        zero_count: total.zero_count + delta.zero_count,
+        count: total.count + delta.count,
+        sum: total.sum + delta.sum,
+        ..empty_like(total)
+    };
+    let mut sides = [Buckets::new(), Buckets::new()];
+    for part in [total, delta] {
+        let coarser = part.schema - out.schema;
+        add(&mut sides[0], indexed(&part.positive_spans, &part.positive_buckets), coarser);
+        add(&mut sides[1], indexed(&part.negative_spans, &part.negative_buckets), coarser);
+    }
+    while !is_custom && out.schema > MIN_SCHEMA && sides.iter().any(is_too_wide) {
+        out.schema -= 1;
+        for side in &mut sides {
+            let finer = std::mem::take(side);
+            add(side, finer, 1);
+        }
+    }
+    if total.zero_threshold != delta.zero_threshold {
+        widen_zero_bucket(&mut out, &mut sides);
+    }
+    (out.positive_spans, out.positive_buckets) = layout(&sides[0])?;
+    (out.negative_spans, out.negative_buckets) = layout(&sides[1])?;
+    Some(out)
+}
+
+/// A histogram of the same kind without observations.
+pub(crate) fn empty_like(histogram: &Histogram) -> Histogram {
+    Histogram {
+        integer: histogram.integer,
+        reset_hint: ResetHint::Unknown,
+        schema: histogram.schema,
+        zero_threshold: histogram.zero_threshold,
+        custom_values: histogram.custom_values.clone(),
+        ..Histogram::default()
+    }
+}
+
+fn indexed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i64, f64)> + 'a {
+    let mut end = 0;
+    let indexes = spans.iter().flat_map(move |span| {
+        let start = end + i64::from(span.offset);
+        end = start + i64::from(span.length);
+        start..end
+    });
+    indexes.zip(counts.iter().copied())
+}
+
+/// Adds buckets whose schema is finer by `coarser`.
+fn add(side: &mut Buckets, buckets: impl IntoIterator<Item = (i64, f64)>, coarser: i8) {
+    for (index, count) in buckets.into_iter().filter(|(_, count)| *count != 0.0) {
+        *side.entry(((index - 1) >> coarser) + 1).or_default() += count;
+    }
+}
+
+fn is_too_wide(side: &Buckets) -> bool {
+    side.keys().next().zip(side.keys().next_back()).is_some_and(|(first, last)| last - first >= MAX_BUCKETS)
+}
+
+/// Moves the buckets that begin inside the zero bucket into it, and its threshold to the end of these.
+fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
+    let (schema, threshold) = (out.schema, out.zero_threshold);
+    for side in sides {
+        while let Some(bucket) =
+            side.first_entry().filter(|b| exponential_bound(b.key() - 1, schema) < threshold)
+        {
+            out.zero_threshold = out.zero_threshold.max(exponential_bound(*bucket.key(), schema));
+            out.zero_count += bucket.remove();
+        }
+    }
+}
+
+fn layout(side: &Buckets) -> Option<(Vec<Span>, Vec<f64>)> {
+    let (mut spans, mut end) = (Vec::<Span>::new(), 0);
+    for index in side.keys() {
+        match spans.last_mut() {
+            Some(span) if *index == end => span.length += 1,
+            _ => spans.push(Span { offset: i32::try_from(index - end).ok()?, length: 1 }),
+        }
+        end = index + 1;
+    }
+    Some((spans, side.values().copied().collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use model::histogram::CUSTOM_BUCKETS_SCHEMA;
+
+    use super::*;
+
+    fn histogram(schema: i8, buckets: &[(i64, f64)]) -> Histogram {
+        let (positive_spans, positive_buckets) = layout(&buckets.iter().copied().collect()).unwrap();
+        let count = positive_buckets.iter().sum();
+        Histogram {
+            integer: true,
+            schema,
+            count,
+            sum: count,
+            positive_spans,
+            positive_buckets,
+            ..Histogram::default()
+        }
+    }
+
+    fn assert_sum(total: &Histogram, delta: &Histogram, expected: &Histogram) {
+        for found in [sum(total, delta).unwrap(), sum(delta, total).unwrap()] {
+            assert!(found.same_bits(expected), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn the_total_has_the_coarser_schema() {
+        let fine = histogram(2, &[(-2, 1.0), (-1, 1.0), (0, 2.0), (1, 4.0), (2, 8.0), (3, 16.0)]);
+        let expected = histogram(1, &[(-1, 1.0), (0, 3.0), (1, 13.0), (2, 16.0), (9, 1.0)]);
+        assert_sum(&fine, &histogram(1, &[(1, 1.0), (9, 1.0)]), &expected);
+    }
+
+    #[test]
+    fn a_total_that_is_too_wide_loses_resolution() {
+        let one = |index| histogram(8, &[(index, 1.0)]);
+        assert_sum(&one(1), &one(160), &histogram(8, &[(1, 1.0), (160, 1.0)]));
+        assert_sum(&one(1), &one(1024), &histogram(5, &[(1, 1.0), (128, 1.0)]));
+    }
+
+    #[test]
+    fn a_wider_zero_bucket_absorbs_the_buckets_that_it_overlaps() {
+        let wide = Histogram { zero_threshold: 3.0, ..histogram(0, &[(4, 1.0)]) };
+        let expected = histogram(0, &[(3, 4.0), (4, 1.0)]);
+        let expected = Histogram { zero_threshold: 4.0, zero_count: 3.0, count: 8.0, sum: 8.0, ..expected };
+        assert_sum(&histogram(0, &[(1, 1.0), (2, 2.0), (3, 4.0)]), &wide, &expected);
+    }
+
+    #[test]
+    fn custom_buckets_are_added_only_with_equal_bounds() {
+        let custom = |bound: f64, buckets: &[(i64, f64)]| Histogram {
+            custom_values: Some([bound].into()),
+            ..histogram(CUSTOM_BUCKETS_SCHEMA, buckets)
+        };
+        let total = custom(1.0, &[(0, 1.0)]);
+        assert_sum(&total, &custom(1.0, &[(0, 1.0), (1, 2.0)]), &custom(1.0, &[(0, 2.0), (1, 2.0)]));
+        assert!(sum(&total, &custom(2.0, &[])).is_none() && sum(&total, &histogram(0, &[])).is_none());
+    }
+}

@@ -1,0 +1,151 @@
+//! Running totals of deltas: retries, reordering, failover.
+
+use model::Code;
+use model::seam::RejectReason;
+use proptest::prelude::*;
+
+use super::*;
+
+/// Series 0 gets floats. Series 1 gets histograms with that many observations. Each point lists its series again, as in OTLP.
+fn deltas(points: &[(i64, u32)]) -> ShardBatch {
+    let mut out = ShardBatch { is_delta: true, ..batch(&[], None) };
+    for (second, amount) in points {
+        let (timestamp, value) = (START + second * 1000, f64::from(*amount));
+        out.samples.push(Sample { timestamp, value });
+        out.starts.push(timestamp - 1000);
+        out.series.push(ShardSeries::New { labels: labels(0), key: 0 });
+        out.ends.push((out.samples.len() as u32, out.histograms.len() as u32));
+        let histogram = Histogram {
+            integer: true,
+            schema: 8 - (amount % 3) as i8,
+            count: value,
+            sum: value,
+            positive_spans: vec![Span { offset: *amount as i32 * 20, length: 1 }],
+            positive_buckets: vec![value],
+            ..Histogram::default()
+        };
+        out.histograms.push((timestamp, Arc::new(histogram)));
+        out.histogram_starts.push(timestamp - 1000);
+        out.series.push(ShardSeries::New { labels: labels(1), key: 7 });
+        out.ends.push((out.samples.len() as u32, out.histograms.len() as u32));
+    }
+    out
+}
+
+fn stored(node: &Node, i: usize) -> SeriesData {
+    let request = request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+    let (reader, mut data) = (node.shard.reader(), SeriesData::default());
+    assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
+    data
+}
+
+/// Milliseconds after `START` and total. Asserts that the floats and the histograms agree.
+fn totals(node: &Node) -> Vec<(i64, f64)> {
+    let (floats, histograms) = (stored(node, 0), stored(node, 1));
+    assert_eq!(floats.stamps, histograms.stamps);
+    for (row, histogram) in &histograms.histograms {
+        let in_buckets: f64 = histogram.positive_buckets.iter().sum();
+        assert_eq!([histogram.count, histogram.sum, in_buckets], [floats.values[*row as usize]; 3]);
+    }
+    floats.stamps.iter().map(|timestamp| timestamp - START).zip(floats.values).collect()
+}
+
+fn reported(report: &ShardReport) -> Vec<f64> {
+    report.totals.iter().filter(|total| total.series == 0).map(|total| total.sample.value).collect()
+}
+
+#[test]
+fn deltas_are_added_once_across_retries_and_a_failover() {
+    let mut node = Node::new();
+    assert_eq!(reported(&node.write(deltas(&[(20, 2), (10, 1)]))), [1.0, 3.0]);
+    node.crash();
+    let retry = node.write(deltas(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
+    assert_eq!((reported(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
+    assert_eq!(totals(&node), [(10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
+    assert_eq!(stored(&node, 0).starts, [START + 9000; 3], "the start of the first delta");
+}
+
+#[test]
+fn an_out_of_order_delta_is_added_after_the_newest_sample() {
+    let (kv, store) = store(StoreConfig::default());
+    let mut node = Node::of(&kv, &store, 0);
+    node.write(deltas(&[(20, 2), (40, 8)]));
+    for _retry in 0..2 {
+        assert!(node.write(deltas(&[(10, 1), (30, 4)])).rejected.is_empty());
+        assert_eq!(
+            totals(&node),
+            [(10_000, 0.0), (20_000, 2.0), (30_000, 2.0), (40_000, 10.0), (40_001, 15.0)]
+        );
+    }
+    assert!(store.order_warnings().is_empty());
+
+    store.set_out_of_order_window(Some(0));
+    assert_eq!(node.write(deltas(&[(35, 1)])).rejected, [(RejectReason::OutOfOrder, 2)].into());
+    assert_eq!(totals(&node).last(), Some(&(40_001, 15.0)));
+}
+
+#[test]
+fn another_delta_at_the_same_timestamp_is_rejected() {
+    let mut node = Node::new();
+    let conflict = [(RejectReason::DuplicateTimestamp, 2)].into();
+    assert_eq!(node.write(deltas(&[(10, 1), (20, 0), (10, 5)])).rejected, conflict);
+    assert_eq!(node.write(deltas(&[(20, 5)])).rejected, conflict);
+    assert_eq!(totals(&node), [(10_000, 1.0), (20_000, 1.0)]);
+}
+
+#[test]
+fn a_total_waits_for_the_entry_that_it_builds_on() {
+    let mut node = Node::new();
+    for second in [10, 30] {
+        let (first, next) = (Arc::new(deltas(&[(second, 1)])), Arc::new(deltas(&[(second + 10, 1)])));
+        let plan = node.shard.plan(&[first, Arc::clone(&next)], node.now);
+        let pipelined = node.shard.plan(std::slice::from_ref(&next), node.now);
+        for verdict in [&plan.verdicts[1], &pipelined.verdicts[0]] {
+            assert!(
+                matches!(verdict, PlannedBatch::Refused(ShardWriteError::Failed(f)) if f.code == Code::Unavailable)
+            );
+        }
+        node.commit(plan.entry);
+        node.write((*next).clone());
+    }
+    // An entry that is lost with its leader is not part of the total.
+    assert!(!node.shard.plan(&[Arc::new(deltas(&[(50, 100)]))], node.now).entry.is_empty());
+    node.crash();
+    node.write(deltas(&[(60, 1)]));
+    assert_eq!(totals(&node).last(), Some(&(60_000, 5.0)));
+}
+
+#[test]
+fn a_total_restarts_after_a_staleness_marker() {
+    let mut node = Node::new();
+    node.write(deltas(&[(10, 5)]));
+    node.write(batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
+    assert_eq!(reported(&node.write(deltas(&[(20, 1)]))), [1.0]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    /// The seconds cross midnight and fill several tiles.
+    #[test]
+    fn any_order_of_requests_and_retries_gives_the_sum(
+        requests in prop::collection::vec((prop::collection::vec(0..90_i64, 1..6), 0..8_u8), 1..60),
+    ) {
+        let amount = |second: i64| (second * 7 % 11) as u32;
+        let (mut node, mut sent) = (Node::new(), BTreeMap::new());
+        for (number, (seconds, event)) in (0..).zip(requests) {
+            // Time advances, so that both new and old deltas occur.
+            let points: Vec<_> = seconds.iter().map(|s| s / 8 + number * 2 - s % 3 * 20).map(|s| (s, amount(s.abs()))).collect();
+            prop_assert!(node.write(deltas(&points)).rejected.is_empty());
+            sent.extend(points);
+            match event {
+                0 => node.crash(),
+                1 => drop(node.shard.flush().unwrap()),
+                _ => {}
+            }
+        }
+        let totals: Vec<f64> = totals(&node).into_iter().map(|(_, total)| total).collect();
+        prop_assert!(totals.is_sorted(), "{totals:?}");
+        prop_assert_eq!(totals.last().copied(), Some(f64::from(sent.values().sum::<u32>())));
+    }
+}
