@@ -1,25 +1,26 @@
-"""Sends one round of metrics of every kind by the OpenTelemetry SDK, and says what the exporter made of the answer.
+"""Exports two rounds of every kind of metric with the OpenTelemetry SDK, and prints the exporter's results.
 
-usage: client.py URL cumulative|delta
+Usage: client.py http|grpc cumulative|delta ENDPOINT
 """
 
+import os
 import sys
+import time
 
-from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
-from opentelemetry.exporter.otlp.proto.http import Compression
+from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter as GrpcExporter
+from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter as HttpExporter
 from opentelemetry.metrics import Observation
-from opentelemetry.sdk.metrics import Counter, Histogram, MeterProvider
-from opentelemetry.sdk.metrics.export import AggregationTemporality, PeriodicExportingMetricReader
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
 from opentelemetry.sdk.metrics.view import ExponentialBucketHistogramAggregation, View
 from opentelemetry.sdk.resources import Resource
 
-url, temporality = sys.argv[1:]
-preferred = AggregationTemporality[temporality.upper()]
-exporter = OTLPMetricExporter(
-    endpoint=url,
-    compression=Compression.Gzip,
-    preferred_temporality={Counter: preferred, Histogram: preferred},
-)
+protocol, temporality, endpoint = sys.argv[1:]
+os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = endpoint
+os.environ["OTEL_EXPORTER_OTLP_COMPRESSION"] = "gzip"
+os.environ["OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE"] = temporality
+os.environ["no_proxy"] = os.environ["no_grpc_proxy"] = "127.0.0.1"
+exporter = {"http": HttpExporter, "grpc": GrpcExporter}[protocol](timeout=60)
 
 outcomes = []
 send = exporter.export
@@ -37,7 +38,7 @@ provider = MeterProvider(
         {
             "service.name": "checkout",
             "service.namespace": "shop",
-            "service.instance.id": "i-1",
+            "service.instance.id": f"{protocol}-{temporality}",
             "deployment.environment.name": "test",
         }
     ),
@@ -46,15 +47,18 @@ provider = MeterProvider(
 )
 meter = provider.get_meter("isobar.test", "1.0")
 orders = meter.create_counter("orders", unit="{order}", description="Orders taken.")
-orders.add(5, {"http.response.status_code": 200})
-orders.add(2, {"http.response.status_code": 500})
 latency = meter.create_histogram("request.duration", unit="s")
-for value in (0.003, 0.2, 0.2, 7.0):
-    latency.record(value)
 size = meter.create_histogram("payload.size", unit="By")
-for value in (100, 200, 400):
-    size.record(value)
 meter.create_observable_gauge("room.temperature", [lambda _: [Observation(21.5)]], unit="Cel")
-provider.force_flush()
-print("exports", *(outcome.name for outcome in outcomes[:1]))
+for sizes in ((100,), (200, 400_000)):
+    orders.add(5, {"http.response.status_code": 200})
+    orders.add(2, {"http.response.status_code": 500})
+    for value in (0.003, 0.2, 0.2, 7.0):
+        latency.record(value)
+    for value in sizes:
+        size.record(value)
+    provider.force_flush(120_000)
+    # Timestamps have a resolution of 1 ms.
+    time.sleep(0.002)
+print("exports", *(outcome.name for outcome in outcomes))
 provider.shutdown()

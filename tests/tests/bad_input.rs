@@ -91,7 +91,7 @@ fn promql() -> Vec<Row> {
             "x+".repeat(20_000).trim_end_matches('+'),
             "more operators than the limit of 1000",
         ),
-        wrong("PromQL: text over 64 KiB", &"a".repeat(70_000), "the limit is 65536"),
+        wrong("PromQL: text over 1 MiB", &"a".repeat(1_100_000), "the limit is 1048576"),
         wrong(
             "PromQL: regular expression with a huge repetition",
             "{a=~\"(a{1000}){1000}\"}",
@@ -202,10 +202,10 @@ fn parameters() -> Vec<Row> {
         ),
         Row("HTTP: 50,000 match[]", Send::Form("/api/v1/series", many), 400, "the limit is 1000"),
         Row(
-            "HTTP: a form over 1 MiB",
-            Send::Form("/api/v1/query", format!("query={}", "a".repeat(2 << 20))),
+            "HTTP: a form over 4 MiB",
+            Send::Form("/api/v1/query", format!("query={}", "a".repeat(5 << 20))),
             413,
-            "limit of 1048576 bytes",
+            "limit of 4194304 bytes",
         ),
         Row(
             "HTTP: a URL of 1 MiB",
@@ -245,10 +245,10 @@ fn parameters() -> Vec<Row> {
             "error parsing multipart form",
         ),
         Row(
-            "HTTP: a multipart form over 1 MiB",
-            parts("multipart/form-data; boundary=x", &"x".repeat(2 << 20)),
+            "HTTP: a multipart form over 4 MiB",
+            parts("multipart/form-data; boundary=x", &"x".repeat(5 << 20)),
             413,
-            "limit of 1048576 bytes",
+            "limit of 4194304 bytes",
         ),
         Row(
             "HTTP: a cross-site request for a change",
@@ -262,7 +262,7 @@ fn parameters() -> Vec<Row> {
         ),
         Row("HTTP: an unknown path", get("/api/v1/nothing"), 404, "404 page not found"),
         Row("HTTP: a path with dots", get("/api/v1/../../etc/passwd"), 404, "404 page not found"),
-        Row("HTTP: //evil as path", get("//evil.example/graph"), 404, "404 page not found"),
+        Row("HTTP: //evil as path", get("//evil.example/graph"), 307, ""),
         Row(
             "HTTP: an unsupported method",
             Send::Method("BREW", "/api/v1/query?query=1".into()),
@@ -375,7 +375,7 @@ fn bodies(now: i64) -> Vec<Row> {
             "read: snappy that declares 4 GiB",
             Send::Post("/api/v1/read", bomb),
             413,
-            "limit of 1048576 bytes",
+            "limit of 4194304 bytes",
         ),
         Row(
             "read: half a million queries",
@@ -583,24 +583,12 @@ fn otlp(now: i64) -> Vec<Row> {
     ];
     let refused = [
         (
-            "OTLP: a delta sum without a start",
-            r#""sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[{AT,"asDouble":1}]}"#,
+            "OTLP: a delta that is not a number",
+            r#""sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[{AT,"asDouble":"NaN"}]}"#,
         ),
         (
             "OTLP: an unknown temporality",
             r#""sum":{"aggregationTemporality":9,"dataPoints":[{AT,"asDouble":1}]}"#,
-        ),
-        (
-            "OTLP: bounds that do not ascend",
-            r#""histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"3","sum":1,"explicitBounds":[2,1],"bucketCounts":["1","1","1"]}]}"#,
-        ),
-        (
-            "OTLP: a bound that is not a number",
-            r#""histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"2","sum":1,"explicitBounds":["NaN"],"bucketCounts":["1","1"]}]}"#,
-        ),
-        (
-            "OTLP: counts that do not match the bounds",
-            r#""histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"2","sum":1,"explicitBounds":[1,2],"bucketCounts":["2"]}]}"#,
         ),
         (
             "OTLP: an exponential scale of -2^31",

@@ -1,17 +1,14 @@
-//! An OpenTelemetry SDK (Python's, from its registry) sends to a node, and the metrics are found by PromQL.
+//! OTLP end to end: the Python SDK over HTTP and gRPC, and deltas in a cluster.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use tests::cluster::{PATIENCE, leaders, status};
 use tests::node::Node;
 use tests::peer::script;
-use tests::tier;
-
-fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("otlp")
-}
+use tests::{three, tier};
 
 /// A Python that has the SDK, or why there is none.
 fn python() -> Result<PathBuf, String> {
@@ -20,11 +17,11 @@ fn python() -> Result<PathBuf, String> {
     if output.status.success() {
         return Ok(text(&output.stdout).into());
     }
-    Err(text(&output.stderr).lines().last().unwrap_or("scripts/otel.sh failed without a word").to_owned())
+    Err(text(&output.stderr).lines().last().unwrap_or("scripts/otel.sh failed without output").to_owned())
 }
 
 #[test]
-fn an_sdk_sends_every_kind_of_metric() -> Result<()> {
+fn the_sdk_gives_the_same_series_with_every_protocol_and_temporality() -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let python = python();
     if !tier("peers", python.as_ref().err().cloned()) {
@@ -34,46 +31,91 @@ fn an_sdk_sends_every_kind_of_metric() -> Result<()> {
     let config = temporary.path().join("prometheus.yml");
     std::fs::write(&config, "otlp:\n  promote_resource_attributes: [deployment.environment.name]\n")?;
     let flag = format!("--config.file={}", config.display());
-    let mut node = Node::start(&temporary.path().join("data"), &[&flag])?;
-    let send = |node: &Node, temporality: &str| {
-        let url = format!("http://{}/api/v1/otlp/v1/metrics", node.address);
+    let node = Node::start(&temporary.path().join("data"), &[&flag])?;
+    for (protocol, temporality) in
+        [("http", "cumulative"), ("http", "delta"), ("grpc", "cumulative"), ("grpc", "delta")]
+    {
         let mut client = Command::new(&python);
-        client.arg(folder().join("client.py")).args([url.as_str(), temporality]);
-        let output = client.output().context("running the SDK")?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        ensure!(output.status.success(), "{}", text(&output.stderr));
-        anyhow::Ok((text(&output.stdout), text(&output.stderr)))
-    };
-    let (said, errors) = send(&node, "cumulative")?;
-    assert_eq!(said.trim(), "exports SUCCESS", "{errors}");
+        client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("otlp/client.py"));
+        let output = client.args([protocol, temporality, &format!("http://{}", node.address)]).output()?;
+        let [printed, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        ensure!(output.status.success() && printed.trim() == "exports SUCCESS SUCCESS", "{printed}{errors}");
 
-    let patience = Duration::from_secs(30);
-    let labels = "job=\"shop/checkout\",instance=\"i-1\",deployment_environment_name=\"test\"";
-    for (expression, want) in [
-        (format!("orders_total{{{labels},http_response_status_code=\"200\"}}"), 5.0),
-        (format!("sum(orders_total{{{labels}}})"), 7.0),
-        (format!("room_temperature_celsius{{{labels}}}"), 21.5),
-        (format!("request_duration_seconds_count{{{labels}}}"), 4.0),
-        (format!("request_duration_seconds_bucket{{{labels},le=\"5\"}}"), 3.0),
-        (format!("request_duration_seconds_bucket{{{labels},le=\"+Inf\"}}"), 4.0),
-        (
-            "target_info{job=\"shop/checkout\",instance=\"i-1\",telemetry_sdk_language=\"python\"}"
-                .to_owned(),
-            1.0,
-        ),
-    ] {
-        let value = node.eventually(patience, &expression, |n| n.value(&expression, None))?;
-        assert!((value - want).abs() < 1e-9, "{expression}: {value}");
+        let target = format!("job=\"shop/checkout\",instance=\"{protocol}-{temporality}\"");
+        let labels = format!("{target},deployment_environment_name=\"test\"");
+        for (expression, expected) in [
+            (format!("orders_total{{{labels},http_response_status_code=\"200\"}}"), 10.0),
+            (format!("sum(orders_total{{{labels}}})"), 14.0),
+            (format!("room_temperature_celsius{{{labels}}}"), 21.5),
+            (format!("request_duration_seconds_count{{{labels}}}"), 8.0),
+            (format!("request_duration_seconds_bucket{{{labels},le=\"5\"}}"), 6.0),
+            (format!("request_duration_seconds_bucket{{{labels},le=\"+Inf\"}}"), 8.0),
+            (format!("histogram_sum(payload_size_bytes{{{labels}}})"), 400_300.0),
+            (format!("3 * histogram_fraction(0, 1024, payload_size_bytes{{{labels}}})"), 2.0),
+            (format!("resets(payload_size_bytes{{{labels}}}[1h])"), 0.0),
+            (format!("target_info{{{target},telemetry_sdk_language=\"python\"}}"), 1.0),
+        ] {
+            let value = node.value(&expression, None)?.context(expression.clone())?;
+            ensure!((value - expected).abs() < 1e-9, "{expression}: {value}");
+        }
     }
     let metadata = node.api("/api/v1/metadata?metric=orders_total")?;
-    assert_eq!(metadata["orders_total"][0]["type"], "counter");
-    assert_eq!(metadata["orders_total"][0]["help"], "Orders taken.");
+    assert_eq!(metadata["orders_total"], json!([{"type": "counter", "help": "Orders taken.", "unit": ""}]));
+    ensure!(node.get("/metrics")?.1.contains("isobar_otlp_rejected_points_total 0\n"));
+    Ok(())
+}
 
-    // Delta points are counted as rejected, and the gauge beside them is stored.
-    let (said, _) = send(&node, "delta")?;
-    assert_eq!(said.trim(), "exports SUCCESS", "a partial success is a success");
-    let (_, served) = node.get("/metrics")?;
-    let rejected = served.lines().find_map(|line| line.strip_prefix("isobar_otlp_rejected_points_total "));
-    assert_eq!(rejected, Some("4"), "two sums, one histogram, one exponential histogram");
+/// Sends a delta of 5 for a counter and a histogram, and retries as an SDK does.
+fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
+    let (start, time) = ((timestamp - 1000) * 1_000_000, timestamp * 1_000_000);
+    let sum = json!({"startTimeUnixNano": start, "timeUnixNano": time, "asInt": 5});
+    let histogram = json!({"startTimeUnixNano": start, "timeUnixNano": time, "count": 5, "sum": 5,
+        "positive": {"offset": timestamp / 1000 % 7, "bucketCounts": [5]}});
+    let body = json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
+        {"name": "orders", "sum": {"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": [sum]}},
+        {"name": "sizes", "exponentialHistogram": {"aggregationTemporality": 1, "dataPoints": [histogram]}},
+    ]}]}]});
+    let headers = [("Content-Type", "application/json")];
+    let response = node.eventually(PATIENCE, "the delta is stored", |node| {
+        let response = node.client().request("POST", "/v1/metrics", &headers, body.to_string().as_bytes())?;
+        Ok(Some(response).filter(|(status, _)| *status != 503))
+    })?;
+    ensure!(response == (200, b"{}".to_vec()), "{} {}", response.0, String::from_utf8_lossy(&response.1));
+    Ok(())
+}
+
+#[test]
+fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
+    let temporary = tempfile::tempdir()?;
+    let mut endpoint = Node::start(&temporary.path().join("endpoint"), &["--config.file=/dev/null"])?;
+    let config = temporary.path().join("prometheus.yml");
+    let remote_write = json!({"url": format!("http://{}/api/v1/write", endpoint.address), "send_native_histograms": true,
+        "queue_config": {"batch_send_deadline": "100ms"}});
+    std::fs::write(&config, json!({"remote_write": [remote_write]}).to_string())?;
+    let flags = [&*format!("--config.file={}", config.display()), "--cluster.shards=1"];
+    let (mut nodes, _) = three::start(temporary.path(), &flags)?;
+    let now = nodes[0].value("vector(time())", None)?.context("the time")? as i64;
+    let at = |step: usize| (now - 30 + step as i64) * 1000;
+
+    // Step 4 is delayed until after the failover. Every request is also sent to a second node.
+    for step in (0..10).filter(|step| *step != 4) {
+        send_delta(&mut nodes[step % 3], at(step))?;
+        send_delta(&mut nodes[(step + 1) % 3], at(step))?;
+    }
+    let leader = nodes[0].eventually(PATIENCE, "the shard has a leader", leaders)?.remove(0);
+    let is_leader = |node: &Node| status(node).is_ok_and(|status| status["node"] == leader);
+    nodes.remove(nodes.iter().position(is_leader).context("the leader's node")?).kill()?;
+    for step in [9, 10, 4, 11, 4, 0] {
+        send_delta(&mut nodes[step % 2], at(step))?;
+    }
+
+    for node in nodes.iter_mut().chain([&mut endpoint]) {
+        for total in ["orders_total", "histogram_count(sizes)"] {
+            node.eventually(PATIENCE, total, |node| {
+                Ok(node.value(total, None)?.filter(|total| *total == 60.0))
+            })?;
+        }
+        assert_eq!(node.value("resets(orders_total[1h]) + resets(sizes[1h])", None)?, Some(0.0));
+    }
     Ok(())
 }

@@ -26,7 +26,9 @@ pub use self::http::listen::{ClientAddress, ListenLimits, serve};
 pub use self::http::{listen, web};
 pub use banner::{Notification, Notifications};
 pub use endpoints::{Endpoint, Parameter, ParameterLocation, ResponseMedia, markdown};
-pub use formats::otlp::{Promote as OtlpPromote, Settings as OtlpSettings, Strategy as OtlpStrategy};
+pub use formats::otlp::{
+    DeltaMode as OtlpDeltaMode, Promote as OtlpPromote, Settings as OtlpSettings, Strategy as OtlpStrategy,
+};
 pub use handlers::alertmanager::forward::{answer_of, question};
 pub use handlers::alertmanager::forwarded::ForwardedRequestHandler;
 pub use handlers::management::own_metrics;

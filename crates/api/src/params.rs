@@ -172,7 +172,7 @@ impl FromRequest<Arc<ApiState>> for Params {
         let has_body = matches!(parts.method, http::Method::POST | http::Method::PUT | http::Method::PATCH);
         let content_type = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
         let form = Form::of(content_type.filter(|_| has_body).unwrap_or(""))?;
-        let in_url = parts.uri.query().unwrap_or("").as_bytes();
+        let in_url = &*crate::http::raw_urls::query_string(&parts);
         // In Go's order: of several values, the first counts.
         match form {
             None => decode_form(in_url, &mut params.pairs)?,

@@ -7,6 +7,7 @@ use axum::handler::Handler;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodFilter, MethodRouter, delete, get, post};
 use axum::{Router, middleware};
+use http::request::Parts;
 use http::{StatusCode, header};
 
 use crate::endpoints::{
@@ -19,8 +20,9 @@ use crate::handlers::{
     query, read, region, rule_files, rules, search, status, targets, ui, unimplemented, write,
 };
 use crate::http::access::{AccessLog, AccessScope};
+use crate::http::raw_urls::query_string;
 use crate::http::{guard, layers};
-use crate::state::ApiState;
+use crate::state::{ApiState, Settings};
 
 /// The whole HTTP interface over `state`.
 pub fn router(state: ApiState) -> Router {
@@ -29,9 +31,11 @@ pub fn router(state: ApiState) -> Router {
     let guard = guard::Guard { state: Arc::clone(&state), journal: Arc::new(AccessLog::default()) };
     guard.begin();
     let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::gate);
-    let served = gated().parts().1.layer(gate).merge(always().parts().1).merge(ui::files());
+    let served = gated().parts().1.layer(gate.clone()).merge(always().parts().1).merge(ui::files());
     let all = if prefix.is_empty() { served } else { under(&prefix, served) };
-    all.fallback(not_found)
+    // A gRPC client cannot add a prefix to the path.
+    all.merge(grpc().parts().1.layer(gate))
+        .fallback(not_found)
         .layer(middleware::from_fn_with_state(Arc::clone(&state), region::handshake))
         .layer(middleware::from_fn_with_state(guard, guard::guard))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::headers))
@@ -62,8 +66,22 @@ async fn openapi_yaml(State(state): State<Arc<ApiState>>) -> Response {
     (StatusCode::OK, headers, text).into_response()
 }
 
-async fn not_found() -> Response {
-    (StatusCode::NOT_FOUND, "404 page not found\n").into_response()
+/// Redirects a path with doubled or trailing slashes, as Prometheus does. Serving it directly would bypass the rules of a proxy
+/// that match paths.
+async fn not_found(State(state): State<Arc<ApiState>>, request: Parts) -> Response {
+    let path = request.uri.path();
+    let clean: String =
+        path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
+    let Settings { route_prefix, external_path, .. } = &state.settings;
+    let route = clean.strip_prefix(route_prefix).filter(|route| route.is_empty() || route.starts_with('/'));
+    // Browsers take a backslash for a slash, and `//host` for another server.
+    let Some(route) = route.filter(|_| clean != path && !path.contains('\\')) else {
+        return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
+    };
+    let route = if route.is_empty() { "/" } else { route };
+    let query = String::from_utf8_lossy(&query_string(&request)).into_owned();
+    let separator = if query.is_empty() { "" } else { "?" };
+    Redirect::temporary(&format!("{external_path}{route}{separator}{query}")).into_response()
 }
 
 /// GET and form POST.
@@ -403,6 +421,27 @@ fn writes(table: RouteTable) -> RouteTable {
             "OTLP metrics receiver, at Mimir's path",
             post(otlp::metrics),
         )
+        .add(
+            "/v1/metrics",
+            POST,
+            NONE,
+            ResponseMedia::Protobuf,
+            "OTLP metrics receiver, at the path that SDKs append to an endpoint",
+            post(otlp::metrics),
+        )
+}
+
+/// Not among the [`endpoints`], which describe plain HTTP.
+fn grpc() -> RouteTable {
+    let (summary, handler) = ("OTLP metrics receiver over gRPC", post(otlp::grpc::export));
+    RouteTable::under("").about(AccessScope::Stores).add(
+        otlp::grpc::PATH,
+        POST,
+        NONE,
+        ResponseMedia::Protobuf,
+        summary,
+        handler,
+    )
 }
 
 fn states(table: RouteTable) -> RouteTable {

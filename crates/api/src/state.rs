@@ -126,12 +126,14 @@ pub struct Settings {
     pub max_write_bytes: usize,
     /// Decompressed and decoded write requests held in memory at a time, bytes; more are refused with 503. Default 512 MiB.
     pub max_writes_held_bytes: u64,
-    /// Largest form body, bytes. Default 1 MiB.
+    /// Largest form body, bytes. Default 4 MiB.
     pub max_form_bytes: usize,
     /// Longest time to read a request's body. Default 30 s.
     pub body_timeout: Duration,
     /// Series of remote write 2.0 get the labels `__type__` and `__unit__` of their metadata.
     pub type_and_unit_labels: bool,
+    /// What happens to OTLP points with delta temporality.
+    pub delta_mode: formats::otlp::DeltaMode,
     /// How large a request of remote write or OTLP may be.
     pub write_limits: formats::RequestLimits,
 }
@@ -151,9 +153,10 @@ impl Default for Settings {
             max_read_frame_bytes: 1 << 20,
             max_write_bytes: 32 << 20,
             max_writes_held_bytes: 512 << 20,
-            max_form_bytes: 1 << 20,
+            max_form_bytes: 4 << 20,
             body_timeout: Duration::from_secs(30),
             type_and_unit_labels: false,
+            delta_mode: formats::otlp::DeltaMode::default(),
             write_limits: formats::RequestLimits::default(),
         }
     }

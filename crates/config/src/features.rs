@@ -1,6 +1,8 @@
 //! Feature names of `--enable-feature`, as upstream's: which switch something here, which are accepted and do nothing.
 //! Names that are not known are a warning, as they are upstream.
 
+use api::OtlpDeltaMode;
+
 /// What the known names switch on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EnabledFeatures {
@@ -10,6 +12,24 @@ pub struct EnabledFeatures {
     pub engine: engine::Features,
     /// Load the configuration again when it changes.
     pub auto_reload: bool,
+    /// `otlp-deltatocumulative`, which a node that stores does by default.
+    pub otlp_accumulate: bool,
+    /// `otlp-native-delta-ingestion`.
+    pub otlp_native_delta: bool,
+}
+
+impl EnabledFeatures {
+    /// What a node or an agent does with OTLP deltas. Fails if both features are enabled, as Prometheus does.
+    pub fn delta_mode(&self, is_agent: bool) -> Result<OtlpDeltaMode, &'static str> {
+        match (self.otlp_accumulate, self.otlp_native_delta) {
+            (true, true) => Err(
+                "cannot enable otlp-deltatocumulative and otlp-native-delta-ingestion features at the same time",
+            ),
+            (false, true) => Ok(OtlpDeltaMode::Native),
+            _ if is_agent => Ok(OtlpDeltaMode::Reject),
+            _ => Ok(OtlpDeltaMode::Accumulate),
+        }
+    }
 }
 
 /// Names whose features are always on, upstream (3.16) and here.
@@ -28,7 +48,6 @@ const ACCEPTED: &[&str] = &[
     "fast-startup",
     "histograms-st-encoding",
     "old-ui",
-    "otlp-native-delta-ingestion",
     "search-api",
     "st-synthesis",
     "xor2-encoding",
@@ -37,7 +56,6 @@ const ACCEPTED: &[&str] = &[
     "created-timestamp-zero-ingestion",
     "st-storage",
     "metadata-wal-records",
-    "otlp-deltatocumulative",
     "promql-per-step-stats",
     "query-cost",
     "zstd-scrape",
@@ -57,6 +75,8 @@ pub fn enable(names: &[String]) -> (EnabledFeatures, Vec<String>) {
             "promql-delayed-name-removal" => enabled.engine.delayed_name_removal = true,
             "type-and-unit-labels" => enabled.engine.type_and_unit_labels = true,
             "use-start-timestamps" => enabled.engine.use_start_timestamps = true,
+            "otlp-deltatocumulative" => enabled.otlp_accumulate = true,
+            "otlp-native-delta-ingestion" => enabled.otlp_native_delta = true,
             "auto-reload-config" => {
                 enabled.auto_reload = true;
                 warnings.push("feature auto-reload-config is now a flag: --config.auto-reload".into());
@@ -75,7 +95,21 @@ pub fn enable(names: &[String]) -> (EnabledFeatures, Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use super::enable;
+    use super::*;
+
+    #[test]
+    fn the_delta_mode_follows_the_features() {
+        let modes = |names: &str| {
+            let (enabled, warnings) = enable(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
+            assert!(warnings.is_empty(), "{warnings:?}");
+            [false, true].map(|is_agent| enabled.delta_mode(is_agent).ok())
+        };
+        for names in ["", "otlp-deltatocumulative"] {
+            assert_eq!(modes(names), [Some(OtlpDeltaMode::Accumulate), Some(OtlpDeltaMode::Reject)]);
+        }
+        assert_eq!(modes("otlp-native-delta-ingestion"), [Some(OtlpDeltaMode::Native); 2]);
+        assert_eq!(modes("otlp-native-delta-ingestion,otlp-deltatocumulative"), [None; 2]);
+    }
 
     #[test]
     fn known_names_switch_others_warn() {

@@ -107,7 +107,7 @@ pub struct ServeFlags {
     #[arg(long = "query.max-memory", value_name = "SIZE", default_value = "1GiB", value_parser = byte_size)]
     pub query_memory: Bytes,
     /// Maximum length of a query or selector.
-    #[arg(long = "query.max-length", value_name = "SIZE", default_value = "64KiB", value_parser = byte_size)]
+    #[arg(long = "query.max-length", value_name = "SIZE", default_value = "1MiB", value_parser = byte_size)]
     pub query_length: Bytes,
     /// Maximum nesting depth of a query; the thread stack supports no more than the default.
     #[arg(long = "query.max-depth", value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u16).range(1..=200))]

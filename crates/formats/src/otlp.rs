@@ -3,7 +3,7 @@
 //! JSON is first rewritten as protobuf by the schema in `schema` (`json`), so that there is one reader:
 //! `request` walks resources, scopes and metrics by offset, `point` reads one data point at a time into
 //! scratch memory that is reused, `labels` makes its label sets with the names of `names` and the texts of
-//! `value`. `answer` writes the response.
+//! `value`. `response` writes the response.
 //!
 //! Source of the translation: `storage/remote/otlptranslator/prometheusremotewrite` and the module
 //! `prometheus/otlptranslator` (3.16). Different here, on purpose: a point that cannot be translated is rejected alone
@@ -11,6 +11,7 @@
 //!
 //! Not here: HTTP, compression, and whether storage accepts the result.
 
+mod histogram;
 mod json;
 mod labels;
 mod names;
@@ -103,6 +104,18 @@ impl Promote {
     }
 }
 
+/// What happens to points with delta temporality.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DeltaMode {
+    /// The shard leader adds them to a running total (`otlp-deltatocumulative`).
+    #[default]
+    Accumulate,
+    /// They are stored as they are, with an unknown type (`otlp-native-delta-ingestion`).
+    Native,
+    /// They are rejected: an agent has no shards.
+    Reject,
+}
+
 /// The section `otlp` of the configuration; each field may change by a reload. [`Settings::default`] is upstream's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -122,6 +135,8 @@ pub struct Settings {
     pub keep_underscores: bool,
     /// Give series the labels `__type__` and `__unit__`; not in the file, but a feature.
     pub type_and_unit_labels: bool,
+    /// Not in the file, but a feature.
+    pub delta_mode: DeltaMode,
     /// How far apart samples of `target_info` may be: twice its step; not in the file, but the query lookback.
     pub lookback: Duration,
 }
@@ -137,6 +152,7 @@ impl Default for Settings {
             sanitize_underscore: true,
             keep_underscores: true,
             type_and_unit_labels: false,
+            delta_mode: DeltaMode::default(),
             lookback: Duration::from_secs(300),
         }
     }
@@ -156,8 +172,10 @@ pub struct Context {
 /// What became of a request.
 #[derive(Debug)]
 pub struct TranslatedRequest {
-    /// The series of all points that could be translated.
+    /// All metadata, and the series of the translated points that are not in `deltas`.
     pub batch: WriteBatch,
+    /// The series of the points that are to be accumulated.
+    pub deltas: WriteBatch,
     /// Points in the request.
     pub points: u64,
     /// Points among them that are not in the batch.

@@ -57,8 +57,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// 64 KiB of text, 200 levels, 1,000 operators.
-    pub const DEFAULT: Self = Self { max_length: 64 << 10, max_depth: 200, max_operators: 1000 };
+    /// 1 MiB of text, 200 levels, 1,000 operators.
+    pub const DEFAULT: Self = Self { max_length: 1 << 20, max_depth: 200, max_operators: 1000 };
 }
 
 impl Default for Limits {

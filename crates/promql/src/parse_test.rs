@@ -375,7 +375,7 @@ fn shape_and_size_are_limited() {
         (format!("a[1{}]", "+1".repeat(30_000)), wide),
         (format!("a[{}", "(".repeat(60_000)), deep),
         (format!("a offset {}", "-".repeat(60_000)), deep),
-        ("x".repeat(300_000), "the text has 300000 bytes, the limit is 65536 (--query.max-length)"),
+        ("x".repeat(3_000_000), "the text has 3000000 bytes, the limit is 1048576 (--query.max-length)"),
     ] {
         let error = parse(&text, &EXPERIMENTAL).unwrap_err();
         assert!(error.to_string().ends_with(message), "{error}");

@@ -3,6 +3,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use formats::otlp::DeltaMode;
 use serde_json::{Map, Value, json};
 
 use crate::http::body::success;
@@ -32,6 +33,10 @@ pub(crate) async fn features(State(state): SharedState) -> Response {
         "isobar": {
             "active_queries": true,
             "tenancy": settings.tenancy,
+        },
+        "otlp_receiver": {
+            "delta_conversion": settings.delta_mode == DeltaMode::Accumulate,
+            "native_delta_ingestion": settings.delta_mode == DeltaMode::Native,
         },
         "prometheus": {
             "agent_mode": false,

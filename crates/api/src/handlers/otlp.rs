@@ -1,9 +1,9 @@
-//! The OTLP receiver: `/api/v1/otlp/v1/metrics` and its alias. Responses follow OTLP/HTTP: 200 with the counts of rejected
-//! data, or a status in the encoding of the request. Only 503 with Retry-After means that the client should retry.
+//! The OTLP receiver. Responses follow OTLP/HTTP: 200 with the counts of rejected data, or a status in the encoding of the
+//! request. Only 503 with Retry-After means that the client should retry. [`grpc`] carries the same over gRPC.
 //!
-//! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing of samples.
+//! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing and accumulation of samples.
 
-use std::sync::Arc;
+pub(crate) mod grpc;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
@@ -12,7 +12,8 @@ use formats::otlp::response::{StatusCode as RpcCode, partial_success, status};
 use formats::otlp::{Context, OtlpEncoding, Settings, TranslatedRequest, coding_of, translate};
 use formats::{DecodeError, gzip};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use model::seam::WriteReport;
+use model::TenantId;
+use model::seam::{WriteBatch, WriteReport};
 use model::text::shortened;
 
 use super::rejections::{Protocol, Sender};
@@ -24,135 +25,137 @@ use crate::state::SharedState;
 
 /// Above this many bytes a body is decoded on a thread of its own, so that it delays no other request.
 const DECODE_ASIDE_BYTES: usize = 256 << 10;
-/// What gzip makes of a body, at most.
-const GZIP_RATIO: u64 = 1032;
+/// The highest compression ratio of gzip.
+const GZIP_RATIO: usize = 1032;
 
 pub(crate) async fn metrics(State(state): SharedState, request: Request) -> Response {
-    let metrics = &state.metrics.otlp;
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
-    let coding = match text(&parts.headers, &header::CONTENT_TYPE)
+    let encoding = match text(&parts.headers, &header::CONTENT_TYPE)
         .and_then(|kind| coding_of(kind).map_err(|error| unsupported(error.to_string())))
     {
-        Ok(coding) => coding,
-        Err(refused) => {
-            count_failure(&sender, &refused);
-            return refused.into_text();
+        Ok(encoding) => encoding,
+        Err(error) => {
+            count_failure(&sender, &error);
+            return error.into_text();
         }
     };
-    match accept(&sender, coding, body).await {
-        Ok(taken) => {
-            metrics.samples.inc_by(taken.samples);
-            metrics.rejected.inc_by(taken.rejected);
-            let body = partial_success(coding, taken.rejected, &taken.message);
-            answer(StatusCode::OK.into_response(), coding, body)
+    let export = async {
+        let (is_gzip, tenant) =
+            (is_gzip(&parts.headers, &header::CONTENT_ENCODING)?, tenant(&parts, &state)?);
+        let body = read_write_request(body, &state.settings).await?;
+        store(&sender, tenant, Message { body, is_gzip, encoding }).await
+    };
+    let (response, body) = match export.await {
+        Ok(body) => (StatusCode::OK.into_response(), body),
+        Err(error) => {
+            count_failure(&sender, &error);
+            let body = status(encoding, rpc_code(&error), &error.message);
+            (error.into_text(), body)
         }
-        Err(refused) => {
-            count_failure(&sender, &refused);
-            let code = match refused.status() {
-                StatusCode::SERVICE_UNAVAILABLE => RpcCode::Unavailable,
-                StatusCode::PAYLOAD_TOO_LARGE => RpcCode::ResourceExhausted,
-                status if status.is_server_error() => RpcCode::Internal,
-                _ => RpcCode::InvalidArgument,
-            };
-            let body = status(coding, code, &refused.message);
-            answer(refused.into_text(), coding, body)
-        }
-    }
-}
-
-/// `response` with another body.
-fn answer(response: Response, coding: OtlpEncoding, body: Vec<u8>) -> Response {
+    };
     let (mut parts, _) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
-    parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(coding.media_type()));
-    Response::from_parts(parts, axum::body::Body::from(body))
+    parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(encoding.media_type()));
+    Response::from_parts(parts, body.into())
 }
 
-fn count_failure(sender: &Sender<'_>, refused: &ApiError) {
-    sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: refused.reason() }).inc();
-    sender.failed(refused);
-}
-
-/// What became of a request that was taken.
-struct Taken {
-    samples: u64,
-    rejected: u64,
-    message: String,
-}
-
-async fn accept(
-    sender: &Sender<'_>,
-    coding: OtlpEncoding,
-    body: axum::body::Body,
-) -> Result<Taken, ApiError> {
-    let Sender { state, request: parts, .. } = *sender;
-    let limits = &state.settings;
-    let packed = is_gzip(&parts.headers)?;
-    let tenant = tenant(parts, state)?;
-    let body = read_write_request(body, limits).await?;
-
-    // A body counts as what it says it becomes; one that becomes more is refused.
-    let plain = body.len() as u64;
-    let declared = match packed {
-        true => u64::from(gzip::declared_length(&body).unwrap_or(0)).min(plain.saturating_mul(GZIP_RATIO)),
-        false => plain,
-    };
-    let declared = declared.max(plain).min(limits.write_limits.max_bytes as u64);
-    let mut held = state.writes.take(declared, limits.max_writes_held_bytes, &state.metrics)?;
-    let work = Work {
-        body,
-        packed,
-        coding,
-        most: declared as usize,
-        context: Context { tenant, now_ms: state.clock.now_ms(), limits: limits.write_limits },
-        settings: (state.otlp)(),
-    };
-    let translated = if declared as usize > DECODE_ASIDE_BYTES {
-        state.writes.decode_aside(move || work.run()).await?
-    } else {
-        work.run()?
-    };
-    let TranslatedRequest { batch, points, rejected, reasons, left_out, bytes } = translated;
-    held.grow(bytes as u64)?;
-    let empty = batch.series.is_empty() && batch.metadata.is_empty();
-    let report = if empty { WriteReport::default() } else { state.sink.write(batch).await? };
-    sender
-        .partly_rejected(&report, left_out.iter().map(|(reason, (count, text))| (*reason, *count, &**text)));
-    Ok(taken(points, rejected, reasons, &report))
-}
-
-/// One request that has to be decoded.
-struct Work {
-    body: Bytes,
-    packed: bool,
-    coding: OtlpEncoding,
-    /// What the body said it becomes.
-    most: usize,
-    context: Context,
-    settings: Arc<Settings>,
-}
-
-impl Work {
-    fn run(self) -> Result<TranslatedRequest, ApiError> {
-        let (limits, refused) = (self.context.limits, |error| ApiError::undecodable(&error));
-        let body = match self.packed {
-            true => match gzip::decompress(&self.body, self.most) {
-                Err(DecodeError::TooLarge { .. }) if self.most < limits.max_bytes => {
-                    return Err(ApiError::bad_data("gzip: the body is larger than its trailer declares"));
-                }
-                Err(DecodeError::TooLarge { .. }) => return Err(ApiError::write_too_large(limits)),
-                other => other.map_err(refused)?.into(),
-            },
-            false => self.body,
-        };
-        translate(&body, self.coding, &self.context, &self.settings).map_err(refused)
+fn rpc_code(error: &ApiError) -> RpcCode {
+    match error.status() {
+        StatusCode::SERVICE_UNAVAILABLE => RpcCode::Unavailable,
+        StatusCode::PAYLOAD_TOO_LARGE => RpcCode::ResourceExhausted,
+        StatusCode::FORBIDDEN => RpcCode::PermissionDenied,
+        StatusCode::UNSUPPORTED_MEDIA_TYPE => RpcCode::Unimplemented,
+        status if status.is_server_error() => RpcCode::Internal,
+        _ => RpcCode::InvalidArgument,
     }
 }
 
-/// What the client is told: points that made no sense, and what storage did not take of the others.
-fn taken(points: u64, rejected: u64, reasons: Vec<String>, report: &WriteReport) -> Taken {
-    let samples = report.written.samples + report.written.histograms;
+fn count_failure(sender: &Sender<'_>, error: &ApiError) {
+    sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: error.reason() }).inc();
+    sender.failed(error);
+}
+
+/// An `ExportMetricsServiceRequest` as it was received.
+#[derive(Clone)]
+struct Message {
+    body: Bytes,
+    is_gzip: bool,
+    encoding: OtlpEncoding,
+}
+
+impl Message {
+    /// `None` if it decompresses to more than `most` bytes.
+    fn translate(
+        self,
+        most: usize,
+        context: &Context,
+        settings: &Settings,
+    ) -> Result<Option<TranslatedRequest>, ApiError> {
+        let undecodable = |error| ApiError::undecodable(&error);
+        let body = match self.is_gzip.then(|| gzip::decompress(&self.body, most)) {
+            None => self.body,
+            Some(Err(DecodeError::TooLarge { .. })) => return Ok(None),
+            Some(result) => result.map_err(undecodable)?.into(),
+        };
+        translate(&body, self.encoding, context, settings).map(Some).map_err(undecodable)
+    }
+}
+
+/// Stores the points of a message and returns the `ExportMetricsServiceResponse`.
+async fn store(sender: &Sender<'_>, tenant: TenantId, message: Message) -> Result<Vec<u8>, ApiError> {
+    let state = sender.state;
+    let limits = state.settings.write_limits;
+    let context = Context { tenant, now_ms: state.clock.now_ms(), limits };
+    let decode = async |most: usize| {
+        let (message, context, settings) = (message.clone(), context.clone(), (state.otlp)());
+        let work = move || message.translate(most, &context, &settings);
+        if most > DECODE_ASIDE_BYTES { state.writes.decode_aside(work).await } else { work() }
+    };
+    // Memory is reserved for the size that the gzip trailer declares. That covers only the last of several members.
+    let received = message.body.len();
+    let largest = received.saturating_mul(GZIP_RATIO).min(limits.max_bytes);
+    let declared = gzip::declared_length(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
+    let expected = (declared as usize).max(received).min(largest);
+    let mut held =
+        state.writes.take(expected as u64, state.settings.max_writes_held_bytes, &state.metrics)?;
+    let mut translated = decode(expected).await?;
+    if translated.is_none() && expected < largest {
+        held.grow((largest - expected) as u64)?;
+        translated = decode(largest).await?;
+    }
+    let TranslatedRequest { batch, deltas, points, rejected, reasons, left_out, bytes } =
+        translated.ok_or_else(|| ApiError::write_too_large(limits))?;
+    held.grow(bytes as u64)?;
+
+    let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty() {
+        true => Ok(WriteReport::default()),
+        false => state.sink.write(batch).await,
+    };
+    // Both run to their end, so that whatever is stored is also forwarded.
+    let (report, of_deltas) = futures::join!(write(batch), write(deltas));
+    let report = merged(report?, of_deltas?);
+    sender
+        .partly_rejected(&report, left_out.iter().map(|(reason, (count, text))| (*reason, *count, &**text)));
+    let (rejected, text) = rejections(points, rejected, reasons, &report);
+    state.metrics.otlp.samples.inc_by(report.written.samples + report.written.histograms);
+    state.metrics.otlp.rejected.inc_by(rejected);
+    Ok(partial_success(message.encoding, rejected, &text))
+}
+
+fn merged(mut report: WriteReport, other: WriteReport) -> WriteReport {
+    report.written.samples += other.written.samples;
+    report.written.histograms += other.written.histograms;
+    for (reason, count) in other.rejected {
+        *report.rejected.entry(reason).or_default() += count;
+    }
+    report.first_reasons.extend(other.first_reasons);
+    report.examples.extend(other.examples);
+    report
+}
+
+/// The count and the message of a partial success: invalid points, and the samples that storage rejected.
+fn rejections(points: u64, rejected: u64, reasons: Vec<String>, report: &WriteReport) -> (u64, String) {
     let not_stored: u64 = report.rejected.values().sum();
     let mut parts = Vec::new();
     if rejected > 0 {
@@ -166,15 +169,14 @@ fn taken(points: u64, rejected: u64, reasons: Vec<String>, report: &WriteReport)
         parts.extend(report.first_reasons.iter().cloned());
     }
     // One point may be many samples, but no more points can be lost than there are.
-    let rejected = (rejected + not_stored).min(points.max(rejected));
-    Taken { samples, rejected, message: parts.join("; ") }
+    ((rejected + not_stored).min(points.max(rejected)), parts.join("; "))
 }
 
-fn is_gzip(headers: &HeaderMap) -> Result<bool, ApiError> {
-    if headers.get_all(header::CONTENT_ENCODING).iter().count() > 1 {
-        return Err(unsupported("more than one Content-Encoding".into()));
+fn is_gzip(headers: &HeaderMap, name: &header::HeaderName) -> Result<bool, ApiError> {
+    if headers.get_all(name).iter().count() > 1 {
+        return Err(unsupported(format!("more than one {name} header")));
     }
-    match text(headers, &header::CONTENT_ENCODING)?.trim().to_ascii_lowercase().as_str() {
+    match text(headers, name)?.trim().to_ascii_lowercase().as_str() {
         "" | "identity" => Ok(false),
         "gzip" => Ok(true),
         other => {

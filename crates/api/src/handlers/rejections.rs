@@ -51,7 +51,7 @@ impl Protocol {
         if is_remote_write {
             Some(Self::RemoteWrite)
         } else {
-            path.ends_with("/otlp/v1/metrics").then_some(Self::Otlp)
+            (path.ends_with("/v1/metrics") || path == super::otlp::grpc::PATH).then_some(Self::Otlp)
         }
     }
 

@@ -59,7 +59,7 @@ pub struct ListenLimits {
     pub answer_timeout: Duration,
     /// Bytes of such a piece that may take a second more. Default 1 KiB.
     pub answer_rate: u64,
-    /// Largest head, bytes. Default 128 KiB: a query text of 64 KiB in its URL fits, percent-encoded.
+    /// Largest head, bytes. Default 512 KiB: a URL can name 10,000 pods.
     pub max_head_bytes: usize,
     /// How long requests may go on once shutdown began. Default 10 s.
     pub drain: Duration,
@@ -72,7 +72,7 @@ impl Default for ListenLimits {
             head_timeout: Duration::from_secs(300),
             answer_timeout: Duration::from_secs(30),
             answer_rate: 1 << 10,
-            max_head_bytes: 128 << 10,
+            max_head_bytes: 512 << 10,
             drain: Duration::from_secs(10),
         }
     }

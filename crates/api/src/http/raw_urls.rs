@@ -1,5 +1,5 @@
 //! Accepts URLs without percent-encoding, such as `…/query?query=up{job="x"}<1`. Go's server accepts them, but the HTTP
-//! library rejects them before any handler runs.
+//! library rejects them before any handler runs. The same holds for a query in a URL of more than 64 KiB.
 //!
 //! [`RawUrls`] sits between a connection and the library. For HTTP/1 it escapes those bytes in each incoming request line
 //! ([`requests`]). In HTTP/2 the URL is in compressed headers, so the library resets the stream; the outgoing reset is
@@ -8,6 +8,7 @@
 mod requests;
 mod resets;
 
+use std::borrow::Cow;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -16,6 +17,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use requests::RequestScanner;
 use resets::ResetScanner;
+
+/// Holds the end of a URL that is too long for the HTTP library, followed by the rest of the request line.
+const REST_HEADER: &str = "x-isobar-url-rest";
+
+/// The query string of a request, including what was moved into a header.
+pub(crate) fn query_string(request: &http::request::Parts) -> Cow<'_, [u8]> {
+    let query = request.uri.query().unwrap_or("").as_bytes();
+    match request.headers.get(REST_HEADER).and_then(|rest| rest.as_bytes().split(|byte| *byte == b' ').next())
+    {
+        Some(rest) => [query, rest].concat().into(),
+        None => query.into(),
+    }
+}
 
 /// A connection whose clients may write URLs raw.
 #[derive(Debug)]

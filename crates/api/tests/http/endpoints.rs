@@ -42,7 +42,7 @@ async fn ask(server: &Server, endpoint: &api::Endpoint, method: &str) -> Answer 
         let body = [&[0xf1], names.as_bytes()].concat();
         return server.send(Request::post(path).body(Body::from(body)).unwrap()).await;
     }
-    if path.ends_with("/otlp/v1/metrics") {
+    if path.ends_with("/v1/metrics") {
         let request = Request::post(path).header("content-type", "application/x-protobuf");
         return server.send(request.body(Body::empty()).unwrap()).await;
     }

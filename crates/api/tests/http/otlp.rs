@@ -1,12 +1,14 @@
-//! OTLP over HTTP: the responses, and the samples that reach the sink.
+//! OTLP over HTTP and gRPC: the responses, and the samples that reach the sink.
 
 use std::io::Write as _;
 
 use axum::body::Body;
 use http::Request;
+use http_body_util::BodyExt as _;
 use model::seam::fake::RecordingSink;
 use model::seam::{RejectReason, WriteReport};
 use model::{Failure, Histogram};
+use tower::ServiceExt as _;
 
 use super::support::{Answer, NOW, Server, server, server_with};
 
@@ -108,12 +110,11 @@ async fn refusals_say_why() {
     let bomb = gzip(&vec![b' '; 40 << 20]);
     assert!(bomb.len() < 100_000);
     check(&[JSON, &[("content-encoding", "gzip")]].concat(), bomb.clone(), 413, "limit of 33554432").await;
-    // A bomb that lies about its size is found out before it has grown.
+    // Also when its trailer declares less.
     let mut liar = bomb;
     let end = liar.len();
     liar[end - 4..].copy_from_slice(&1000u32.to_le_bytes());
-    check(&[JSON, &[("content-encoding", "gzip")]].concat(), liar, 400, "larger than its trailer declares")
-        .await;
+    check(&[JSON, &[("content-encoding", "gzip")]].concat(), liar, 413, "limit of 33554432").await;
     assert!(server.sink.batches.lock().is_empty());
     still_takes(&server).await;
     let text = server.get("/metrics").await.text().to_owned();
@@ -123,17 +124,17 @@ async fn refusals_say_why() {
 #[tokio::test]
 async fn what_was_not_stored_is_counted() {
     let server = server();
-    let delta = br#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
-        {"name":"d","sum":{"aggregationTemporality":1,"dataPoints":[{"asInt":1},{"asInt":2}]}},
+    let unspecified = br#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
+        {"name":"d","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"g","gauge":{"dataPoints":[{"asInt":1}]}}]}]}]}"#;
-    let answer = send(&server, PATH, JSON, delta.to_vec()).await;
+    let answer = send(&server, PATH, JSON, unspecified.to_vec()).await;
     assert_eq!(answer.status, 200);
     let json = answer.json();
     assert_eq!(json["partialSuccess"]["rejectedDataPoints"], "2");
     let message = json["partialSuccess"]["errorMessage"].as_str().unwrap();
     assert_eq!(
         message,
-        "2 of 3 data points were not stored; metric \"d\": delta temporality is not supported, send cumulative points"
+        "2 of 3 data points were not stored; metric \"d\": aggregation temporality is unspecified"
     );
     assert_eq!(stored(&server).len(), 1);
 
@@ -178,4 +179,51 @@ async fn histograms_and_tenants_reach_the_sink() {
     assert!(*at == 2 && histogram.same_bits(&want), "{histogram:?}");
     let bad = [JSON, &[("x-scope-orgid", "../x")]].concat();
     assert_eq!(send(&server, PATH, &bad, gauge(1.0)).await.status, 400);
+}
+
+#[tokio::test]
+async fn gzip_may_have_several_members() {
+    let server = server();
+    let body = [vec![b' '; 100_000], gauge(3.0)].concat();
+    let (first, last) = body.split_at(body.len() - 10);
+    let headers = [JSON, &[("content-encoding", "gzip")]].concat();
+    let response =
+        send(&server, "/v1/metrics", &headers, [gzip(first), gzip(last), gzip(b"")].concat()).await;
+    assert_eq!((response.status.as_u16(), response.text()), (200, "{}"));
+    assert!(stored(&server)[0].contains(" 3 "));
+}
+
+#[tokio::test]
+async fn grpc_has_its_status_in_trailers_and_ignores_the_route_prefix() {
+    let settings = api::Settings { route_prefix: "/prefix".into(), ..api::Settings::default() };
+    let server = server_with(settings, Default::default());
+    let call = async |flag: u8, encoding: &str, message: &[u8]| {
+        let request = Request::post("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export")
+            .header("content-type", "application/grpc")
+            .header("accept-encoding", "gzip")
+            .header("grpc-encoding", encoding);
+        let body = [&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat();
+        let response = server.router.clone().oneshot(request.body(Body::from(body)).unwrap()).await.unwrap();
+        assert_eq!(
+            (response.status().as_u16(), &response.headers()["content-type"]),
+            (200, &"application/grpc".parse().unwrap())
+        );
+        let (parts, body) = response.into_parts();
+        let body = body.collect().await.unwrap();
+        let status = body.trailers().cloned().unwrap_or(parts.headers);
+        let text = |name| status.get(name).map_or("", |value| value.to_str().unwrap()).to_owned();
+        (format!("{} {}", text("grpc-status"), text("grpc-message")), body.to_bytes().to_vec())
+    };
+    let gauge = b"\x0a\x14\x12\x12\x12\x10\x0a\x01a\x2a\x0b\x0a\x09\x21\0\0\0\0\0\0\0\0";
+    for (flag, encoding, message) in
+        [(0, "identity", gauge.to_vec()), (0, "gzip", gauge.to_vec()), (1, "gzip", gzip(gauge))]
+    {
+        assert_eq!(call(flag, encoding, &message).await, ("0 ".into(), vec![0; 5]));
+        assert_eq!(stored(&server), ["{\"__name__\": \"a\"} 0 0"]);
+    }
+    assert!(call(1, "identity", gauge).await.0.starts_with("3 gRPC: compression flag 1"));
+    assert!(call(1, "zstd", gauge).await.0.starts_with("12 unsupported compression: zstd"));
+    let busy = Failure::unavailable("100% büsy", std::time::Duration::from_secs(1));
+    *server.sink.answer.lock() = Some(Err(busy));
+    assert_eq!(call(0, "", gauge).await, ("14 100%25 b%C3%BCsy".into(), Vec::new()));
 }

@@ -104,3 +104,25 @@ async fn the_admin_api_is_off_or_deletes_cleans_and_copies() {
     let deleted = on.deleted.lock().clone();
     assert_eq!(deleted, [(TenantId::anonymous(), 2, TimeRange::closed(1_000, 2_000))]);
 }
+
+#[tokio::test]
+async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
+    let (route_prefix, external_path) = ("/inner".to_owned(), "/outer".to_owned());
+    let prefixed =
+        server_with(Settings { route_prefix, external_path, ..Settings::default() }, Default::default());
+    let plain = server();
+    for (server, method, path, location) in [
+        (&plain, "GET", "//api/v1//query?query=a//b", "/api/v1/query?query=a//b"),
+        (&plain, "POST", "/api/v1/write/", "/api/v1/write"),
+        (&plain, "GET", "/api/v2/alerts/", "/api/v2/alerts"),
+        (&plain, "GET", "/api/v2//silences", "/api/v2/silences"),
+        (&plain, "GET", "//", "/"),
+        (&plain, "GET", "//other.example/graph", "/other.example/graph"),
+        (&prefixed, "GET", "/inner//api/v1/labels/", "/outer/api/v1/labels"),
+    ] {
+        let response = server.call(method, path).await;
+        assert_eq!((response.status.as_u16(), response.header("location")), (307, location), "{path}");
+    }
+    assert_eq!(plain.get("/\\other.example/").await.status, 404);
+    assert_eq!(prefixed.get("/innermost/").await.status, 404);
+}

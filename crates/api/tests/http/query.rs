@@ -177,12 +177,12 @@ async fn timed_nasty_texts_are_refused_quickly() {
         "the limit is 1000",
         "match[]",
     );
-    let huge = "x=".to_owned() + &"y".repeat(2 << 20);
+    let huge = "x=".to_owned() + &"y".repeat(5 << 20);
     assert_refused(
         &server.form("/api/v1/query", &huge).await,
         413,
         "bad_data",
-        "limit of 1048576 bytes",
+        "limit of 4194304 bytes",
         "form",
     );
     assert_eq!(server.get("/api/v1/query?query=up").await.status, 200);

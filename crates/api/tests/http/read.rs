@@ -220,7 +220,7 @@ async fn bad_reads_are_refused_in_plain_text_and_cost_nothing() {
     assert_eq!(raw(b"garbage").await.status, 400);
     // Five bytes that declare 4 GiB.
     assert_eq!(raw(&[0xff, 0xff, 0xff, 0xff, 0x0f]).await.status, 413);
-    assert_eq!(raw(&vec![0; 2 << 20]).await.status, 413);
+    assert_eq!(raw(&vec![0; 5 << 20]).await.status, 413);
     assert_eq!(server.get("/api/v1/read").await.status, 405);
     let good = read(&server, &request(&[(NOW - 15_000, NOW, up)], &[])).await;
     assert_eq!(good.status, 200);

@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use model::histogram::CUSTOM_BUCKETS_SCHEMA;
+use model::histogram::ResetHint;
 use model::seam::{BatchSeries, WriteBatch};
 use model::text::shortened;
 use model::{Exemplar, Histogram, MetricKind, MetricMetadata, Sample, TYPE_LABEL, UNIT_LABEL, stale_nan};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::histogram::{custom_histogram, exponential_histogram};
 use super::labels::{LabelSet, Resource, Scope, of_point, push_canonical};
 use super::names::{NamedKind, metric_name, unit_name};
-use super::point::{Point, Shape, Side};
+use super::point::{Point, Shape};
 use super::value::Attributes;
-use super::{Context, Settings, TranslatedRequest};
+use super::{Context, DeltaMode, Settings, TranslatedRequest};
 use crate::DecodeError;
-use crate::buckets::{MAX_SCHEMA, MIN_SCHEMA, layout};
 use crate::limits::DecodedSize;
 use crate::wire::{Kind, Wire};
 
@@ -26,9 +26,10 @@ const MAX_REASONS: usize = 5;
 const MAX_TARGET_INFO: i64 = 1000;
 /// Exemplars further ahead than this are left out, ms.
 const MAX_AHEAD_MS: i64 = 10 * 60 * 1000;
-/// The width of the zero bucket of histograms that do not state it.
-const ZERO_THRESHOLD: f64 = 1e-128;
 const TARGET_INFO: &str = "target_info";
+/// Values of `AggregationTemporality`.
+const DELTA: u64 = 1;
+const CUMULATIVE: u64 = 2;
 
 pub(super) fn translate(
     body: &[u8],
@@ -36,11 +37,13 @@ pub(super) fn translate(
     settings: &Settings,
 ) -> Result<TranslatedRequest, DecodeError> {
     let batch = WriteBatch::new(context.tenant.clone());
+    let deltas = WriteBatch { is_delta: true, ..batch.clone() };
     let mut walk = Walk {
         settings,
         context,
         out: TranslatedRequest {
             batch,
+            deltas,
             points: 0,
             rejected: 0,
             reasons: Vec::new(),
@@ -65,11 +68,12 @@ pub(super) fn translate(
         }
     }
     let mut out = TranslatedRequest { bytes: walk.size.bytes, ..walk.out };
-    if out.batch.starts.iter().all(|start| *start == 0) {
-        out.batch.starts = Vec::new();
-    }
-    if out.batch.histogram_starts.iter().all(|start| *start == 0) {
-        out.batch.histogram_starts = Vec::new();
+    for batch in [&mut out.batch, &mut out.deltas] {
+        for starts in [&mut batch.starts, &mut batch.histogram_starts] {
+            if starts.iter().all(|start| *start == 0) {
+                *starts = Vec::new();
+            }
+        }
     }
     Ok(out)
 }
@@ -95,10 +99,13 @@ struct Metric<'a, 'b> {
     name: Result<String, String>,
     shape: Shape,
     /// The label `__type__` and the label `__unit__`, where they are wanted.
-    typed: Option<(&'static str, String)>,
+    typed: Option<(MetricKind, String)>,
     /// A sum, whose exemplars count.
     is_sum: bool,
-    is_cumulative: bool,
+    is_monotonic: bool,
+    /// For delta temporality.
+    delta_mode: Option<DeltaMode>,
+    is_temporality_accepted: bool,
     resource: &'b Result<Resource<'a>, String>,
     scope: &'b Result<Scope<'a>, String>,
 }
@@ -194,7 +201,7 @@ impl<'a> Walk<'a> {
         let fields = metric_fields(wire)?;
         let Some((field, data)) = fields.data else { return Ok(()) };
         let (temporality, monotonic) =
-            if matches!(field, 7 | 9 | 10) { temporality(data)? } else { (2, false) };
+            if matches!(field, 7 | 9 | 10) { temporality(data)? } else { (CUMULATIVE, false) };
         let (shape, kind, named) = match field {
             5 => (Shape::Number, MetricKind::Gauge, NamedKind::Gauge),
             7 if monotonic => (Shape::Number, MetricKind::Counter, NamedKind::Counter),
@@ -203,18 +210,31 @@ impl<'a> Walk<'a> {
             10 => (Shape::Exponential, MetricKind::Histogram, NamedKind::Other),
             _ => (Shape::Summary, MetricKind::Summary, NamedKind::Other),
         };
-        let name = match temporality {
-            2 => metric_name(fields.name, fields.unit, named, self.settings.strategy),
-            1 => Err(format!(
-                "metric {:?}: delta temporality is not supported, send cumulative points",
-                shortened(fields.name)
-            )),
-            _ => Err(format!("metric {:?}: aggregation temporality is unspecified", shortened(fields.name))),
+        let delta_mode = (temporality == DELTA).then_some(self.settings.delta_mode);
+        let rejection = match delta_mode {
+            Some(DeltaMode::Reject) => {
+                Some("an agent cannot accumulate delta temporality, send cumulative points")
+            }
+            None if temporality != CUMULATIVE => Some("aggregation temporality is unspecified"),
+            _ => None,
         };
-        let typed = self.settings.type_and_unit_labels.then(|| (kind.as_str(), unit_name(fields.unit)));
-        let (is_sum, is_cumulative) = (field == 7, temporality == 2);
-        let metric =
-            Metric { sent_name: fields.name, name, shape, typed, is_sum, is_cumulative, resource, scope };
+        let name = match rejection {
+            None => metric_name(fields.name, fields.unit, named, self.settings.strategy),
+            Some(reason) => Err(format!("metric {:?}: {reason}", shortened(fields.name))),
+        };
+        let kind = if delta_mode == Some(DeltaMode::Native) { MetricKind::Unknown } else { kind };
+        let metric = Metric {
+            sent_name: fields.name,
+            name,
+            shape,
+            typed: self.settings.type_and_unit_labels.then(|| (kind, unit_name(fields.unit))),
+            is_sum: field == 7,
+            is_monotonic: monotonic,
+            delta_mode,
+            is_temporality_accepted: rejection.is_none(),
+            resource,
+            scope,
+        };
         let mut stored = false;
         let mut pass = data;
         while !pass.is_done() {
@@ -244,6 +264,9 @@ impl<'a> Walk<'a> {
                 let (first, last) = self.times.unwrap_or((at, at));
                 self.times = Some((first.min(at), last.max(at)));
             }
+            if metric.delta_mode == Some(DeltaMode::Accumulate) {
+                return self.store_delta(&mut point, metric);
+            }
             self.store(&mut point, metric)
         });
         self.point = point;
@@ -251,7 +274,7 @@ impl<'a> Walk<'a> {
             Ok(()) => Ok(true),
             Err(reason) => {
                 self.out.rejected += 1;
-                let kind = match (metric.is_cumulative, self.point.lacks_value(metric.shape)) {
+                let kind = match (metric.is_temporality_accepted, self.point.lacks_value(metric.shape)) {
                     (false, _) => "temporality",
                     (true, true) => "no_value",
                     (true, false) => "invalid_point",
@@ -267,6 +290,32 @@ impl<'a> Walk<'a> {
         if self.out.reasons.len() < MAX_REASONS && !self.out.reasons.contains(&reason) {
             self.out.reasons.push(reason);
         }
+    }
+
+    /// As [`Self::store`], into the batch of deltas.
+    fn store_delta(
+        &mut self,
+        point: &mut Point<'a>,
+        metric: &Metric<'a, '_>,
+    ) -> Result<Result<(), String>, DecodeError> {
+        // There is nothing to add, and a staleness marker would restart the total.
+        if point.is_empty() {
+            return Ok(Ok(()));
+        }
+        let problem = match point.value.or(point.sum) {
+            Some(value) if !value.is_finite() => Some("a delta is NaN or infinite"),
+            Some(value) if value < 0.0 && metric.is_sum && metric.is_monotonic => {
+                Some("a delta of a monotonic sum is negative")
+            }
+            _ => None,
+        };
+        if let Some(problem) = problem {
+            return Ok(Err(format!("metric {:?}: {problem}", shortened(metric.sent_name))));
+        }
+        std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
+        let outcome = self.store(point, metric);
+        std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
+        outcome
     }
 
     /// Stores a point wholly, or rejects it with a reason and stores nothing of it.
@@ -293,7 +342,9 @@ impl<'a> Walk<'a> {
         // Bounds the work for points that have many labels of their resource and are then rejected.
         self.size.add(4 * labels.len())?;
         if let Some((kind, unit)) = &metric.typed {
-            labels.insert(TYPE_LABEL.into(), (*kind).into());
+            if *kind != MetricKind::Unknown {
+                labels.insert(TYPE_LABEL.into(), kind.as_str().into());
+            }
             if !unit.is_empty() {
                 labels.insert(UNIT_LABEL.into(), unit.clone().into());
             }
@@ -305,23 +356,24 @@ impl<'a> Walk<'a> {
                 self.float(point, &labels, name, None, point.value.unwrap_or(stale_nan()), exemplars)?;
             }
             Shape::Summary => self.summary(point, &labels, name)?,
-            Shape::Histogram => {
-                if let Err(reason) = check_buckets(point) {
-                    return Ok(Err(about(reason)));
-                }
-                if !self.settings.convert_histograms {
-                    self.classic(point, &labels, name, exemplars)?;
-                } else {
-                    match custom_histogram(point) {
-                        Some(histogram) => self.histogram(point, &labels, name, histogram, exemplars)?,
-                        None => return Ok(Err(about("bucket index out of range".into()))),
-                    }
-                }
+            _ if point.counts.iter().try_fold(0u64, |sum, count| sum.checked_add(*count)).is_none() => {
+                return Ok(Err(about("bucket counts overflow".into())));
             }
-            Shape::Exponential => match exponential_histogram(point) {
-                Ok(histogram) => self.histogram(point, &labels, name, histogram, exemplars)?,
-                Err(reason) => return Ok(Err(about(reason))),
-            },
+            Shape::Histogram if !self.settings.convert_histograms => {
+                self.classic(point, &labels, name, exemplars)?
+            }
+            Shape::Histogram | Shape::Exponential => {
+                let convert =
+                    if metric.shape == Shape::Histogram { custom_histogram } else { exponential_histogram };
+                let mut histogram = match convert(point) {
+                    Ok(histogram) => histogram,
+                    Err(reason) => return Ok(Err(about(reason))),
+                };
+                if metric.delta_mode == Some(DeltaMode::Native) {
+                    histogram.reset_hint = ResetHint::Gauge;
+                }
+                self.histogram(point, &labels, name, histogram, exemplars)?;
+            }
         }
         Ok(Ok(()))
     }
@@ -449,9 +501,14 @@ impl<'a> Walk<'a> {
                 last.append(&mut exemplars);
                 continue;
             }
-            let le = Some(("le", format!("{bound}")));
-            let le = le.as_ref().map(|(name, text)| (*name, text.as_str()));
-            self.float(point, labels, &bucket_name, le, cumulative as f64, exemplars)?;
+            self.float(
+                point,
+                labels,
+                &bucket_name,
+                Some(("le", &label_value(*bound))),
+                cumulative as f64,
+                exemplars,
+            )?;
         }
         last.extend(of_bucket.flatten());
         self.float(point, labels, &bucket_name, Some(("le", "+Inf")), count, last)
@@ -462,9 +519,7 @@ impl<'a> Walk<'a> {
         self.float(point, labels, &format!("{name}_sum"), None, sum, Vec::new())?;
         self.float(point, labels, &format!("{name}_count"), None, point.count as f64, Vec::new())?;
         for (quantile, value) in &point.quantiles {
-            let text =
-                if quantile.is_finite() { format!("{quantile}") } else { crate::format_float(*quantile) };
-            self.float(point, labels, name, Some(("quantile", &text)), *value, Vec::new())?;
+            self.float(point, labels, name, Some(("quantile", &label_value(*quantile))), *value, Vec::new())?;
         }
         Ok(())
     }
@@ -536,6 +591,11 @@ impl<'a> Walk<'a> {
     }
 }
 
+/// A bound or quantile, without an exponent.
+fn label_value(number: f64) -> String {
+    if number.is_finite() { format!("{number}") } else { crate::format_float(number) }
+}
+
 fn metric_fields(mut wire: Wire<'_>) -> Result<MetricFields<'_>, DecodeError> {
     let mut fields = MetricFields::default();
     while !wire.is_done() {
@@ -564,68 +624,4 @@ fn temporality(mut wire: Wire<'_>) -> Result<(u64, bool), DecodeError> {
         }
     }
     Ok(out)
-}
-
-/// Fails when bounds and counts of a histogram contradict each other.
-fn check_buckets(point: &Point<'_>) -> Result<(), String> {
-    let (bounds, counts) = (&point.bounds, &point.counts);
-    if bounds.iter().any(|bound| bound.is_nan()) || !bounds.is_sorted_by(|a, b| a < b) {
-        return Err("explicit bounds are not strictly ascending".into());
-    }
-    let fits = counts.len() == bounds.len() + 1 || (counts.is_empty() && bounds.is_empty());
-    if !fits && !point.is_empty() {
-        return Err(format!("{} bucket counts for {} explicit bounds", counts.len(), bounds.len()));
-    }
-    let sum = counts.iter().try_fold(0u64, |sum, count| sum.checked_add(*count));
-    if sum.is_none() {
-        return Err("bucket counts overflow".into());
-    }
-    Ok(())
-}
-
-fn custom_histogram(point: &Point<'_>) -> Option<Histogram> {
-    let counts = point.counts.iter().enumerate().map(|(index, count)| (index as i64, *count as f64));
-    let (positive_spans, positive_buckets) = layout(counts)?;
-    let bounds: Vec<f64> = point.bounds.iter().copied().filter(|bound| *bound != f64::INFINITY).collect();
-    Some(Histogram {
-        integer: true,
-        schema: CUSTOM_BUCKETS_SCHEMA,
-        count: point.count as f64,
-        sum: point.sum.unwrap_or(0.0),
-        positive_spans,
-        positive_buckets,
-        custom_values: Some(bounds.into()),
-        ..Histogram::default()
-    })
-}
-
-fn exponential_histogram(point: &Point<'_>) -> Result<Histogram, String> {
-    if point.scale < i64::from(MIN_SCHEMA) {
-        return Err(format!("scale must be >= {MIN_SCHEMA}, was {}", point.scale));
-    }
-    let schema = point.scale.min(i64::from(MAX_SCHEMA));
-    let scale_down = (point.scale - schema).min(63) as u32;
-    let side = |side: &Side| {
-        // OTLP's index i is what stands left of native index i + 1.
-        let counts = side.counts.iter().enumerate();
-        let indexed = counts
-            .map(|(at, count)| (((side.offset.saturating_add(at as i64)) >> scale_down) + 1, *count as f64));
-        layout(indexed).ok_or_else(|| "bucket index out of range".to_owned())
-    };
-    let (positive_spans, positive_buckets) = side(&point.positive)?;
-    let (negative_spans, negative_buckets) = side(&point.negative)?;
-    let stated = point.zero_threshold;
-    Ok(Histogram {
-        integer: true,
-        schema: schema as i8,
-        zero_threshold: if stated > 0.0 && stated.is_finite() { stated } else { ZERO_THRESHOLD },
-        zero_count: point.zero_count as f64,
-        count: point.count as f64,
-        sum: point.sum.unwrap_or(0.0),
-        positive_spans,
-        positive_buckets,
-        negative_spans,
-        negative_buckets,
-        ..Histogram::default()
-    })
 }

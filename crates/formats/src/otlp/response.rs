@@ -4,22 +4,26 @@
 use super::OtlpEncoding;
 use crate::wire::{put_text, put_varint_field};
 
-/// The numbers of `google.rpc.Code` that answers use.
+/// The numbers of `google.rpc.Code` that responses use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StatusCode {
     /// The request is wrong; sending it again does not help.
     InvalidArgument = 3,
+    /// The user may not write to the tenant.
+    PermissionDenied = 7,
     /// A limit is exceeded.
     ResourceExhausted = 8,
-    /// A defect.
+    /// The compression is not supported.
+    Unimplemented = 12,
+    /// An internal error.
     Internal = 13,
     /// Send it again later.
     Unavailable = 14,
 }
 
 impl OtlpEncoding {
-    /// The media type of that coding.
+    /// The media type of that encoding.
     pub fn media_type(self) -> &'static str {
         match self {
             Self::Protobuf => "application/x-protobuf",
@@ -28,21 +32,21 @@ impl OtlpEncoding {
     }
 }
 
-/// The body of the answer to a request of which `rejected` points were not stored; `message` says why, or warns.
+/// The body of the response to a request of which `rejected` points were not stored; `message` says why, or warns.
 pub fn partial_success(coding: OtlpEncoding, rejected: u64, message: &str) -> Vec<u8> {
-    let told = rejected > 0 || !message.is_empty();
+    let has_details = rejected > 0 || !message.is_empty();
     match coding {
         OtlpEncoding::Protobuf => {
             let mut inner = Vec::new();
             put_varint_field(&mut inner, 1, rejected);
             put_text(&mut inner, 2, message);
             let mut out = Vec::new();
-            if told {
+            if has_details {
                 crate::wire::put_bytes(&mut out, 1, &inner);
             }
             out
         }
-        OtlpEncoding::Json if !told => b"{}".to_vec(),
+        OtlpEncoding::Json if !has_details => b"{}".to_vec(),
         OtlpEncoding::Json => {
             // 64-bit numbers are texts in protobuf's JSON.
             let inner = serde_json::json!({
@@ -54,7 +58,7 @@ pub fn partial_success(coding: OtlpEncoding, rejected: u64, message: &str) -> Ve
     }
 }
 
-/// The body of the answer to a request that failed.
+/// The body of the response to a request that failed.
 pub fn status(coding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
     match coding {
         OtlpEncoding::Protobuf => {

@@ -316,20 +316,70 @@ fn values_become_texts() {
 }
 
 #[test]
+fn bounds_and_counts_need_not_match() {
+    for (bounds, counts, classic, native) in [
+        ("1,2", "1,2", "1=1 2=3 +Inf=5", "[0:1 1:2 2:2] [1.0, 2.0]"),
+        (r#"1,"Infinity""#, "1,4", "1=1 +Inf=5", "[0:1 1:4] [1.0]"),
+        (r#"1,"Infinity""#, "1,3,1", "1=1 +Inf=5", "[0:1 1:4] [1.0]"),
+        (r#""-Infinity",1"#, "0,1,4", "-Inf=0 1=1 +Inf=5", "[1:1 2:4] [-inf, 1.0]"),
+        ("1,2", "", "+Inf=5", "[2:5] [1.0, 2.0]"),
+        ("", "2,3", "+Inf=5", "[0:5] []"),
+        ("2,1", "1,1,3", "2=1 1=2 +Inf=5", "[0:1 1:1 2:3] [2.0, 1.0]"),
+    ] {
+        let point = format!(r#"{{"count":5,"explicitBounds":[{bounds}],"bucketCounts":[{counts}]}}"#);
+        let metric =
+            format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#);
+        let lines = run(&request("", &metric), &Settings::default());
+        let buckets =
+            lines.iter().filter_map(|line| line.strip_prefix("__name__=h_bucket,le=")?.strip_suffix("@0"));
+        assert_eq!(buckets.map(|bucket| bucket.replace(' ', "=")).collect::<Vec<_>>().join(" "), classic);
+        let lines = run(&request("", &metric), &Settings { convert_histograms: true, ..Settings::default() });
+        assert!(lines[0].ends_with(&format!("{native}@0")), "{lines:?}");
+    }
+}
+
+#[test]
+fn deltas_follow_the_mode() {
+    let metrics = r#"{"name":"d","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[
+            {"startTimeUnixNano":1000000,"timeUnixNano":2000000,"asInt":1},{"asInt":-1},{"asDouble":"NaN"},{"flags":1}]}},
+        {"name":"e","exponentialHistogram":{"aggregationTemporality":1,"dataPoints":[{"count":1,"zeroCount":1}]}}"#;
+    let body = request("", &[metrics, &gauge("m", "", 1)].join(","));
+    let translated = |delta_mode| {
+        let settings = Settings { delta_mode, type_and_unit_labels: true, ..Settings::default() };
+        translate(body.as_bytes(), OtlpEncoding::Json, &context(), &settings).unwrap()
+    };
+    let kinds = |request: &TranslatedRequest| {
+        request.batch.metadata.iter().map(|metadata| metadata.kind.as_str()).collect::<Vec<_>>()
+    };
+
+    let accumulated = translated(DeltaMode::Accumulate);
+    assert_eq!(lines(&accumulated.batch), ["__name__=m,__type__=gauge 1.5@1"]);
+    assert!(accumulated.deltas.is_delta && !accumulated.batch.is_delta);
+    assert_eq!(lines(&accumulated.deltas)[0], "__name__=d_total,__type__=counter 1@2 start=1");
+    assert_eq!(
+        (accumulated.deltas.series.len(), kinds(&accumulated)),
+        (2, vec!["counter", "histogram", "gauge"])
+    );
+    assert_eq!(
+        accumulated.reasons,
+        ["metric \"d\": a delta of a monotonic sum is negative", "metric \"d\": a delta is NaN or infinite"]
+    );
+
+    let native = translated(DeltaMode::Native);
+    assert_eq!(lines(&native.batch)[0], "__name__=d_total 1@2 start=1");
+    assert_eq!((native.rejected, native.deltas.series.len()), (0, 0));
+    assert_eq!(kinds(&native), ["unknown", "unknown", "gauge"]);
+    assert_eq!(native.batch.histograms[0].1.reset_hint, model::histogram::ResetHint::Gauge);
+
+    let rejected = translated(DeltaMode::Reject);
+    assert_eq!((rejected.left_out["temporality"].0, rejected.batch.series.len()), (5, 1));
+}
+
+#[test]
 fn points_that_make_no_sense_are_counted() {
     let check = |metrics: &str, want: &[&str]| {
         assert_eq!(run(&request("", metrics), &Settings::default()), want, "{metrics}");
     };
-    let delta = r#"{"name":"d","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[
-        {"timeUnixNano":1000000,"asInt":1},{"asInt":2},{}]}}"#;
-    check(
-        &[delta, &gauge("m", "", 1)].join(","),
-        &[
-            "__name__=m 1.5@1",
-            "3 of 4 rejected",
-            "metric \"d\": delta temporality is not supported, send cumulative points",
-        ],
-    );
     check(
         r#"{"name":"d","exponentialHistogram":{"dataPoints":[{"scale":0}]}}"#,
         &["1 of 1 rejected", "metric \"d\": aggregation temporality is unspecified"],
@@ -337,15 +387,10 @@ fn points_that_make_no_sense_are_counted() {
     let histogram = |point: &str| {
         format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#)
     };
-    for (point, reason) in [
-        (r#"{"bucketCounts":[1,1,1],"explicitBounds":[2,1]}"#, "explicit bounds are not strictly ascending"),
-        (r#"{"bucketCounts":[1,1,1],"explicitBounds":[1,1]}"#, "explicit bounds are not strictly ascending"),
-        (r#"{"bucketCounts":[1,1],"explicitBounds":["NaN"]}"#, "explicit bounds are not strictly ascending"),
-        (r#"{"bucketCounts":[1],"explicitBounds":[1,2]}"#, "1 bucket counts for 2 explicit bounds"),
-        (r#"{"bucketCounts":["18446744073709551615","1"],"explicitBounds":[1]}"#, "bucket counts overflow"),
-    ] {
-        check(&histogram(point), &["1 of 1 rejected", &format!("metric \"h\": {reason}")]);
-    }
+    check(
+        &histogram(r#"{"bucketCounts":["18446744073709551615","1"],"explicitBounds":[1]}"#),
+        &["1 of 1 rejected", "metric \"h\": bucket counts overflow"],
+    );
     check(&gauge("", "", 1), &["1 of 1 rejected", "metric without a name"]);
     check(&gauge("m", &text("", "x"), 1), &["1 of 1 rejected", "metric \"m\": label name is empty"]);
     check(
@@ -476,7 +521,7 @@ fn a_missing_value_is_never_stored_as_zero() {
     let body = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"g","gauge":{"dataPoints":[{"asDouble":null},{"asInt":null},{},{"asInt":"7","asDouble":null},{"asDouble":0},{"flags":1}]}},
         {"name":"c","sum":{"aggregationTemporality":2,"dataPoints":[{}]}},
-        {"name":"d","sum":{"aggregationTemporality":1,"dataPoints":[{"asInt":1}]}},
+        {"name":"d","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1}]}},
         {"name":"s","summary":{"dataPoints":[{"count":2,"sum":null,"quantileValues":[{"quantile":0.5,"value":null}]}]}}
     ]}]}]}"#;
     let out = translate(body.as_bytes(), OtlpEncoding::Json, &context(), &Settings::default()).unwrap();

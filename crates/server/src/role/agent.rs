@@ -104,6 +104,11 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     config::check_agent(&loaded).map_err(anyhow::Error::msg)?;
     let mut settings = settings(&flags, &path_of(&flags.external_url), &loaded)?;
     settings.type_and_unit_labels = enabled.engine.type_and_unit_labels;
+    let delta_mode = enabled.delta_mode(true).map_err(anyhow::Error::msg)?;
+    settings.delta_mode = delta_mode;
+    if enabled.otlp_accumulate {
+        tracing::warn!("feature otlp-deltatocumulative has no effect on an agent: it rejects OTLP deltas");
+    }
     let signals = Signals::heed()?;
     let _lock = lock(&flags)?;
 
@@ -181,7 +186,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             from(&agent, move |loaded| {
                 let otlp = loaded.otlp.clone();
-                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels: typed, ..otlp })
+                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels: typed, delta_mode, ..otlp })
             })
         },
         runtime: {

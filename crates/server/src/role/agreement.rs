@@ -45,6 +45,7 @@ pub(super) struct ConfigComparison {
     node: NodeId,
     up: watch::Receiver<Vec<Participant>>,
     roles: Roles,
+    delta_mode: api::OtlpDeltaMode,
     external_url: String,
     own: Mutex<NodeSettings>,
     /// The last verdict, the members that it is about, and whether these are all.
@@ -110,6 +111,7 @@ impl ConfigComparison {
             up: duties.participants(NAME),
             duties,
             roles,
+            delta_mode: settings.delta_mode,
             external_url: flags.external_url.trim_end_matches('/').to_owned(),
             own: Mutex::new(own),
             last: Mutex::default(),
@@ -195,6 +197,7 @@ impl ConfigComparison {
                 url.map_or_else(none, |url| if url.contains('@') { digest(url) } else { url.clone() }),
             ),
             ("out-of-order-time-window", store, window.unwrap_or_else(none)),
+            ("otlp-deltas", true, format!("{:?}", self.delta_mode).to_lowercase()),
             ("rule-files", rule, summary.rule_files.unwrap_or_else(none)),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),

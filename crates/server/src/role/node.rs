@@ -186,7 +186,9 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let OpenedNode { enabled, web, listeners, first_seen, loaded } = start::open(&mut flags)?;
     let external_path = path_of(&flags.external_url);
     let typed = enabled.engine.type_and_unit_labels;
-    let settings = Settings { type_and_unit_labels: typed, ..settings(&flags, &external_path, &loaded)? };
+    let delta_mode = enabled.delta_mode(false).map_err(anyhow::Error::msg)?;
+    let settings =
+        Settings { type_and_unit_labels: typed, delta_mode, ..settings(&flags, &external_path, &loaded)? };
     flags.tenancy = settings.tenancy;
 
     let mut registry = Registry::default();
@@ -450,6 +452,10 @@ pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &LoadedC
         admin: flags.enable_admin_api,
         tenancy,
         default_tenant: default_tenant.unwrap_or_else(TenantId::anonymous),
+        // Percent-encoding triples a query at most.
+        max_form_bytes: Settings::default()
+            .max_form_bytes
+            .max(usize::try_from(flags.query_length.0)?.saturating_mul(4)),
         max_read_samples: flags.read_samples,
         max_read_frame_bytes: flags.read_frame_bytes,
         write_limits: formats::RequestLimits { max_bytes: usize::try_from(flags.max_write_size.0)? },

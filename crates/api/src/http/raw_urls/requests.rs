@@ -1,8 +1,15 @@
 //! Locates the URLs in the bytes of an HTTP/1 connection. Bodies are skipped by their lengths. From the first unexpected
 //! input on, bytes pass through unchanged for the HTTP library to reject.
 
+use super::REST_HEADER;
+
 /// Bytes of a line that are looked at: enough for the headers that say how long a body is.
 const LINE: usize = 64;
+/// The HTTP library rejects URLs of 64 KiB. What exceeds this length becomes the value of the header [`REST_HEADER`].
+const MAX_URL: usize = 65_000;
+/// The ends of the paths whose handlers read that header.
+const QUERY_PATHS: [&str; 7] =
+    ["/query", "/query_range", "/query_exemplars", "/series", "/labels", "/values", "/federate"];
 
 /// What comes next on the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,6 +57,10 @@ pub(super) struct RequestScanner {
     line: Vec<u8>,
     /// Bytes of the line that were left out.
     more: bool,
+    /// Bytes of the present URL that were passed on.
+    url_bytes: usize,
+    /// Whether its `?` has passed. `line` then has the end of its path.
+    in_query: bool,
 }
 
 /// Bytes that the HTTP library refuses in a URL, or takes for the end of it, and Go's server does not.
@@ -76,14 +87,18 @@ impl RequestScanner {
                 Part::Url => {
                     at += 1;
                     match bytes[from] {
-                        b' ' => self.part = Part::Version,
-                        b'\r' | b'\n' => self.part = Part::Other,
-                        byte if is_escaped(byte) => {
-                            let out = out.get_or_insert_with(|| bytes[..from].to_vec());
-                            out.extend_from_slice(format!("%{byte:02X}").as_bytes());
-                            continue;
+                        b' ' => {
+                            self.line.clear();
+                            (self.part, self.url_bytes, self.in_query) = (Part::Version, 0, false);
                         }
-                        _ => {}
+                        b'\r' | b'\n' => self.part = Part::Other,
+                        byte => {
+                            if let Some(replacement) = self.rewrite_in_url(byte) {
+                                out.get_or_insert_with(|| bytes[..from].to_vec())
+                                    .extend_from_slice(replacement.as_bytes());
+                                continue;
+                            }
+                        }
                     }
                 }
                 _ => {
@@ -96,6 +111,28 @@ impl RequestScanner {
             }
         }
         out
+    }
+
+    /// The replacement for the next byte of a URL, if it needs one.
+    fn rewrite_in_url(&mut self, byte: u8) -> Option<String> {
+        self.in_query |= byte == b'?';
+        if !self.in_query {
+            if self.line.len() == LINE {
+                self.line.remove(0);
+            }
+            self.line.push(byte);
+        }
+        let (before, is_escaped) = (self.url_bytes, is_escaped(byte));
+        self.url_bytes += if is_escaped { 3 } else { 1 };
+        let overflows = (before..self.url_bytes).contains(&MAX_URL)
+            && self.in_query
+            && QUERY_PATHS.iter().any(|path| self.line.ends_with(path.as_bytes()));
+        let text = || if is_escaped { format!("%{byte:02X}") } else { char::from(byte).to_string() };
+        if overflows {
+            Some(format!(" HTTP/1.1\r\n{REST_HEADER}: {}", text()))
+        } else {
+            is_escaped.then(text)
+        }
     }
 
     /// Steps over what is there of `left` bytes from `at` on.
@@ -195,6 +232,16 @@ mod tests {
     fn check(given: &str, expected: &str) {
         let found = all(&mut RequestScanner::default(), given.as_bytes());
         assert_eq!(String::from_utf8_lossy(&found), expected);
+    }
+
+    #[test]
+    fn the_rest_of_a_long_query_moves_into_a_header() {
+        let start = format!("/p/api/v1/query?query={}", "a".repeat(MAX_URL - 22));
+        let given = format!("GET {start}\"b\" HTTP/1.1\r\nhost: h\r\n\r\n");
+        let expected = format!("GET {start} HTTP/1.1\r\n{REST_HEADER}: %22b%22 HTTP/1.1\r\nhost: h\r\n\r\n");
+        check(&given.repeat(2), &expected.repeat(2));
+        let other = format!("GET /api/v2/alerts?filter={start} HTTP/1.1\r\n\r\n");
+        check(&other, &other);
     }
 
     #[test]

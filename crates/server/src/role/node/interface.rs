@@ -59,7 +59,7 @@ impl InterfaceParts {
 pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -> ApiState {
     let InterfaceParts { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
     let (flags, replication) = (&configuration.flags, Arc::clone(&configuration.replication));
-    let typed = settings.type_and_unit_labels;
+    let (typed, delta_mode) = (settings.type_and_unit_labels, settings.delta_mode);
     ApiState {
         frontend: configuration.frontend.over(configuration.regions.reader()),
         own: configuration.frontend.clone(),
@@ -95,7 +95,7 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             from_config(configuration, move |loaded| {
                 let otlp = loaded.otlp.clone();
-                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels: typed, ..otlp })
+                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels: typed, delta_mode, ..otlp })
             })
         },
         runtime: runtime_info(configuration, start_ms),

@@ -1,0 +1,95 @@
+//! OTLP over gRPC, on the web listener: one length-prefixed message in each direction, and the status in trailers.
+//!
+//! Authentication and readiness respond with plain HTTP statuses. gRPC clients map 401 to UNAUTHENTICATED, 403 to
+//! PERMISSION_DENIED and 503 to UNAVAILABLE.
+
+use std::convert::Infallible;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use formats::otlp::OtlpEncoding;
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use model::text::{beginning, shortened};
+
+use super::{Message, count_failure, is_gzip, rpc_code, store, text, unsupported};
+use crate::error::ApiError;
+use crate::handlers::rejections::{Protocol, Sender};
+use crate::http::body::{Uncompressed, read_write_request};
+use crate::params::tenant;
+use crate::state::SharedState;
+
+pub(crate) const PATH: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
+
+const HEADERS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-accept-encoding", "gzip")];
+const STATUS: &str = "grpc-status";
+/// A compression flag and a length.
+const PREFIX_BYTES: usize = 5;
+/// Clients reject more than 8 KiB of headers, and percent-encoding makes up to 12 bytes of a character.
+const MAX_MESSAGE_CHARS: usize = 600;
+
+pub(crate) async fn export(State(state): SharedState, request: Request) -> Response {
+    let (parts, body) = request.into_parts();
+    let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
+    let export = async {
+        let content_type = text(&parts.headers, &header::CONTENT_TYPE)?;
+        if !matches!(content_type, "application/grpc" | "application/grpc+proto") {
+            return Err(unsupported(format!(
+                "unsupported content type for gRPC: {:?}",
+                shortened(content_type)
+            )));
+        }
+        let may_be_gzip = is_gzip(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
+        let tenant = tenant(&parts, &state)?;
+        let body = read_write_request(body, &state.settings).await?;
+        store(&sender, tenant, unframe(&body, may_be_gzip)?).await
+    };
+    match export.await {
+        Ok(message) => {
+            let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+            let trailers =
+                HeaderMap::from_iter([(HeaderName::from_static(STATUS), HeaderValue::from(0_u16))]);
+            let frames = [Frame::data(Bytes::from(data)), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
+            let body = Body::new(StreamBody::new(futures::stream::iter(frames)));
+            (HEADERS, Extension(Uncompressed), body).into_response()
+        }
+        Err(error) => {
+            count_failure(&sender, &error);
+            let status = [
+                (STATUS, (rpc_code(&error) as u8).to_string()),
+                ("grpc-message", percent_encoded(&error.message)),
+            ];
+            (HEADERS, status, Body::empty()).into_response()
+        }
+    }
+}
+
+fn unframe(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiError> {
+    let ([flag, length @ ..], rest) = body
+        .split_first_chunk::<PREFIX_BYTES>()
+        .ok_or_else(|| ApiError::bad_data("gRPC: the request has no message"))?;
+    let (declared, received) = (u32::from_be_bytes(*length) as usize, rest.len());
+    if declared != received {
+        return Err(ApiError::bad_data(format!(
+            "gRPC: expected one message of {declared} bytes, received {received} bytes"
+        )));
+    }
+    if *flag > u8::from(may_be_gzip) {
+        return Err(ApiError::bad_data(format!(
+            "gRPC: compression flag {flag} does not match grpc-encoding"
+        )));
+    }
+    Ok(Message { body: body.slice(PREFIX_BYTES..), is_gzip: *flag == 1, encoding: OtlpEncoding::Protobuf })
+}
+
+fn percent_encoded(message: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    beginning(message, MAX_MESSAGE_CHARS).trim().bytes().map(encode).collect()
+}
