@@ -385,7 +385,14 @@ impl SimNode {
         self.life.as_ref().map(|life| &life.parts)
     }
 
-    /// Who it is, when it runs.
+    /// Evaluated in the node's runtime: outside it, the age of the last contact with a leader would be measured in real time.
+    pub(crate) fn progress(&self) -> Option<crate::Progress> {
+        let Incarnation { runtime, parts, .. } = self.life.as_ref()?;
+        let _entered = runtime.enter();
+        Some(parts.local.progress())
+    }
+
+    /// Its id, while it runs.
     pub(crate) fn node(&self) -> Option<NodeId> {
         self.parts().map(|parts| parts.context.node)
     }

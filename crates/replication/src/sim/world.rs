@@ -547,7 +547,7 @@ impl World {
     }
 
     fn is_ready(&self, at: usize) -> bool {
-        self.nodes[at].parts().is_some_and(|parts| parts.local.progress().is_ready())
+        self.nodes[at].progress().is_some_and(|progress| progress.is_ready())
     }
 
     fn shards(&self) -> Vec<ShardId> {
@@ -787,8 +787,7 @@ impl World {
         let until = self.now + PATIENCE;
         while !look(self) {
             if self.now >= until {
-                let progress: Vec<_> =
-                    self.nodes.iter().map(|node| node.parts().map(|parts| parts.local.progress())).collect();
+                let progress: Vec<_> = self.nodes.iter().map(SimNode::progress).collect();
                 let open = &self.history.open;
                 return Err(format!(
                     "not within {PATIENCE} ms without faults: {what}; {progress:?}; {open:?}"
