@@ -6,6 +6,8 @@ use flate2::read::MultiGzDecoder;
 
 use crate::DecodeError;
 
+/// The highest compression ratio of gzip.
+pub const MAX_RATIO: usize = 1032;
 /// Pieces in which a body grows.
 const PIECE: usize = 64 << 10;
 
@@ -35,10 +37,11 @@ pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
     }
 }
 
-/// The length that the last member of gzip `body` declares, modulo 4 GiB; a hint, which may lie.
+/// The length that the last member of gzip `body` declares, modulo 4 GiB; a hint, which may be wrong. `None` if no body of
+/// this size can have it.
 pub fn declared_length(body: &[u8]) -> Option<u32> {
     let tail = body.len().checked_sub(4).and_then(|at| body.get(at..))?;
-    tail.try_into().ok().map(u32::from_le_bytes)
+    tail.try_into().ok().map(u32::from_le_bytes).filter(|length| *length as usize / MAX_RATIO <= body.len())
 }
 
 #[cfg(test)]

@@ -25,8 +25,6 @@ use crate::state::SharedState;
 
 /// Above this many bytes a body is decoded on a thread of its own, so that it delays no other request.
 const DECODE_ASIDE_BYTES: usize = 256 << 10;
-/// The highest compression ratio of gzip.
-const GZIP_RATIO: usize = 1032;
 
 pub(crate) async fn metrics(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
@@ -114,7 +112,7 @@ async fn store(sender: &Sender<'_>, tenant: TenantId, message: Message) -> Resul
     };
     // Memory is reserved for the size that the gzip trailer declares. That covers only the last of several members.
     let received = message.body.len();
-    let largest = received.saturating_mul(GZIP_RATIO).min(limits.max_bytes);
+    let largest = received.saturating_mul(gzip::MAX_RATIO).min(limits.max_bytes);
     let declared = gzip::declared_length(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
     let mut held =

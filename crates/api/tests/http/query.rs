@@ -160,7 +160,7 @@ async fn timed_nasty_texts_are_refused_quickly() {
     let nested = "abs(".repeat(10_000) + "1" + &")".repeat(10_000);
     let unary = "-".repeat(60_000) + "1";
     let chain = "x+".repeat(30_000) + "x";
-    let long = "x".repeat(65 << 10);
+    let long = "x".repeat(1025 << 10);
     let regex = format!("up{{a=~\"{}\"}}", "(a{1000}){1000}".repeat(20));
     for text in [&deep, &nested, &unary, &chain, &long, &regex] {
         let started = tokio::time::Instant::now();

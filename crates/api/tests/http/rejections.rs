@@ -81,7 +81,7 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
     assert_eq!(post(&server, WRITE, &[JSON], "").await, 415);
     assert_eq!(post(&server, OTLP, &[], "").await, 415);
     let points = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
-        {"name":"a","sum":{"aggregationTemporality":1,"dataPoints":[{"asInt":1},{"asInt":2}]}},
+        {"name":"a","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"b","gauge":{"dataPoints":[{"asDouble":null}]}}]}]}]}"#;
     assert_eq!(post(&server, OTLP, &[JSON], points).await, 200);
     assert_eq!(
