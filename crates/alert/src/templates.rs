@@ -1,13 +1,16 @@
 //! Notification templates: upstream's functions, the configured template files, and Isobar's defaults.
 
+mod overlay;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use golang::{
-    Budget, Functions, Limits, Markup, Mode, Param, STRINGS, Signature, TemplateError, Templates, Time,
-    Value, humanize, regexp,
+    Budget, Functions, Limits, Location, Markup, Mode, Param, STRINGS, Signature, TemplateError, Templates,
+    Time, Value, humanize, regexp,
 };
 
 use crate::data::TemplateData;
@@ -28,11 +31,13 @@ pub(crate) fn check(text: &str) -> Result<(), TemplateError> {
 pub struct NotificationTemplates(Templates);
 
 impl NotificationTemplates {
-    /// Our own texts, then those of files (name, text) in order: later ones replace earlier ones of the same name.
+    /// The default templates, then those of files (path, text) in order: later ones replace earlier ones of the same name. The
+    /// text outside a file's definitions is a template that has the file's base name.
     pub fn new<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, TemplateError> {
         let (mut templates, tools) = (Templates::default(), Tools::default());
         templates.add("default.tmpl", DEFAULT, &tools)?;
-        for (name, text) in files {
+        for (path, text) in files {
+            let name = Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path);
             templates.add(name, text, &tools)?;
         }
         Ok(Self(templates))
@@ -69,6 +74,18 @@ impl NotificationTemplates {
         if html { renderer.html(text) } else { renderer.text(text) }
     }
 
+    /// As [`NotificationTemplates::render`], but the fields of the webhook payload `given` replace those derived from `data`.
+    pub fn render_payload(
+        &self,
+        text: &str,
+        html: bool,
+        data: &TemplateData<'_>,
+        given: &serde_json::Value,
+    ) -> Result<String, String> {
+        let renderer = self.renderer(overlay::overlay(&data.value(Vec::new()), given), data.now);
+        if html { renderer.html(text) } else { renderer.text(text) }
+    }
+
     /// Renders texts for one notification.
     pub(crate) fn renderer(&self, data: Value, now_ms: i64) -> Renderer<'_> {
         Renderer { texts: self, data, now_ms, budget: Budget::new(LIMITS), regexes: RefCell::default() }
@@ -96,17 +113,20 @@ impl Renderer<'_> {
         self.run(text, Mode::Html)
     }
 
-    /// As [`Renderer::text`]; each value goes through `escape`, the text around them does not.
-    pub(crate) fn escaped(&self, text: &str, escape: fn(&str) -> String) -> Result<String, String> {
-        self.run(text, Mode::Escaped(escape))
+    fn run(&self, text: &str, mode: Mode) -> Result<String, String> {
+        let (out, error) = self.partial(text, mode);
+        error.map_or(Ok(out), Err)
     }
 
-    fn run(&self, text: &str, mode: Mode) -> Result<String, String> {
-        if !text.contains("{{") {
-            return Ok(text.to_owned());
+    /// The output of `text` up to an error, and the error.
+    pub(crate) fn partial(&self, text: &str, mode: Mode) -> (String, Option<String>) {
+        // HTML is rewritten even if it has no actions.
+        if !text.contains("{{") && !matches!(mode, Mode::Html) {
+            return (text.to_owned(), None);
         }
         let tools = Tools { now_ms: self.now_ms, renderer: Some(self) };
-        self.texts.0.execute("", text, &self.data, &tools, mode, &self.budget).map_err(|error| error.0)
+        let (out, result) = self.texts.0.execute("", text, &self.data, &tools, mode, &self.budget);
+        (out, result.err().map(|error| error.0))
     }
 
     /// A value in which every text is a template. What such a text gives is read as YAML: `1.50` becomes a number, as upstream
@@ -115,9 +135,9 @@ impl Renderer<'_> {
         Ok(match value {
             Value::Text(text) => {
                 let text = self.text(text)?;
-                match golang::yaml::parse(&text).map(|node| node.to_value()) {
-                    Ok(Value::Text(_)) | Err(_) => text.into(),
-                    Ok(value) => value,
+                match golang::yaml::parse_whole(&text).map(|node| node.to_payload()) {
+                    Some(Value::Text(_)) | None => text.into(),
+                    Some(value) => value,
                 }
             }
             Value::List(list) => {
@@ -184,8 +204,8 @@ impl Functions for Tools<'_> {
             None => regexp::compile(pattern).map_err(|error| error.0),
         };
         Ok(match name {
-            "toUpper" => text(0).to_uppercase().into(),
-            "toLower" => text(0).to_lowercase().into(),
+            "toUpper" => golang::to_upper(text(0)).into(),
+            "toLower" => golang::to_lower(text(0)).into(),
             "title" => golang::title(text(0), true).into(),
             "trimSpace" => text(0).trim().into(),
             "join" => {
@@ -209,7 +229,7 @@ impl Functions for Tools<'_> {
             }
             "date" => time(1).format(text(0)).into(),
             "tz" => Value::Time(time(1).in_zone(text(0))?),
-            "now" => Value::Time(Time::from_ms(self.now_ms)),
+            "now" => Value::Time(Time::from_ms(self.now_ms).at(Location::local())),
             "since" => Value::Duration(Time::from_ms(self.now_ms).since(&time(0))),
             "toDate" => Value::Time(Time::parse(text(0), text(1)).unwrap_or(Time::ZERO)),
             "mustToDate" => Value::Time(Time::parse(text(0), text(1))?),
@@ -219,16 +239,15 @@ impl Functions for Tools<'_> {
             }
             "toJson" => golang::to_json(arguments.first().unwrap_or(&Value::Nil))?.into(),
             "base64encode" => URL_SAFE.encode(text(0)).into(),
-            "base64decode" => {
-                let bytes = URL_SAFE.decode(text(0)).map_err(|error| error.to_string())?;
-                String::from_utf8_lossy(&bytes).into_owned().into()
-            }
+            "base64decode" => golang::base64_url_decode(text(0))?.into(),
             "list" => Value::any_list(arguments.to_vec()),
             "append" => {
-                let Some((Value::List(list), more)) = arguments.split_first() else {
-                    return Err("append requires a list".into());
+                let (list, more) = match arguments {
+                    [Value::List(list), more @ ..] => (list.items.as_slice(), more),
+                    [Value::Nil, more @ ..] => (&[][..], more),
+                    _ => return Err("append requires a list".into()),
                 };
-                Value::any_list(list.items.iter().chain(more).cloned().collect())
+                Value::any_list([list, more].concat())
             }
             "dict" => {
                 if !arguments.len().is_multiple_of(2) {
@@ -279,9 +298,11 @@ mod tests {
             since: 1_766_080_600_000,
             message: "",
         };
-        let texts =
-            NotificationTemplates::new([("own.tmpl", r#"{{ define "own" }}own {{ .Status }}{{ end }}"#)])
-                .unwrap();
+        let texts = NotificationTemplates::new([(
+            "/etc/own.tmpl",
+            r#"file{{ define "own" }}own {{ .Status }}{{ end }}"#,
+        )])
+        .unwrap();
         let renderer = texts.renderer(told.value(vec![]), 1_766_080_600_000);
         if html { renderer.html(text) } else { renderer.text(text) }
     }
@@ -317,6 +338,7 @@ mod tests {
                 r#"{{ join "," (stringSlice "a" "b") }} {{ (toDate "2006-01-02" "2026-12-18").Year }}"#,
                 "a,b 2026",
             ),
+            (r#"{{ template "own.tmpl" }} {{ toUpper "ß" }} {{ append nil 1 }}"#, "file ß [1]"),
         ] {
             assert_eq!(render(text, false).as_deref(), Ok(expected), "{text}");
         }
@@ -342,6 +364,8 @@ mod tests {
             mail.contains("it&#39;s &lt;bad&gt;") && mail.contains(r#"<a href="http://p/graph">"#),
             "{mail}"
         );
+        assert!(mail.contains("receiver=web%5C.ops"), "the link is escaped once: {mail}");
+        assert_eq!(render("free < 10%", true).unwrap(), "free &lt; 10%");
         let list = render(r#"{{ template "__text_alert_list" .Alerts.Firing }}"#, false).unwrap();
         assert_eq!(
             list,
@@ -353,10 +377,11 @@ mod tests {
     fn texts_of_a_payload_are_read_again() {
         let texts = NotificationTemplates::new([]).unwrap();
         let renderer = texts.renderer(Value::Nil, 0);
-        let payload =
-            golang::yaml::parse(r#"{a: '{{ printf "1.50" }}', '{{ print "k" }}': ['x: z', plain], n: 3}"#)
-                .unwrap();
+        let payload = golang::yaml::parse(
+            r#"{a: '{{ printf "1.50" }}', '{{ print "k" }}': ['{x: z, 1: omitted}', '[a] b'], n: 3}"#,
+        )
+        .unwrap();
         let deep = renderer.deep(&payload.to_value()).unwrap();
-        assert_eq!(golang::to_json(&deep).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"plain"],"n":3}"#);
+        assert_eq!(golang::to_json(&deep).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#);
     }
 }

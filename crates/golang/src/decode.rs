@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use model::number::parse_int_auto;
 use model::time::parse_duration;
 
 use crate::time::parse_go_duration;
@@ -116,19 +115,15 @@ impl Decoder {
 
     /// A `time.Duration` in ms: `1.5s`, or a number of ns.
     pub fn go_duration(&mut self, node: &Node) -> i64 {
-        match &node.kind {
-            Kind::Null => 0,
-            Kind::Number(text) if parse_int_auto(text).is_some() => {
-                parse_int_auto(text).unwrap_or_default() / 1_000_000
-            }
-            Kind::Text(text) if parse_go_duration(text).is_some() => {
-                parse_go_duration(text).unwrap_or_default() / 1_000_000
-            }
-            _ => {
-                self.mismatch(node, "time.Duration");
-                0
-            }
+        let nanos = match &node.kind {
+            Kind::Null => Some(0),
+            Kind::Text(text) => parse_go_duration(text),
+            _ => node.integer(),
+        };
+        if nanos.is_none() {
+            self.mismatch(node, "time.Duration");
         }
+        nanos.unwrap_or(0) / 1_000_000
     }
 
     /// A boolean; nothing is `false`.
@@ -147,13 +142,10 @@ impl Decoder {
 
     /// A whole number; nothing is 0.
     pub fn int(&mut self, node: &Node) -> i64 {
-        match &node.kind {
-            Kind::Null => 0,
-            Kind::Number(text) if parse_int_auto(text).is_some() => parse_int_auto(text).unwrap_or_default(),
-            _ => {
-                self.mismatch(node, "int");
-                0
-            }
+        let number = node.integer();
+        if number.is_none() && node.kind != Kind::Null {
+            self.mismatch(node, "int");
         }
+        number.unwrap_or(0)
     }
 }

@@ -1,6 +1,6 @@
 //! Numbers for people, as the template functions of Prometheus and Alertmanager write them.
 
-use model::number::{format_float_g, parse_float};
+use model::number::{NumberError, format_float_g, parse_float};
 
 use crate::print::significant;
 use crate::time::Time;
@@ -19,10 +19,13 @@ fn short(value: f64) -> String {
 pub fn to_float(value: &Value) -> Result<f64, String> {
     match value {
         Value::Float(number) => Ok(*number),
-        Value::Int(number) => Ok(*number as f64),
+        Value::Int(number) | Value::Named("int64", number) => Ok(*number as f64),
         Value::Duration(nanos) => Ok(*nanos as f64 / 1e9),
-        Value::Text(text) => parse_float(text)
-            .map_err(|_| format!("strconv.ParseFloat: parsing {}: invalid syntax", crate::quote(text))),
+        Value::Text(text) => parse_float(text).map_err(|error| {
+            let reason =
+                if matches!(error, NumberError::Range(_)) { "value out of range" } else { "invalid syntax" };
+            format!("strconv.ParseFloat: parsing {}: {reason}", crate::quote(text))
+        }),
         other => Err(format!("can't convert {} to float", other.type_name())),
     }
 }
@@ -55,7 +58,7 @@ fn scaled(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'stati
             break;
         }
         prefix = next;
-        value /= unit;
+        value = if unit > 1.0 { value / unit } else { value * 1000.0 };
     }
     (value, prefix)
 }

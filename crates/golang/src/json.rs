@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use model::number::push_api_float;
 
 use crate::print::MAX_TEXT;
@@ -21,15 +23,24 @@ fn push(out: &mut String, value: &Value) -> Result<(), String> {
     match value {
         Value::Nil => out.push_str("null"),
         Value::Bool(truth) => out.push_str(if *truth { "true" } else { "false" }),
-        Value::Int(number) | Value::Named(_, number, _) | Value::Duration(number) => {
+        Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => {
             out.push_str(&number.to_string());
         }
-        Value::Float(number) if number.is_finite() => push_api_float(out, *number),
+        Value::Float(number) if number.is_finite() => {
+            push_api_float(out, *number);
+            // A negative exponent has no leading zero.
+            if out.as_bytes()[..out.len() - 1].ends_with(b"e-0") {
+                out.remove(out.len() - 2);
+            }
+        }
         Value::Float(number) => {
             return Err(format!("json: unsupported value: {}", crate::show(&Value::Float(*number))));
         }
         Value::Text(text) | Value::Markup(_, text) => push_text(out, text),
-        Value::Time(time) => push_text(out, &time.format("2006-01-02T15:04:05.999999999Z07:00")),
+        Value::Complex(..) => return Err("json: unsupported type: complex128".into()),
+        Value::Time(time) => push_text(out, &time.to_rfc3339()),
+        Value::Location(_) => out.push_str("{}"),
+        Value::List(_) if let Some(bytes) = value.as_bytes() => push_text(out, &STANDARD.encode(bytes)),
         Value::List(list) => {
             out.push('[');
             for (at, item) in list.items.iter().enumerate() {

@@ -3,7 +3,7 @@
 //!
 //! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).
 //!
-//! Not here: which functions and values a template gets (`ruler`, `alert`), files, clocks, network.
+//! Not here: which functions and values a template gets (`ruler`, `alert`), clocks, network, and files other than time zones.
 
 mod decode;
 pub mod humanize;
@@ -11,6 +11,7 @@ mod json;
 mod print;
 mod quote;
 pub mod regexp;
+mod strings;
 mod template;
 mod time;
 mod title;
@@ -22,8 +23,10 @@ pub use json::to_json;
 pub use model::text::query_escape;
 pub use print::{format, show, sprint};
 pub use quote::{quote, unquote};
-pub use template::query_unescape;
+pub use strings::{base64_url_decode, query_unescape, to_lower, to_upper};
 pub use template::{Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, check};
-pub use time::{Time, format_go_duration, parse_go_duration, zone_exists};
+pub use time::{Location, Time, format_go_duration, parse_go_duration, zone_exists};
 pub use title::title;
-pub use value::{Field, Kind, List, MAX_NESTING, Map, Markup, Method, STRING_MAP, STRINGS, Struct, Value};
+pub use value::{
+    ANY_LIST, Field, Kind, List, MAX_NESTING, Map, Markup, Method, STRING_MAP, STRINGS, Struct, Value,
+};

@@ -1,364 +1,214 @@
-//! How `fmt` prints values: `Sprint`, and `Sprintf` with its verbs and its complaints (`%!d(string=a)`).
+//! `fmt.Sprint` and `fmt.Sprintf`, including their error markers such as `%!d(string=a)`.
 
-use std::fmt::Write as _;
+mod number;
+mod value;
 
-use model::number::{format_fixed, format_float_g};
+pub(crate) use number::significant;
+use value::push_operand;
 
-use crate::quote::{quote, quote_char};
-use crate::time::format_go_duration;
 use crate::value::Value;
 
-/// Nothing longer than this is printed: sharing makes small values print long.
+/// Output stops growing at this size. A small value can be long in print, because values share their parts.
 pub(crate) const MAX_TEXT: usize = 8 << 20;
-/// Go takes no larger width or precision either.
+/// Go's limit on widths and precisions.
 const MAX_WIDTH: usize = 1_000_000;
-/// A value as `%v` prints it.
+
+/// A value as a template prints it: `%v`, after following a pointer.
 pub fn show(value: &Value) -> String {
     let mut out = String::new();
-    push(&mut out, value, &Verb::plain('v'));
+    value::push(&mut out, value, Verb::V);
     out
 }
 
-/// All values, with a space between two that are no texts (`fmt.Sprint`).
+/// `fmt.Sprint`: all values, with a space between two that are not strings.
 pub fn sprint(values: &[Value]) -> String {
     let mut out = String::new();
     let mut after_text = true;
     for value in values {
-        let is_text = matches!(value, Value::Text(_));
+        let is_text = value.as_text().is_some();
         if !after_text && !is_text {
             out.push(' ');
         }
-        push(&mut out, value, &Verb::plain('v'));
+        push_operand(&mut out, value, Verb::V);
         after_text = is_text;
     }
     out
 }
 
+/// `fmt.Sprintln`.
+pub(crate) fn sprintln(values: &[Value]) -> String {
+    let mut out = String::new();
+    for (at, value) in values.iter().enumerate() {
+        out.push_str(if at > 0 { " " } else { "" });
+        push_operand(&mut out, value, Verb::V);
+    }
+    out + "\n"
+}
+
 /// One `%…` of a format.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Verb {
-    verb: char,
+    letter: char,
     plus: bool,
     minus: bool,
     sharp: bool,
     space: bool,
     zero: bool,
+    /// `%+v`.
+    field_names: bool,
+    /// `%#v`.
+    go_syntax: bool,
     width: usize,
     precision: Option<usize>,
 }
 
 impl Verb {
-    fn plain(verb: char) -> Self {
-        Self { verb, ..Self::default() }
+    const V: Self = Self {
+        letter: 'v',
+        plus: false,
+        minus: false,
+        sharp: false,
+        space: false,
+        zero: false,
+        field_names: false,
+        go_syntax: false,
+        width: 0,
+        precision: None,
+    };
+
+    /// Appends `text`, padded to the width.
+    fn pad(self, out: &mut String, text: &str) {
+        let missing = if self.width == 0 { 0 } else { self.width.saturating_sub(text.chars().count()) };
+        let (before, after) = if self.minus { (0, missing) } else { (missing, 0) };
+        out.extend(std::iter::repeat_n(if self.zero { '0' } else { ' ' }, before));
+        out.push_str(text);
+        out.extend(std::iter::repeat_n(' ', after));
+    }
+
+    fn pad_with_spaces(self, out: &mut String, text: &str) {
+        Self { zero: false, ..self }.pad(out, text);
     }
 }
 
 /// `fmt.Sprintf`.
 pub fn format(layout: &str, values: &[Value]) -> String {
-    let mut out = String::new();
-    let mut next = 0;
-    // Whether there was an explicit index at all.
-    let mut reordered = false;
-    let mut chars = layout.chars().peekable();
-    while let Some(c) = chars.next() {
-        if out.len() > MAX_TEXT {
-            break;
-        }
-        if c != '%' {
-            out.push(c);
-            continue;
-        }
-        let mut verb = Verb::default();
-        while let Some(flag) = chars.next_if(|c| "+-# 0".contains(*c)) {
-            match flag {
-                '+' => verb.plus = true,
-                '-' => verb.minus = true,
-                '#' => verb.sharp = true,
-                ' ' => verb.space = true,
-                _ => verb.zero = true,
-            }
-        }
-        let mut is_good = true;
-        let mut index = |chars: &mut Chars<'_>, next: &mut usize| {
-            if let Some(at) = index(chars) {
-                reordered = true;
-                match at.filter(|at| *at < values.len()) {
-                    Some(at) => *next = at,
-                    None => is_good = false,
-                }
-            }
-        };
-        index(&mut chars, &mut next);
-        if let Some(width) = number(&mut chars, values, &mut next) {
-            verb.minus |= width < 0;
-            verb.width = usize::try_from(width.unsigned_abs()).unwrap_or(usize::MAX).min(MAX_WIDTH);
-        }
-        if chars.next_if_eq(&'.').is_some() {
-            index(&mut chars, &mut next);
-            let precision = number(&mut chars, values, &mut next).unwrap_or(0);
-            verb.precision = usize::try_from(precision).ok().map(|p| p.min(MAX_WIDTH));
-        }
-        index(&mut chars, &mut next);
-        let Some(letter) = chars.next() else {
-            out.push_str("%!(NOVERB)");
-            break;
-        };
-        verb.verb = letter;
-        if letter == '%' {
-            out.push('%');
-            continue;
-        }
-        if !is_good {
-            out.extend(["%!", letter.encode_utf8(&mut [0; 4]), "(BADINDEX)"]);
-            continue;
-        }
-        match values.get(next) {
-            None => out.extend(["%!", letter.encode_utf8(&mut [0; 4]), "(MISSING)"]),
-            Some(value) if letter == 'T' => pad(&mut out, value.type_name(), &verb, false),
-            Some(value) => push(&mut out, value, &verb),
-        }
-        next = next.saturating_add(1);
+    let mut printer =
+        Printer { out: String::new(), rest: layout, values, next: 0, reordered: false, bad_index: false };
+    while let Some((text, rest)) = printer.rest.split_once('%').filter(|_| printer.out.len() <= MAX_TEXT) {
+        printer.out.push_str(text);
+        printer.rest = rest;
+        printer.directive();
     }
+    let Printer { mut out, rest, next, reordered, .. } = printer;
+    out.push_str(rest);
     if !reordered && next < values.len() {
-        out.push_str("%!(EXTRA ");
         for (at, value) in values[next..].iter().enumerate() {
-            let comma = if at > 0 { ", " } else { "" };
-            match value {
-                Value::Nil => out.extend([comma, "<nil>"]),
-                value => out.extend([comma, value.type_name(), "=", &show(value)]),
+            out.push_str(if at == 0 { "%!(EXTRA " } else { ", " });
+            if !matches!(value, Value::Nil) {
+                out.extend([value.type_name(), "="]);
             }
+            push_operand(&mut out, value, Verb::V);
         }
         out.push(')');
     }
     out
 }
 
-type Chars<'a> = std::iter::Peekable<std::str::Chars<'a>>;
-
-/// An explicit index such as `[2]`, if there is one, and what it says, if it is a number; from 0.
-fn index(chars: &mut Chars<'_>) -> Option<Option<usize>> {
-    chars.next_if_eq(&'[')?;
-    let text: String = std::iter::from_fn(|| chars.next_if(|c| *c != ']')).collect();
-    chars.next();
-    Some(text.parse::<usize>().ok().and_then(|n| n.checked_sub(1)))
+struct Printer<'a> {
+    out: String,
+    rest: &'a str,
+    values: &'a [Value],
+    /// The index of the next operand.
+    next: usize,
+    /// The format has an explicit index, so that unused operands are not reported.
+    reordered: bool,
+    bad_index: bool,
 }
 
-/// A width or precision: digits, or `*` for the next value.
-fn number(chars: &mut Chars<'_>, values: &[Value], next: &mut usize) -> Option<i64> {
-    if chars.next_if_eq(&'*').is_some() {
-        let value = values.get(*next);
-        *next = next.saturating_add(1);
-        return match value {
-            Some(Value::Int(number)) => Some(*number),
-            _ => None,
-        };
+impl Printer<'_> {
+    fn eat(&mut self, c: char) -> bool {
+        self.rest.strip_prefix(c).map(|rest| self.rest = rest).is_some()
     }
-    let digits: String = std::iter::from_fn(|| chars.next_if(char::is_ascii_digit)).collect();
-    (!digits.is_empty()).then(|| digits.parse().unwrap_or(i64::MAX))
-}
 
-/// Appends `text` with blanks (or zeros behind the sign of a number) up to the width.
-fn pad(out: &mut String, text: &str, verb: &Verb, is_number: bool) {
-    let missing = verb.width.saturating_sub(text.chars().count());
-    let blanks = |out: &mut String, c: char| out.extend(std::iter::repeat_n(c, missing));
-    if verb.minus {
-        out.push_str(text);
-        blanks(out, ' ');
-    } else if verb.zero && is_number {
-        let (sign, digits) = text.split_at(usize::from(text.starts_with(['+', '-', ' '])));
-        out.push_str(sign);
-        blanks(out, '0');
-        out.push_str(digits);
-    } else {
-        blanks(out, ' ');
-        out.push_str(text);
-    }
-}
-
-fn bad(out: &mut String, value: &Value, verb: &Verb) {
-    let letter = verb.verb;
-    // Writing into a String cannot fail.
-    let _ = match value {
-        Value::Nil => write!(out, "%!{letter}(<nil>)"),
-        value => write!(out, "%!{letter}({}={})", value.type_name(), show(value)),
-    };
-}
-
-fn push(out: &mut String, value: &Value, verb: &Verb) {
-    if out.len() > MAX_TEXT {
-        return;
-    }
-    let words = matches!(verb.verb, 'v' | 's' | 'q' | 'x' | 'X');
-    match value {
-        Value::Nil if verb.verb == 'v' => pad(out, "<nil>", verb, false),
-        Value::Nil => bad(out, value, verb),
-        Value::Bool(truth) if matches!(verb.verb, 'v' | 't') => pad(out, &truth.to_string(), verb, false),
-        Value::Text(text) | Value::Markup(_, text) if words => push_text(out, text, verb),
-        Value::Named(_, _, word) if words => push_text(out, word, verb),
-        Value::Int(number) | Value::Named(_, number, _) => push_int(out, value, *number, verb),
-        Value::Duration(ns) if words => push_text(out, &format_go_duration(*ns), verb),
-        Value::Duration(ns) => push_int(out, value, *ns, verb),
-        Value::Float(number) => push_float(out, value, *number, verb),
-        Value::Time(time) if words => {
-            push_text(out, &time.format("2006-01-02 15:04:05.999999999 -0700 MST"), verb)
+    /// Handles the text after a `%`.
+    fn directive(&mut self) {
+        let (flags, rest) =
+            self.rest.split_at(self.rest.find(|c| !"+-# 0".contains(c)).unwrap_or(self.rest.len()));
+        let [plus, minus, sharp, space, zero] = ['+', '-', '#', ' ', '0'].map(|flag| flags.contains(flag));
+        let mut verb = Verb { plus, minus, sharp, space, zero, ..Verb::V };
+        (self.rest, self.bad_index) = (rest, false);
+        let mut indexed = self.index();
+        if self.eat('*') {
+            let width = self.star().ok_or_else(|| self.out.push_str("%!(BADWIDTH)")).unwrap_or(0);
+            (verb.width, indexed) = (width.unsigned_abs() as usize, false);
+            verb.minus |= width < 0;
+        } else if let Some(width) = self.digits() {
+            verb.width = width;
+            self.bad_index |= indexed;
         }
-        Value::List(_) | Value::Map(_) | Value::Struct(_) => push_many(out, value, verb),
-        _ => bad(out, value, verb),
-    }
-}
-
-fn push_many(out: &mut String, value: &Value, verb: &Verb) {
-    if let Some(show) = value.kind().and_then(|kind| kind.show)
-        && matches!(verb.verb, 'v' | 's' | 'q')
-    {
-        return push_text(out, &show(value), verb);
-    }
-    let mut first = true;
-    let mut space = |out: &mut String| {
-        if !std::mem::take(&mut first) {
-            out.push(' ');
-        }
-    };
-    match value {
-        Value::List(list) => {
-            out.push('[');
-            for item in &list.items {
-                space(out);
-                push(out, item, verb);
+        if self.rest.len() > 1 && self.eat('.') {
+            self.bad_index |= indexed;
+            indexed = self.index();
+            if self.eat('*') {
+                (verb.precision, indexed) =
+                    (self.star().and_then(|number| usize::try_from(number).ok()), false);
+                self.out.push_str(if verb.precision.is_none() { "%!(BADPREC)" } else { "" });
+            } else {
+                verb.precision = Some(self.digits().unwrap_or(0));
             }
-            out.push(']');
         }
-        Value::Map(map) => {
-            out.push_str("map[");
-            for (key, item) in &map.entries {
-                space(out);
-                push(out, &Value::text(key), verb);
-                out.push(':');
-                push(out, item, verb);
+        if !indexed {
+            self.index();
+        }
+        let Some(letter) = self.rest.chars().next() else { return self.out.push_str("%!(NOVERB)") };
+        self.eat(letter);
+        verb.letter = letter;
+        if matches!(letter, 'v' | 'w') {
+            verb = Verb { field_names: plus, go_syntax: sharp, plus: false, sharp: false, ..verb };
+        }
+        match self.values.get(self.next) {
+            _ if letter == '%' => self.out.push('%'),
+            _ if self.bad_index => self.out.push_str(&format!("%!{letter}(BADINDEX)")),
+            None => self.out.push_str(&format!("%!{letter}(MISSING)")),
+            Some(value) => {
+                push_operand(&mut self.out, value, verb);
+                self.next += 1;
             }
-            out.push(']');
         }
-        Value::Struct(record) => {
-            out.push('{');
-            for field in &record.fields {
-                space(out);
-                if verb.plus {
-                    out.push_str(field.name);
-                    out.push(':');
-                }
-                push(out, &field.value, verb);
-            }
-            out.push('}');
+    }
+
+    /// Consumes an explicit index such as `[2]`, and returns whether it was well-formed.
+    fn index(&mut self) -> bool {
+        if !self.eat('[') {
+            return false;
         }
-        _ => {}
-    }
-}
-
-fn push_text(out: &mut String, text: &str, verb: &Verb) {
-    let cut: String;
-    let text = match verb.precision {
-        Some(precision) => {
-            cut = text.chars().take(precision).collect();
-            &cut
+        self.reordered = true;
+        // The search is bounded, so that a format of many `%[` takes linear time.
+        let end = self.rest.bytes().take(64).position(|byte| byte == b']').filter(|_| self.rest.len() > 1);
+        let digits = end.map(|end| &self.rest[..end]).filter(|digits| !digits.starts_with('+'));
+        let number = digits.and_then(|digits| digits.parse::<usize>().ok());
+        self.rest = &self.rest[end.map_or(0, |end| end + 1)..];
+        match number {
+            Some(number) if (1..=self.values.len()).contains(&number) => self.next = number - 1,
+            _ => self.bad_index = true,
         }
-        None => text,
-    };
-    let hex = |upper: bool| -> String {
-        text.bytes().map(|b| if upper { format!("{b:02X}") } else { format!("{b:02x}") }).collect()
-    };
-    match verb.verb {
-        'q' => pad(out, &quote(text), verb, false),
-        'x' => pad(out, &hex(false), verb, false),
-        'X' => pad(out, &hex(true), verb, false),
-        'v' if verb.sharp => pad(out, &quote(text), verb, false),
-        _ => pad(out, text, verb, false),
+        number.is_some()
     }
-}
 
-fn push_int(out: &mut String, value: &Value, number: i64, verb: &Verb) {
-    let size = number.unsigned_abs();
-    let char = u32::try_from(number).ok().and_then(char::from_u32).unwrap_or('\u{fffd}');
-    let digits = match verb.verb {
-        'v' | 'd' => size.to_string(),
-        'b' => format!("{size:b}"),
-        'o' if verb.sharp => format!("0{size:o}"),
-        'o' => format!("{size:o}"),
-        'O' => format!("0o{size:o}"),
-        'x' if verb.sharp => format!("{size:#x}"),
-        'x' => format!("{size:x}"),
-        'X' if verb.sharp => format!("0X{size:X}"),
-        'X' => format!("{size:X}"),
-        'c' => return pad(out, &char.to_string(), verb, false),
-        'q' => return pad(out, &quote_char(char), verb, false),
-        'U' => return pad(out, &format!("U+{size:04X}"), verb, false),
-        _ => return bad(out, value, verb),
-    };
-    let missing = verb.precision.unwrap_or(0).saturating_sub(digits.len());
-    let text = format!("{}{}{digits}", sign(number < 0, verb), "0".repeat(missing));
-    pad(out, &text, verb, verb.precision.is_none());
-}
-
-fn sign(negative: bool, verb: &Verb) -> &'static str {
-    match (negative, verb.plus, verb.space) {
-        (true, ..) => "-",
-        (false, true, _) => "+",
-        (false, false, true) => " ",
-        _ => "",
+    /// A literal width or precision. One that is far too large ends the format.
+    fn digits(&mut self) -> Option<usize> {
+        let (digits, rest) = self.rest.split_at(self.rest.bytes().take_while(u8::is_ascii_digit).count());
+        let number = digits.parse::<usize>().ok().filter(|number| number / 10 <= MAX_WIDTH);
+        self.rest = if number.is_none() && !digits.is_empty() { "" } else { rest };
+        number
     }
-}
 
-fn push_float(out: &mut String, value: &Value, number: f64, verb: &Verb) {
-    if !matches!(verb.verb, 'v' | 'g' | 'G' | 'e' | 'E' | 'f' | 'F') {
-        return bad(out, value, verb);
+    /// A width or precision from the next operand.
+    fn star(&mut self) -> Option<i64> {
+        let value = self.values.get(self.next)?;
+        self.next += 1;
+        value.as_integer().filter(|number| number.unsigned_abs() <= MAX_WIDTH as u64)
     }
-    let size = number.abs();
-    let mut text = match (verb.verb, verb.precision) {
-        _ if number.is_nan() => "NaN".to_owned(),
-        _ if size.is_infinite() => "Inf".to_owned(),
-        ('f' | 'F', precision) => format_fixed(size, precision.unwrap_or(6)),
-        ('e' | 'E', precision) => exponent(size, precision.unwrap_or(6)),
-        (_, None) => format_float_g(size),
-        (_, Some(precision)) => significant(size, precision.max(1)),
-    };
-    if matches!(verb.verb, 'E' | 'G') {
-        text = text.replace('e', "E");
-    }
-    // An infinity always shows its sign, unless a blank was asked for.
-    let plus = verb.plus || number.is_infinite() && !verb.space;
-    let sign = if number.is_nan() && !verb.plus {
-        ""
-    } else {
-        sign(number.is_sign_negative(), &Verb { plus, ..*verb })
-    };
-    pad(out, &format!("{sign}{text}"), verb, number.is_finite());
-}
-
-/// `%.{precision}e` of a number that is not negative: at least two digits in the exponent.
-fn exponent(size: f64, precision: usize) -> String {
-    let text = format!("{size:.precision$e}");
-    let (digits, power) = text.split_once('e').unwrap_or((&text, "0"));
-    let (sign, power) = power.strip_prefix('-').map_or(('+', power), |power| ('-', power));
-    format!("{digits}e{sign}{power:0>2}")
-}
-
-/// `%.{precision}g` of a number that is not negative.
-pub(crate) fn significant(size: f64, precision: usize) -> String {
-    let text = format!("{size:.*e}", precision - 1);
-    let (digits, power) = text.split_once('e').unwrap_or((&text, "0"));
-    let power: i64 = power.parse().unwrap_or(0);
-    let trim = |text: &str| -> String {
-        if text.contains('.') {
-            text.trim_end_matches('0').trim_end_matches('.').to_owned()
-        } else {
-            text.to_owned()
-        }
-    };
-    if size != 0.0 && (power < -4 || power >= precision as i64) {
-        let sign = if power < 0 { '-' } else { '+' };
-        return format!("{}e{sign}{:02}", trim(digits), power.unsigned_abs());
-    }
-    let decimals = usize::try_from(precision as i64 - 1 - power).unwrap_or(0);
-    trim(&format_fixed(size, decimals))
 }
 
 #[cfg(test)]
@@ -366,10 +216,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verbs_as_go_has_them() {
+    fn verbs_match_go() {
         let text = Value::text("aé");
         let list = Value::any_list(vec![Value::Int(1), Value::Float(2.5), text.clone(), Value::Nil]);
-        // Told by Go 1.26.
         for (layout, values, expected) in [
             ("%v|%5d|%-5d|%05d|%+d|%x", vec![3, 3, 3, -3, 3, 255], "3|    3|3    |-0003|+3|ff"),
             ("%c%q%U %b", vec![65, 65, 65, 5], "A'A'U+0041 101"),
@@ -401,13 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn spaces_stand_between_what_is_no_text() {
+    fn sprint_separates_operands_that_are_not_strings() {
         let values = [Value::Int(1), Value::Int(2), Value::text("a"), Value::Int(3), Value::Bool(true)];
         assert_eq!(sprint(&values), "1 2a3 true");
     }
 
     #[test]
-    fn what_shares_its_parts_is_not_printed_for_ever() {
+    fn output_of_shared_values_is_bounded() {
         let mut value = Value::text("x");
         for _ in 0..60 {
             value = Value::any_list(vec![value.clone(), value]);

@@ -6,24 +6,21 @@ use model::regex::is_printable;
 
 /// `text` in double quotes with Go's escapes; printable characters stay as they are.
 pub fn quote(text: &str) -> String {
+    quote_with(text, '"', false)
+}
+
+/// `text` between two `quote`s, optionally with all non-ASCII characters escaped.
+pub(crate) fn quote_with(text: &str, quote: char, ascii: bool) -> String {
     let mut out = String::with_capacity(text.len() + 2);
-    out.push('"');
+    out.push(quote);
     for c in text.chars() {
-        push_escaped(&mut out, c, '"');
+        push_escaped(&mut out, c, quote, ascii);
     }
-    out.push('"');
+    out.push(quote);
     out
 }
 
-/// `c` in single quotes (`strconv.QuoteRune`).
-pub(crate) fn quote_char(c: char) -> String {
-    let mut out = String::from("'");
-    push_escaped(&mut out, c, '\'');
-    out.push('\'');
-    out
-}
-
-fn push_escaped(out: &mut String, c: char, quote: char) {
+fn push_escaped(out: &mut String, c: char, quote: char, ascii: bool) {
     let named = match c {
         '\\' => "\\\\",
         '\x07' => "\\a",
@@ -40,7 +37,7 @@ fn push_escaped(out: &mut String, c: char, quote: char) {
     let _ = match code {
         _ if !named.is_empty() => out.write_str(named),
         _ if c == quote => write!(out, "\\{c}"),
-        _ if is_printable(c) => out.write_char(c),
+        _ if is_printable(c) && (c.is_ascii() || !ascii) => out.write_char(c),
         0..0x80 => write!(out, "\\x{code:02x}"),
         0x80..0x10000 => write!(out, "\\u{code:04x}"),
         _ => write!(out, "\\U{code:08x}"),
@@ -50,10 +47,23 @@ fn push_escaped(out: &mut String, c: char, quote: char) {
 /// What a literal in double quotes, single quotes or backticks means; `None` when it is not well formed. Bytes that are no
 /// UTF-8 become U+FFFD.
 pub fn unquote(literal: &str) -> Option<String> {
+    let text = crate::strings::from_bytes(&unquote_bytes(literal)?);
+    (!literal.starts_with('\'') || text.chars().count() == 1).then_some(text)
+}
+
+/// The value of a character constant. `'\xff'` is 255.
+pub(crate) fn unquote_char(literal: &str) -> Option<u32> {
+    match unquote_bytes(literal)?.as_slice() {
+        [byte] => Some(u32::from(*byte)),
+        _ => unquote(literal)?.chars().next().map(u32::from),
+    }
+}
+
+fn unquote_bytes(literal: &str) -> Option<Vec<u8>> {
     let quote = literal.chars().next().filter(|c| matches!(c, '"' | '`' | '\''))?;
     let inner = literal.get(1..)?.strip_suffix(quote)?;
     if quote == '`' {
-        return (!inner.contains('`')).then(|| inner.replace('\r', ""));
+        return (!inner.contains('`')).then(|| inner.replace('\r', "").into_bytes());
     }
     let mut out = Vec::with_capacity(inner.len());
     let mut chars = inner.chars();
@@ -84,8 +94,7 @@ pub fn unquote(literal: &str) -> Option<String> {
             _ => return None,
         }
     }
-    let text = String::from_utf8_lossy(&out).into_owned();
-    (quote == '"' || text.chars().count() == 1).then_some(text)
+    Some(out)
 }
 
 fn code(chars: &mut std::str::Chars<'_>, digits: usize, base: u32, first: u32) -> Option<u32> {

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::time::Time;
+use crate::template::CONSTANT_BRACKET;
+use crate::time::{DAYS, Location, MONTHS, Time, format_go_duration};
 
 /// Lists, maps and structs within each other at most; what nests deeper cannot be made by a template.
 pub const MAX_NESTING: usize = 64;
@@ -19,10 +20,12 @@ pub enum Value {
     Bool(bool),
     /// `int`.
     Int(i64),
-    /// A number that prints as a word, such as `time.Month`: name of the type, number, word.
-    Named(&'static str, i64, &'static str),
+    /// An integer of another type, such as `int64` or `time.Month`.
+    Named(&'static str, i64),
     /// `float64`.
     Float(f64),
+    /// `complex128`.
+    Complex(f64, f64),
     /// `string`.
     Text(Arc<str>),
     /// A text that an HTML template does not escape where it belongs.
@@ -31,6 +34,8 @@ pub enum Value {
     Time(Time),
     /// `time.Duration`, ns.
     Duration(i64),
+    /// `*time.Location`.
+    Location(Location),
     /// A slice.
     List(Arc<List>),
     /// A map with texts as keys.
@@ -81,7 +86,13 @@ impl Kind {
     }
 }
 
-static ANY_LIST: Kind = Kind::plain("[]interface {}", false);
+pub(crate) const MONTH: &str = "time.Month";
+pub(crate) const WEEKDAY: &str = "time.Weekday";
+pub(crate) const BYTE: &str = "uint8";
+
+pub(crate) static BYTES: Kind = Kind::plain("[]uint8", false);
+/// `[]interface {}`.
+pub static ANY_LIST: Kind = Kind::plain("[]interface {}", false);
 static ANY_MAP: Kind = Kind::plain("map[string]interface {}", false);
 /// `map[string]string`.
 pub static STRING_MAP: Kind = Kind::plain("map[string]string", true);
@@ -95,7 +106,7 @@ pub struct List {
     pub kind: &'static Kind,
     /// Its elements.
     pub items: Vec<Value>,
-    nesting: usize,
+    summary: Summary,
 }
 
 /// A map.
@@ -105,7 +116,7 @@ pub struct Map {
     pub kind: &'static Kind,
     /// Its entries.
     pub entries: BTreeMap<String, Value>,
-    nesting: usize,
+    summary: Summary,
 }
 
 /// A field of a struct.
@@ -126,11 +137,23 @@ pub struct Struct {
     pub kind: &'static Kind,
     /// Its fields, in order.
     pub fields: Vec<Field>,
-    nesting: usize,
+    summary: Summary,
 }
 
-fn deepest<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
-    1 + values.map(Value::nesting).max().unwrap_or(0)
+/// Properties of everything in a collection. They are computed once, because collections share their parts.
+#[derive(Clone, Copy, Debug, Default)]
+struct Summary {
+    nesting: usize,
+    has_constant_bracket: bool,
+}
+
+impl Summary {
+    fn of<'a>(values: impl Iterator<Item = &'a Value>) -> Self {
+        values.map(Value::summary).fold(Self { nesting: 1, has_constant_bracket: false }, |all, one| Self {
+            nesting: all.nesting.max(one.nesting + 1),
+            has_constant_bracket: all.has_constant_bracket || one.has_constant_bracket,
+        })
+    }
 }
 
 impl Value {
@@ -141,8 +164,8 @@ impl Value {
 
     /// A slice of `kind`.
     pub fn list(kind: &'static Kind, items: Vec<Self>) -> Self {
-        let nesting = deepest(items.iter());
-        Self::List(Arc::new(List { kind, items, nesting }))
+        let summary = Summary::of(items.iter());
+        Self::List(Arc::new(List { kind, items, summary }))
     }
 
     /// A slice of anything.
@@ -157,8 +180,9 @@ impl Value {
 
     /// A map of `kind`.
     pub fn map(kind: &'static Kind, entries: BTreeMap<String, Self>) -> Self {
-        let nesting = deepest(entries.values());
-        Self::Map(Arc::new(Map { kind, entries, nesting }))
+        let mut summary = Summary::of(entries.values());
+        summary.has_constant_bracket |= entries.keys().any(|key| key.contains(CONSTANT_BRACKET));
+        Self::Map(Arc::new(Map { kind, entries, summary }))
     }
 
     /// A map of anything.
@@ -175,17 +199,64 @@ impl Value {
     pub fn record(kind: &'static Kind, fields: Vec<(&'static str, &'static str, Self)>) -> Self {
         let fields: Vec<_> =
             fields.into_iter().map(|(name, json, value)| Field { name, json, value }).collect();
-        let nesting = deepest(fields.iter().map(|field| &field.value));
-        Self::Struct(Arc::new(Struct { kind, fields, nesting }))
+        let summary = Summary::of(fields.iter().map(|field| &field.value));
+        Self::Struct(Arc::new(Struct { kind, fields, summary }))
     }
 
-    /// How many lists, maps and structs lie within each other here.
-    pub fn nesting(&self) -> usize {
+    /// A `[]byte`.
+    pub(crate) fn bytes(bytes: impl IntoIterator<Item = u8>) -> Self {
+        Self::list(&BYTES, bytes.into_iter().map(|byte| Self::Named(BYTE, byte.into())).collect())
+    }
+
+    fn summary(&self) -> Summary {
         match self {
-            Self::List(list) => list.nesting,
-            Self::Map(map) => map.nesting,
-            Self::Struct(record) => record.nesting,
-            _ => 0,
+            Self::List(list) => list.summary,
+            Self::Map(map) => map.summary,
+            Self::Struct(record) => record.summary,
+            _ => {
+                let has_constant_bracket = self.as_text().is_some_and(|text| text.contains(CONSTANT_BRACKET));
+                Summary { nesting: 0, has_constant_bracket }
+            }
+        }
+    }
+
+    /// The levels of lists, maps and structs in it.
+    pub fn nesting(&self) -> usize {
+        if self.kind().is_some() { self.summary().nesting } else { 0 }
+    }
+
+    /// Whether a string anywhere in it contains [`CONSTANT_BRACKET`].
+    pub(crate) fn has_constant_bracket(&self) -> bool {
+        self.summary().has_constant_bracket
+    }
+
+    /// The number, of any integer type.
+    pub(crate) fn as_integer(&self) -> Option<i64> {
+        match self {
+            Self::Int(number) | Self::Named(_, number) | Self::Duration(number) => Some(*number),
+            _ => None,
+        }
+    }
+
+    /// The content of a `[]byte`.
+    pub(crate) fn as_bytes(&self) -> Option<Vec<u8>> {
+        let items = self.items().filter(|_| self.kind() == Some(&BYTES))?;
+        Some(items.iter().filter_map(Self::as_integer).map(|byte| byte as u8).collect())
+    }
+
+    /// The result of the `String` method, if the type has one.
+    pub(crate) fn stringer(&self) -> Option<String> {
+        let name = |names: &[&str], first: i64, number: i64, kind: &str| {
+            let name = usize::try_from(number - first).ok().and_then(|at| names.get(at));
+            name.map_or_else(|| format!("%!{kind}({number})"), |name| (*name).to_owned())
+        };
+        match self {
+            Self::Named(MONTH, number) => Some(name(&MONTHS, 1, *number, "Month")),
+            Self::Named(WEEKDAY, number) => Some(name(&DAYS, 0, *number, "Weekday")),
+            Self::Time(time) => Some(time.to_text()),
+            Self::Duration(nanos) => Some(format_go_duration(*nanos)),
+            Self::Location(location) => Some(location.name().to_owned()),
+            _ => Some(self.kind()?.show?(self)),
         }
     }
 
@@ -207,6 +278,8 @@ impl Value {
             Self::Int(_) => "int",
             Self::Named(name, ..) => name,
             Self::Float(_) => "float64",
+            Self::Complex(..) => "complex128",
+            Self::Location(_) => "*time.Location",
             Self::Text(_) => "string",
             Self::Markup(Markup::Html, _) => "template.HTML",
             Self::Markup(Markup::Url, _) => "template.URL",
@@ -255,12 +328,13 @@ impl Value {
         match self {
             Self::Nil => false,
             Self::Bool(value) => *value,
-            Self::Int(value) | Self::Named(_, value, _) | Self::Duration(value) => *value != 0,
+            Self::Int(value) | Self::Named(_, value) | Self::Duration(value) => *value != 0,
             Self::Float(value) => *value != 0.0,
             Self::Text(text) | Self::Markup(_, text) => !text.is_empty(),
             Self::List(list) => !list.items.is_empty(),
             Self::Map(map) => !map.entries.is_empty(),
-            Self::Time(_) | Self::Struct(_) => true,
+            Self::Complex(real, imaginary) => *real != 0.0 || *imaginary != 0.0,
+            Self::Time(_) | Self::Location(_) | Self::Struct(_) => true,
         }
     }
 

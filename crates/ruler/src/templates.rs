@@ -27,6 +27,11 @@ static DATA: Kind = Kind::plain(
     false,
 );
 static SAMPLE: Kind = Kind::plain("*template.sample", false);
+/// Its `String` is computed in advance and kept in a field of that name, which templates use as they would the method.
+static HISTOGRAM: Kind = Kind {
+    show: Some(|histogram| histogram.field("String").and_then(Value::as_text).unwrap_or_default().to_owned()),
+    ..Kind::plain("*histogram.FloatHistogram", false)
+};
 static RESULT: Kind = Kind::plain("template.queryResult", false);
 
 /// Answers to the queries of templates by their text; an error is worded for people.
@@ -45,11 +50,23 @@ pub struct TemplateEnvironment {
 
 impl TemplateEnvironment {
     fn value(&self, value: &SampleValue) -> Value {
-        match (value, self.show_histogram) {
-            (SampleValue::Float(value), _) => Value::Float(*value),
-            (SampleValue::Histogram(histogram), Some(show)) => show(histogram).into(),
-            (SampleValue::Histogram(_), None) => "<histogram>".into(),
-        }
+        let histogram = match value {
+            SampleValue::Float(value) => return Value::Float(*value),
+            SampleValue::Histogram(histogram) => histogram,
+        };
+        let fields = vec![
+            ("Schema", "", Value::Named("int32", histogram.schema.into())),
+            ("ZeroThreshold", "", Value::Float(histogram.zero_threshold)),
+            ("ZeroCount", "", Value::Float(histogram.zero_count)),
+            ("Count", "", Value::Float(histogram.count)),
+            ("Sum", "", Value::Float(histogram.sum)),
+            (
+                "String",
+                "",
+                self.show_histogram.map_or_else(|| "<histogram>".into(), |show| show(histogram).into()),
+            ),
+        ];
+        Value::record(&HISTOGRAM, fields)
     }
 
     /// What `.` is in the templates of an alert.
@@ -242,8 +259,8 @@ impl Functions for TemplateFunctions<'_> {
             "match" => Value::Bool(self.regex(text(0), budget)?.is_match(text(1))),
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "title" => golang::title(text(0), false).into(),
-            "toUpper" => text(0).to_uppercase().into(),
-            "toLower" => text(0).to_lowercase().into(),
+            "toUpper" => golang::to_upper(text(0)).into(),
+            "toLower" => golang::to_lower(text(0)).into(),
             "graphLink" => link(0).into(),
             "tableLink" => link(1).into(),
             "urlQueryEscape" => golang::query_escape(text(0)).into(),
@@ -398,9 +415,23 @@ mod tests {
         assert!(
             expand(r#"{{ query "none" | first }}"#).contains("first() called on vector with no elements")
         );
+        assert!(
+            expand("{{ call .Value }}").contains("error calling call: non-function .Value of type float64")
+        );
         assert!(expand(r#"{{ query "bad(" }}"#).contains("parse error"));
         assert!(expand("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps"));
         assert!(expand(r#"{{ match "(a{1000}){1000}" "a" }}"#).contains("error calling match"));
+    }
+
+    #[test]
+    fn a_histogram_value_has_fields() {
+        let environment =
+            TemplateEnvironment { show_histogram: Some(|_| "{shown}".into()), ..Default::default() };
+        let histogram = Histogram { count: 4.0, sum: 2500.0, ..Histogram::default() };
+        let data = environment
+            .data(&Sample { labels: Labels::default(), value: SampleValue::Histogram(histogram.into()) });
+        let text = Text::new("A", "{{ $value }} {{ $value.Count }} {{ humanize $value.Sum }}").unwrap();
+        assert_eq!(text.expand(&data, &TemplateFunctions::default()), "{shown} 4 2.5k");
     }
 
     #[test]

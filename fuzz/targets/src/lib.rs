@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `outside.rs` | input from targets, senders and readers |
 //! | `text.rs` | PromQL, selectors, expressions, numbers and times, relabelling |
+//! | `go.rs` | YAML and templates |
 //! | `columns.rs` | columns of chunks |
 //! | `product.rs` | PromQL evaluated, parameters, JSON, files of configuration |
 //! | `stored.rs` | pages, indexes, entries, the WAL, state from other nodes |
@@ -17,6 +18,7 @@
 //! switched off) has them. Without it a fuzzer is built in a few minutes.
 
 mod columns;
+mod go;
 mod outside;
 mod text;
 
@@ -69,6 +71,8 @@ const SMALL: &[Target] = &[
     large("regex", text::regex),
     target("numbers", text::numbers),
     large("relabel", text::relabel),
+    large("yaml", go::yaml),
+    large("template", go::template),
     target("chunk_decode", columns::chunk_decode),
     target("chunk_round_trip", columns::chunk_round_trip),
 ];

@@ -1,11 +1,14 @@
-//! The functions that every template of Go has.
+//! The predefined functions of Go templates.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
-use super::exec::missing;
+use super::eval::missing;
+use super::node::Word;
 use super::{Param, Signature};
-use crate::print::{format, show, sprint};
-use crate::value::Value;
+use crate::print::{format, show, sprint, sprintln};
+use crate::strings::from_bytes;
+use crate::value::{BYTE, Value};
 
 const ANY: &[Param] = &[Param::Any];
 const ANY_MANY: &[Param] = &[Param::Any, Param::Any];
@@ -13,7 +16,7 @@ const ANY_MANY: &[Param] = &[Param::Any, Param::Any];
 /// What a function takes.
 pub(super) fn signature(name: &str) -> Option<Signature> {
     Some(match name {
-        "and" | "or" | "eq" | "index" | "slice" => Signature::many(ANY_MANY),
+        "and" | "or" | "call" | "eq" | "index" | "slice" => Signature::many(ANY_MANY),
         "ne" | "lt" | "le" | "gt" | "ge" => Signature::of(ANY_MANY),
         "len" | "not" => Signature::of(ANY),
         "html" | "js" | "urlquery" | "print" | "println" => Signature::many(ANY),
@@ -22,7 +25,18 @@ pub(super) fn signature(name: &str) -> Option<Signature> {
     })
 }
 
-/// Calls one; `and` and `or` are the executor's matter.
+/// The error of `call`, which always fails because no value is a function. `word` is the argument, unless it was piped.
+pub(super) fn call_error(word: Option<&Word>, callee: &Value) -> String {
+    let name = match (word, callee.as_text()) {
+        _ if matches!(callee, Value::Nil) => return "call of nil".into(),
+        (Some(word), _) => word.to_string(),
+        (None, Some(text)) => text.to_owned(),
+        (None, None) => format!("<{} Value>", callee.type_name()),
+    };
+    format!("non-function {name} of type {}", callee.type_name())
+}
+
+/// Calls a function other than `and`, `or` and `call`.
 pub(super) fn call(name: &str, arguments: &[Value]) -> Result<Value, String> {
     let bool = |truth: Result<bool, String>| truth.map(Value::Bool);
     match (name, arguments) {
@@ -36,14 +50,11 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> Result<Value, String> {
         ("slice", [item, indexes @ ..]) => slice(item, indexes),
         ("len", [item]) => length(item),
         ("not", [value]) => Ok(Value::Bool(!value.is_true())),
-        ("html", values) => Ok(super::html::escape(&joined(values)).into()),
+        ("html", values) => Ok(escape_html(&joined(values)).into()),
         ("js", values) => Ok(escape_js(&joined(values)).into()),
         ("urlquery", values) => Ok(crate::query_escape(&joined(values)).into()),
         ("print", values) => Ok(sprint(values).into()),
-        ("println", values) => {
-            let words: Vec<String> = values.iter().map(show).collect();
-            Ok((words.join(" ") + "\n").into())
-        }
+        ("println", values) => Ok(sprintln(values).into()),
         ("printf", [layout, values @ ..]) => Ok(format(layout.as_text().unwrap_or_default(), values).into()),
         _ => Err(format!("{name} does not accept these arguments")),
     }
@@ -53,12 +64,13 @@ fn is_le(order: Option<Ordering>) -> bool {
     matches!(order, Some(Ordering::Less | Ordering::Equal))
 }
 
-/// The text of several values, as the escaping functions take them.
+/// The input of `html`, `js` and `urlquery`.
 pub(super) fn joined(values: &[Value]) -> String {
+    let printable =
+        |value: &Value| if matches!(value, Value::Nil) { "<no value>".into() } else { value.clone() };
     match values {
-        [Value::Text(text)] => text.to_string(),
-        [Value::Nil] => "<no value>".into(),
-        values => sprint(values),
+        [value] => show(&printable(value)),
+        _ => sprint(&values.iter().map(printable).collect::<Vec<_>>()),
     }
 }
 
@@ -71,48 +83,71 @@ fn equal(first: &Value, others: &[Value]) -> Result<bool, String> {
         return Err("missing argument for comparison".into());
     }
     for other in others {
-        let same = match (first, other) {
-            (Value::Nil, Value::Nil) => true,
-            (Value::Nil, _) | (_, Value::Nil) => false,
-            (Value::Time(first), Value::Time(other)) => first == other,
-            (Value::List(_) | Value::Map(_) | Value::Struct(_), _) => {
-                return Err(format!("non-comparable type {}: {}", show(first), first.type_name()));
-            }
-            _ => {
-                compare(first, other).or_else(|message| match (first, other) {
-                    (Value::Bool(first), Value::Bool(other)) => {
-                        Ok((first == other).then_some(Ordering::Equal))
-                    }
-                    _ => Err(message),
-                })? == Some(Ordering::Equal)
-            }
-        };
-        if same {
+        if is_same(first, other)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
+fn is_basic(value: &Value) -> bool {
+    matches!(value, Value::Bool(_) | Value::Float(_) | Value::Complex(..))
+        || value.as_integer().is_some()
+        || value.as_text().is_some()
+}
+
+fn is_same(first: &Value, second: &Value) -> Result<bool, String> {
+    use Value::{Bool, Complex, List, Location, Map, Nil, Struct, Time};
+    let is_comparable = |value: &Value| matches!(value, Time(_) | Location(_)) || is_basic(value);
+    Ok(match (first, second) {
+        (Nil, _) | (_, Nil) => matches!((first, second), (Nil, Nil)),
+        (Bool(a), Bool(b)) => a == b,
+        (Complex(a, b), Complex(c, d)) => (a, b) == (c, d),
+        (Time(a), Time(b)) => a == b,
+        (Location(a), Location(b)) => a == b,
+        _ if is_basic(first) && is_basic(second) => compare(first, second)? == Some(Ordering::Equal),
+        _ if is_basic(first) || is_basic(second) => return Err(incompatible(first, second)),
+        (Struct(a), Struct(b)) if a.kind.name.starts_with('*') && b.kind.name.starts_with('*') => {
+            Arc::ptr_eq(a, b)
+        }
+        (Struct(a), Struct(b)) if b.fields.iter().all(|field| is_comparable(&field.value)) => {
+            a.kind == b.kind
+                && a.fields.iter().zip(&b.fields).all(|(a, b)| is_same(&a.value, &b.value) == Ok(true))
+        }
+        (List(_), List(_)) | (Map(_), Map(_)) | (Struct(_), Struct(_)) => {
+            return Err(format!("non-comparable type {}: {}", as_string(second), second.type_name()));
+        }
+        _ => {
+            let (a, b) = (first.type_name(), second.type_name());
+            return Err(format!("non-comparable types {}: {a}, {b}: {}", as_string(first), show(second)));
+        }
+    })
+}
+
+fn as_string(value: &Value) -> String {
+    format("%s", std::slice::from_ref(value))
+}
+
 /// The order of two values of one basic kind; `None` with a NaN.
 fn compare(first: &Value, second: &Value) -> Result<Option<Ordering>, String> {
-    use Value::{Duration, Float, Int, Markup, Named, Text};
-    let basic = |value: &Value| {
-        matches!(value, Value::Bool(_) | Int(_) | Named(..) | Duration(_) | Float(_) | Text(_) | Markup(..))
-    };
+    use Value::{Bool, Complex, Float};
+    if let (Some(a), Some(b)) = (first.as_integer(), second.as_integer()) {
+        return Ok(Some(a.cmp(&b)));
+    }
+    if let (Some(a), Some(b)) = (first.as_text(), second.as_text()) {
+        return Ok(Some(a.cmp(b)));
+    }
     match (first, second) {
-        (Int(a) | Named(_, a, _) | Duration(a), Int(b) | Named(_, b, _) | Duration(b)) => Ok(Some(a.cmp(b))),
         (Float(a), Float(b)) => Ok(a.partial_cmp(b)),
-        (Text(a) | Markup(_, a), Text(b) | Markup(_, b)) => Ok(Some(a.cmp(b))),
-        (Value::Bool(_), Value::Bool(_)) => Err("invalid type for comparison".into()),
-        _ if !basic(first) || !basic(second) => Err("invalid type for comparison".into()),
+        (Bool(_), Bool(_)) | (Complex(..), Complex(..)) => Err("invalid type for comparison".into()),
+        _ if !is_basic(first) || !is_basic(second) => Err("invalid type for comparison".into()),
         _ => Err(incompatible(first, second)),
     }
 }
 
 fn position(index: &Value, most: usize) -> Result<usize, String> {
     match index {
-        Value::Int(number) | Value::Named(_, number, _) | Value::Duration(number) => usize::try_from(*number)
+        Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => usize::try_from(*number)
             .ok()
             .filter(|n| *n <= most)
             .ok_or_else(|| format!("index out of range: {number}")),
@@ -132,9 +167,12 @@ fn index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
                 let at = position(index, list.items.len())?;
                 list.items.get(at).cloned().ok_or("reflect: slice index out of range")?
             }
-            Value::Text(text) => {
+            Value::Text(text) | Value::Markup(_, text) => {
                 let at = position(index, text.len())?;
-                Value::Int(i64::from(*text.as_bytes().get(at).ok_or("reflect: string index out of range")?))
+                Value::Named(
+                    BYTE,
+                    i64::from(*text.as_bytes().get(at).ok_or("reflect: string index out of range")?),
+                )
             }
             Value::Map(map) => match index {
                 Value::Text(key) => map.entries.get(&**key).cloned().unwrap_or_else(|| missing(map.kind)),
@@ -151,14 +189,14 @@ fn index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
 fn slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     let len = match item {
         Value::Nil => return Err("slice of untyped nil".into()),
-        Value::Text(_) if indexes.len() == 3 => return Err("cannot 3-index slice a string".into()),
-        Value::Text(text) => text.len(),
+        _ if indexes.len() > 3 => return Err(format!("too many slice indexes: {}", indexes.len())),
+        Value::Text(_) | Value::Markup(..) if indexes.len() == 3 => {
+            return Err("cannot 3-index slice a string".into());
+        }
+        Value::Text(text) | Value::Markup(_, text) => text.len(),
         Value::List(list) => list.items.len(),
         other => return Err(format!("can't slice item of type {}", other.type_name())),
     };
-    if indexes.len() > 3 {
-        return Err(format!("too many slice indexes: {}", indexes.len()));
-    }
     let at =
         |number: usize, default: usize| indexes.get(number).map_or(Ok(default), |index| position(index, len));
     let (start, end, most) = (at(0, 0)?, at(1, len)?, at(2, len)?);
@@ -170,8 +208,12 @@ fn slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     match item {
         Value::List(list) => Ok(Value::list(list.kind, list.items[start..end].to_vec())),
         other => {
-            let bytes = &other.as_text().unwrap_or_default().as_bytes()[start..end];
-            Ok(String::from_utf8_lossy(bytes).into_owned().into())
+            let text = from_bytes(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
+            Ok(if let Value::Markup(kind, _) = other {
+                Value::Markup(*kind, text.into())
+            } else {
+                text.into()
+            })
         }
     }
 }
@@ -185,6 +227,23 @@ fn length(item: &Value) -> Result<Value, String> {
         other => return Err(format!("len of type {}", other.type_name())),
     };
     Ok(Value::Int(len as i64))
+}
+
+/// `template.HTMLEscapeString`.
+pub(super) fn escape_html(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\0' => out.push('\u{fffd}'),
+            '"' => out.push_str("&#34;"),
+            '\'' => out.push_str("&#39;"),
+            '&' => out.push_str("&amp;"),
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            c => out.push(c),
+        }
+    }
+    out
 }
 
 /// `template.JSEscapeString`.

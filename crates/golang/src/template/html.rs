@@ -1,312 +1,314 @@
-//! Contextual escaping, as in `html/template`: in text, attributes, URLs and style sheets.
+//! The contextual escaping of `html/template`.
 //!
-//! The context is derived from the output as it is written. Values inside scripts are rejected, because no notification
-//! needs them.
+//! Before execution, the text of the templates determines the context of every action: `context` defines the contexts, and
+//! `markup`, `script` and `style` move between them. `text` rewrites the literal text, and `escaper` escapes values. A template
+//! that is called in several contexts is rewritten once for each.
 
-use crate::print::sprint;
-use crate::value::{Markup, Value};
+mod context;
+mod escaper;
+mod markup;
+mod script;
+mod style;
+mod text;
 
-/// What stands for a value that would have been unsafe; Go's word.
-const UNSAFE: &str = "#ZgotmplZ";
+use std::collections::HashMap;
+use std::sync::Arc;
 
-/// Attributes that hold URLs.
-const URL_ATTRIBUTES: [&str; 14] = [
-    "action",
-    "archive",
-    "background",
-    "cite",
-    "classid",
-    "codebase",
-    "data",
-    "formaction",
-    "href",
-    "icon",
-    "longdesc",
-    "manifest",
-    "poster",
-    "src",
-];
+use context::{Context, Delim, JsCtx, State, UrlPart};
+pub(super) use escaper::Escaper;
 
-/// Elements in which no tags are read until they end.
-const RAW_ELEMENTS: [&str; 4] = ["script", "style", "textarea", "title"];
+use super::node::{Branch, Node, Pipe, Tree, WordKind};
+use super::{Budget, Library, MAX_DEPTH, TemplateError, Trees};
+use crate::quote::quote;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum HtmlState {
-    #[default]
-    Text,
-    /// Inside a raw element.
-    Raw(&'static str),
-    Comment,
-    /// Behind a `<`: the name of the element.
-    TagName,
-    /// In a tag, between attributes.
-    Tag,
-    AttributeName,
-    AfterName,
-    /// Behind the `=`.
-    BeforeValue,
-    /// In a value, up to this quote; `None`: up to a blank or `>`.
-    Value(Option<char>),
+/// `root` and the templates that it calls, with escapers in their actions.
+pub(super) fn escape_templates(
+    library: Library<'_>,
+    root: &Tree,
+    budget: &Budget,
+) -> Result<Trees, TemplateError> {
+    let mut rewriter = Rewriter {
+        library,
+        budget,
+        tree: root,
+        visited: HashMap::new(),
+        trees: Vec::new(),
+        exits: Vec::new(),
+        depth: 0,
+    };
+    let ended = rewriter.template(root, &root.name, &Context::default()).and_then(|end| match end.state {
+        State::Text => Ok(()),
+        _ => Err(Error::new(format!("ends in a non-text context: {end}"))),
+    });
+    ended.map_err(|error| error.in_template(&root.name))?;
+    Ok(rewriter.trees.into_iter().map(|tree| (tree.name.clone(), Arc::new(tree))).collect())
 }
 
-/// Where in a page the output has got to.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Context {
-    place: HtmlState,
-    /// Of the element, in lower case; with `/` when it closes.
-    tag: String,
-    attribute: String,
-    /// The value of the attribute so far.
-    value: String,
-    /// The last characters, to notice the end of comments and raw elements.
-    tail: String,
+struct Error {
+    /// `NAME:LINE:COLUMN`.
+    position: Option<String>,
+    /// The line of the enclosing range, for an error without a position.
+    line: Option<usize>,
+    message: String,
 }
 
-impl Context {
-    /// Writes text of the template, but not its comments.
-    pub(super) fn literal(&mut self, text: &str, out: &mut String) {
-        for (at, c) in text.char_indices() {
-            if self.place == HtmlState::Text && text[at..].starts_with("<!--") {
-                self.place = HtmlState::Comment;
-                self.tail.clear();
-            }
-            if self.place != HtmlState::Comment {
-                out.push(c);
-            }
-            self.step(c);
+impl Error {
+    fn new(message: String) -> Box<Self> {
+        Box::new(Self { position: None, line: None, message })
+    }
+
+    fn in_template(self, name: &str) -> TemplateError {
+        let message = self.message;
+        TemplateError(match (self.position, self.line) {
+            (Some(position), _) => format!("html/template:{position}: {message}"),
+            (None, Some(line)) => format!("html/template:{name}:{line}: {message}"),
+            (None, None) if name.is_empty() => format!("html/template: {message}"),
+            (None, None) => format!("html/template:{name}: {message}"),
+        })
+    }
+}
+
+type Rewritten<T> = Result<T, Box<Error>>;
+
+/// A `break` or `continue`: its context, position and keyword.
+type Exit = (Context, usize, &'static str);
+
+struct Rewriter<'a> {
+    library: Library<'a>,
+    budget: &'a Budget,
+    /// The template that is being rewritten.
+    tree: &'a Tree,
+    /// By the name of each rewritten template: the context in which it starts, and whether it has been called again.
+    visited: HashMap<String, (Context, bool)>,
+    trees: Vec<Tree>,
+    /// The exits of the enclosing ranges.
+    exits: Vec<Exit>,
+    depth: usize,
+}
+
+impl<'a> Rewriter<'a> {
+    fn error(&self, at: usize, message: String) -> Box<Error> {
+        Box::new(Error { position: Some(self.tree.source.position(at)), line: None, message })
+    }
+
+    /// Forgets the templates that were rewritten after the first `count`.
+    fn roll_back(&mut self, count: usize) {
+        for tree in self.trees.drain(count..) {
+            self.visited.remove(&tree.name);
         }
     }
 
-    fn step(&mut self, c: char) {
-        match self.place {
-            HtmlState::Text if c == '<' => {
-                self.place = HtmlState::TagName;
-                self.tag.clear();
+    /// Rewrites `tree` under the name `name`, and returns the context after it.
+    fn template(&mut self, tree: &'a Tree, name: &str, start: &Context) -> Rewritten<Context> {
+        let caller = std::mem::replace(&mut self.tree, tree);
+        let (count, mut assumed) = (self.trees.len(), start.clone());
+        // A recursive call is assumed to leave the context unchanged. If it does not, the resulting context gets one try.
+        for _ in 0..2 {
+            self.visited.insert(name.to_owned(), (assumed.clone(), false));
+            let (root, end) = self.list(assumed.clone(), &tree.root)?;
+            if end == assumed || self.visited.get(name).is_some_and(|(_, is_recursive)| !is_recursive) {
+                self.trees.push(Tree { name: name.to_owned(), source: Arc::clone(&tree.source), root });
+                self.tree = caller;
+                return Ok(end);
             }
-            HtmlState::Text => {}
-            HtmlState::Comment => {
-                self.remember(c, 3);
-                if self.tail == "-->" {
-                    self.place = HtmlState::Text;
-                }
-            }
-            HtmlState::Raw(name) => {
-                self.remember(c, name.len() + 2);
-                if self.tail.strip_prefix("</").is_some_and(|end| end.eq_ignore_ascii_case(name)) {
-                    self.place = HtmlState::Tag;
-                    self.tag = format!("/{name}");
-                }
-            }
-            HtmlState::TagName => match c {
-                '>' => self.close(),
-                _ if c.is_whitespace() && self.tag.is_empty() => self.place = HtmlState::Text,
-                _ if c.is_whitespace() => self.place = HtmlState::Tag,
-                _ => self.tag.push(c.to_ascii_lowercase()),
-            },
-            HtmlState::Tag | HtmlState::AfterName => match c {
-                '>' => self.close(),
-                '=' if self.place == HtmlState::AfterName => self.place = HtmlState::BeforeValue,
-                _ if c.is_whitespace() || c == '/' => {}
-                _ => {
-                    self.place = HtmlState::AttributeName;
-                    self.attribute = c.to_ascii_lowercase().to_string();
-                }
-            },
-            HtmlState::AttributeName => match c {
-                '>' => self.close(),
-                '=' => self.place = HtmlState::BeforeValue,
-                _ if c.is_whitespace() => self.place = HtmlState::AfterName,
-                _ => self.attribute.push(c.to_ascii_lowercase()),
-            },
-            HtmlState::BeforeValue => match c {
-                '>' => self.close(),
-                '"' | '\'' => self.begin_value(Some(c)),
-                _ if c.is_whitespace() => {}
-                _ => {
-                    self.begin_value(None);
-                    self.value.push(c);
-                }
-            },
-            HtmlState::Value(Some(quote)) if c == quote => self.place = HtmlState::Tag,
-            HtmlState::Value(None) if c == '>' => self.close(),
-            HtmlState::Value(None) if c.is_whitespace() => self.place = HtmlState::Tag,
-            HtmlState::Value(_) => self.value.push(c),
+            self.roll_back(count);
+            assumed = end;
         }
+        Err(Error::new(format!("cannot compute output context for template {name}")))
     }
 
-    fn remember(&mut self, c: char, len: usize) {
-        self.tail.push(c);
-        while self.tail.chars().count() > len {
-            self.tail.remove(0);
-        }
-    }
-
-    fn begin_value(&mut self, quote: Option<char>) {
-        self.place = HtmlState::Value(quote);
-        self.value.clear();
-    }
-
-    /// Behind the `>` of a tag.
-    fn close(&mut self) {
-        let raw = RAW_ELEMENTS.into_iter().find(|name| *name == self.tag);
-        self.place = raw.map_or(HtmlState::Text, HtmlState::Raw);
-        self.tail.clear();
-    }
-
-    /// Writes a value, escaped for the place; `escaped` says that it has been escaped as HTML.
-    pub(super) fn value(&mut self, value: &Value, escaped: bool, out: &mut String) -> Result<(), String> {
-        let text = match value {
-            Value::Nil => String::new(),
-            Value::Text(text) | Value::Markup(_, text) => text.to_string(),
-            other => sprint(std::slice::from_ref(other)),
-        };
-        let is_html = escaped || matches!(value, Value::Markup(Markup::Html, _));
-        match self.place {
-            HtmlState::Text if is_html => out.push_str(&text),
-            HtmlState::Text | HtmlState::Raw("title" | "textarea") => out.push_str(&escape_all(&text)),
-            HtmlState::Raw("style") => out.push_str(css(&text)),
-            HtmlState::Raw(_) => return Err("values inside a script are not supported".into()),
-            HtmlState::Comment => {}
-            HtmlState::BeforeValue | HtmlState::Value(_) => self.attribute_value(value, &text, out)?,
-            HtmlState::TagName | HtmlState::Tag | HtmlState::AttributeName | HtmlState::AfterName => {
-                // A name could be an event's, or one that holds a URL.
-                let harmless = text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
-                    && !text.to_lowercase().starts_with("on");
-                out.push_str(if harmless { &text } else { "ZgotmplZ" });
-                text.chars().filter(|_| harmless).for_each(|c| self.step(c));
-            }
-        }
-        Ok(())
-    }
-
-    fn attribute_value(&mut self, value: &Value, text: &str, out: &mut String) -> Result<(), String> {
-        if self.place == HtmlState::BeforeValue {
-            self.begin_value(None);
-        }
-        let name = self.attribute.as_str();
-        if name.starts_with("on") {
-            return Err(format!("values inside the script of {name} are not supported"));
-        }
-        let text = if name == "style" {
-            css(text).to_owned()
-        } else if URL_ATTRIBUTES.contains(&name)
-            || name.contains("src")
-            || name.contains("uri")
-            || name.contains("url")
-        {
-            self.url(value, text)
+    /// Rewrites the template that is called at `at`, and returns its name for this context.
+    fn call(&mut self, context: &mut Context, name: &str, at: usize) -> Rewritten<String> {
+        let mangled = context.mangle(name);
+        if let Some((start, called_again)) = self.visited.get_mut(&mangled) {
+            // Like Go, this takes a template that is already known to end where it starts.
+            (*context, *called_again) = (start.clone(), true);
         } else {
-            text.to_owned()
+            let tree = self
+                .library
+                .get(name)
+                .ok_or_else(|| self.error(at, format!("no such template {}", quote(name))))?;
+            self.depth += 1;
+            *context = self.template(tree, &mangled, context)?;
+            self.depth -= 1;
+        }
+        Ok(mangled)
+    }
+
+    fn list(&mut self, mut context: Context, nodes: &'a [Node]) -> Rewritten<(Vec<Node>, Context)> {
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(Error::new(format!("exceeded maximum template depth ({MAX_DEPTH})")));
+        }
+        let mut rewritten = Vec::with_capacity(nodes.len());
+        for node in nodes {
+            rewritten.push(self.node(&mut context, node)?);
+            if context.state == State::Dead {
+                break;
+            }
+        }
+        self.depth -= 1;
+        Ok((rewritten, context))
+    }
+
+    fn node(&mut self, context: &mut Context, node: &'a Node) -> Rewritten<Node> {
+        // Nested ranges are visited twice on each level.
+        let size = if let Node::Text(text) = node { text.len() / 4 } else { 0 };
+        self.budget.charge((10 + size + context.braces.len()) as u64).map_err(Error::new)?;
+        match node {
+            Node::Text(text) => text::rewrite(context, text).map(Node::Text).map_err(Error::new),
+            Node::Action(pipe) | Node::Escaped(pipe, _) => self.action(context, pipe),
+            Node::If(branch) => self.condition(context, branch, "if").map(Node::If),
+            Node::With(branch) => self.condition(context, branch, "with").map(Node::With),
+            Node::Range(branch) => self.range(context, branch).map(Node::Range),
+            Node::Template { at, name, pipe } => {
+                self.call(context, name, *at).map(|name| Node::Template { at: *at, name, pipe: pipe.clone() })
+            }
+            Node::Break(at) | Node::Continue(at) => {
+                let is_break = matches!(node, Node::Break(_));
+                let before = std::mem::replace(context, Context::of(State::Dead));
+                self.exits.push((before, *at, if is_break { "break" } else { "continue" }));
+                Ok(if is_break { Node::Break(*at) } else { Node::Continue(*at) })
+            }
+        }
+    }
+
+    fn join(&self, first: &Context, second: &Context, at: usize, keyword: &str) -> Rewritten<Context> {
+        first.join(second).ok_or_else(|| {
+            self.error(at, format!("{{{{{keyword}}}}} branches end in different contexts: {first}, {second}"))
+        })
+    }
+
+    fn condition(&mut self, context: &mut Context, branch: &'a Branch, keyword: &str) -> Rewritten<Branch> {
+        let (mut arms, mut ends) = (Vec::new(), Vec::new());
+        for (pipe, list) in &branch.arms {
+            let (list, end) = self.list(context.clone(), list)?;
+            arms.push((pipe.clone(), list));
+            ends.push((end, pipe.at));
+        }
+        let otherwise;
+        (otherwise, *context) = self.list(context.clone(), &branch.otherwise)?;
+        for (end, at) in ends.iter().rev() {
+            *context = self.join(end, context, *at, keyword)?;
+        }
+        Ok(Branch { arms, otherwise })
+    }
+
+    fn range(&mut self, context: &mut Context, branch: &'a Branch) -> Rewritten<Branch> {
+        let (pipe, body) = &branch.arms[0];
+        let outer_exits = self.exits.len();
+        let (list, end) = self.list(context.clone(), body)?;
+        let end = self.join_exits(end, outer_exits)?;
+        // The body must also be valid where its previous iteration ends.
+        let count = self.trees.len();
+        let again =
+            self.list(end.clone(), body).and_then(|(_, again)| self.join(&end, &again, pipe.at, "range"));
+        let end = again.map_err(|mut error| {
+            error.line = Some(self.tree.source.text[..pipe.at].matches('\n').count() + 1);
+            error.message.insert_str(0, "on range loop re-entry: ");
+            error
+        })?;
+        self.roll_back(count);
+        let end = self.join_exits(end, outer_exits)?;
+        let (otherwise, skipped) = self.list(context.clone(), &branch.otherwise)?;
+        *context = self.join(&end, &skipped, pipe.at, "range")?;
+        Ok(Branch { arms: vec![(pipe.clone(), list)], otherwise })
+    }
+
+    /// Joins the end of a range's body with its exits, which follow the first `outer` ones.
+    fn join_exits(&mut self, mut end: Context, outer: usize) -> Rewritten<Context> {
+        let mut exits = self.exits.split_off(outer);
+        exits.sort_by_key(|(_, _, keyword)| *keyword);
+        for (context, at, keyword) in exits {
+            end = self.join(&end, &context, at, "range").map_err(|mut error| {
+                error.message.insert_str(0, &format!("at range loop {keyword}: "));
+                error
+            })?;
+        }
+        Ok(end)
+    }
+
+    fn action(&self, context: &mut Context, pipe: &Pipe) -> Rewritten<Node> {
+        let mut pipe = pipe.clone();
+        if !pipe.declared.is_empty() {
+            return Ok(Node::Action(pipe));
+        }
+        *context = context.nudged();
+        let mut explicit = None;
+        for (at, command) in pipe.commands.iter().enumerate() {
+            let WordKind::Function(name) = &command.0[0].kind else { continue };
+            explicit = match name.as_str() {
+                "html" => Some(Escaper::BuiltinHtml),
+                "urlquery" => Some(Escaper::BuiltinUrlQuery),
+                _ => continue,
+            };
+            let in_bare_attribute = context.state == State::Attr && context.delim == Delim::SpaceOrTagEnd;
+            if at + 1 < pipe.commands.len() || in_bare_attribute && name == "html" {
+                return Err(
+                    self.error(pipe.at, format!("predefined escaper {} disallowed in template", quote(name)))
+                );
+            }
+        }
+        let Some(mut escapers) = escapers(context) else {
+            return Err(
+                self.error(pipe.at, format!("{{{{{pipe}}}}} appears in an ambiguous context within a URL"))
+            );
         };
-        let escaped = escape_all(&text);
-        match self.place {
-            HtmlState::Value(None) => {
-                for c in escaped.chars() {
-                    match c {
-                        ' ' | '\t' | '\n' | '\r' | '\x0c' | '=' | '`' => {
-                            out.push_str(&format!("&#{};", u32::from(c)))
-                        }
-                        c => out.push(c),
-                    }
-                }
+        // A final `html` or `urlquery` takes the place of the equivalent escaper, so that nothing is escaped twice.
+        if let Some(explicit) = explicit.filter(|_| !escapers.is_empty()) {
+            let equivalent = escapers.iter().position(|escaper| escaper.builtin() == Some(explicit));
+            match pipe.commands.as_mut_slice() {
+                [only] => only.0[0].kind = WordKind::Function("print".into()),
+                _ if equivalent.is_some() => drop(pipe.commands.pop()),
+                _ => return Ok(Node::Escaped(pipe, escapers)),
             }
-            _ => out.push_str(&escaped),
-        }
-        // So that the next value knows whether the query has begun.
-        self.value.push_str(&text);
-        Ok(())
-    }
-
-    /// A part of a URL: at its start no scheme but the harmless ones, behind `?` or `#` all escaped.
-    fn url(&self, value: &Value, text: &str) -> String {
-        let known = matches!(value, Value::Markup(Markup::Url, _));
-        if self.value.contains(['?', '#']) && !known {
-            return percent(text, false);
-        }
-        if self.value.is_empty() && !known {
-            let scheme =
-                text.split_once(':').map(|(scheme, _)| scheme).filter(|scheme| !scheme.contains('/'));
-            if scheme
-                .is_some_and(|s| !["http", "https", "mailto"].iter().any(|good| s.eq_ignore_ascii_case(good)))
-            {
-                return UNSAFE.to_owned();
+            match equivalent {
+                Some(at) => escapers[at] = explicit,
+                None => escapers.insert(0, explicit),
             }
         }
-        percent(text, true)
+        Ok(Node::Escaped(pipe, escapers))
     }
 }
 
-/// A value in a style sheet, if it can do no harm there.
-fn css(text: &str) -> &str {
-    let harmless = |c: char| c.is_alphanumeric() || " #.,%+-_!".contains(c);
-    let lower = text.to_ascii_lowercase();
-    if text.chars().all(harmless) && !lower.contains("expression") && !lower.contains("mozbinding") {
-        text
-    } else {
-        "ZgotmplZ"
-    }
-}
-
-/// All but letters, digits and `-._~` as `%xx`; of a whole URL also what has a meaning there stays.
-fn percent(text: &str, whole: bool) -> String {
-    let bytes = text.as_bytes();
-    let mut out = String::with_capacity(text.len());
-    for (at, byte) in bytes.iter().enumerate() {
-        let keep = match byte {
-            b'-' | b'.' | b'_' | b'~' => true,
-            b'%' => {
-                whole && bytes.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
+/// The escapers for an action, and the context after it. `None` if the part of a URL is not known.
+fn escapers(context: &mut Context) -> Option<Vec<Escaper>> {
+    let mut escapers = match context.state {
+        State::Url | State::CssString(_) | State::CssUrl(_) => {
+            let in_string = matches!(context.state, State::CssString(_));
+            let before_query = if in_string { Escaper::CssString } else { Escaper::UrlNormalize };
+            match context.url_part {
+                UrlPart::None => vec![Escaper::UrlFilter, before_query],
+                UrlPart::PreQuery => vec![before_query],
+                UrlPart::QueryOrFrag => vec![Escaper::UrlQuery],
+                UrlPart::Unknown => return None,
             }
-            _ => byte.is_ascii_alphanumeric() || whole && b"!#$&*+,/:;=?@[]".contains(byte),
-        };
-        if keep {
-            out.push(char::from(*byte));
-        } else {
-            out.push_str(&format!("%{byte:02x}"));
         }
-    }
-    out
-}
-
-/// `url.QueryUnescape`.
-pub fn query_unescape(text: &str) -> Result<String, String> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        out.push(match byte {
-            b'+' => b' ',
-            b'%' => {
-                let code = [bytes.next(), bytes.next()].map(|b| b.and_then(|b| char::from(b).to_digit(16)));
-                let [Some(high), Some(low)] = code else {
-                    return Err(format!("invalid URL escape in {}", crate::quote(text)));
-                };
-                // Two digits of 4 bits.
-                (high << 4 | low) as u8
-            }
-            byte => byte,
-        });
-    }
-    Ok(String::from_utf8_lossy(&out).into_owned())
-}
-
-/// `template.HTMLEscapeString`.
-pub(super) fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '\0' => out.push('\u{fffd}'),
-            '"' => out.push_str("&#34;"),
-            '\'' => out.push_str("&#39;"),
-            '&' => out.push_str("&amp;"),
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            c => out.push(c),
+        State::Js => {
+            context.js = JsCtx::DivOp;
+            vec![Escaper::JsValue]
         }
+        State::MetaContentUrl => vec![Escaper::UrlFilter],
+        State::JsString(_) => vec![Escaper::JsString],
+        State::JsTemplate => vec![Escaper::JsTemplate],
+        State::JsRegexp => vec![Escaper::JsRegexp],
+        State::Css => vec![Escaper::CssValue],
+        State::Text => vec![Escaper::Text],
+        State::Rcdata => vec![Escaper::Rcdata],
+        State::AttrName => vec![Escaper::AttrName],
+        State::Srcset => vec![Escaper::Srcset],
+        State::Comment(_) => vec![Escaper::Comment],
+        State::Attr
+        | State::MetaContent
+        | State::Tag
+        | State::AfterName
+        | State::BeforeValue
+        | State::Dead => vec![],
+    };
+    match context.delim {
+        Delim::None => {}
+        Delim::SpaceOrTagEnd => escapers.push(Escaper::BareAttr),
+        Delim::DoubleQuote | Delim::SingleQuote => escapers.push(Escaper::Attr),
     }
-    out
-}
-
-/// As `html/template` escapes values: a `+` too.
-fn escape_all(text: &str) -> String {
-    escape(text).replace('+', "&#43;")
+    Some(escapers)
 }

@@ -255,39 +255,45 @@ impl<'a> Lexer<'a> {
         Ok(())
     }
 
+    /// A number, or a complex constant such as `1+2i`.
     fn number(&mut self) -> Lexed {
         let rest = self.rest();
-        let mut len = usize::from(rest.starts_with(['+', '-']));
-        let take = |len: &mut usize, allowed: &str| {
-            *len += rest[*len..].find(|c| !allowed.contains(c)).unwrap_or(rest.len() - *len);
-        };
-        let (digits, power) = match rest.get(len..len + 2).map(str::to_ascii_lowercase).as_deref() {
-            Some("0x") => ("0123456789abcdefABCDEF_", ['p', 'P']),
-            Some("0o") => ("01234567_", ['\0'; 2]),
-            Some("0b") => ("01_", ['\0'; 2]),
-            _ => ("0123456789_", ['e', 'E']),
-        };
-        if digits.len() != 11 {
-            len += 2;
+        let mut len = number_len(rest);
+        let mut is_valid = true;
+        if rest[len..].starts_with(['+', '-']) {
+            len += number_len(&rest[len..]);
+            is_valid = rest[..len].ends_with('i');
         }
-        take(&mut len, digits);
-        if rest[len..].starts_with('.') {
-            len += 1;
-            take(&mut len, digits);
-        }
-        if rest[len..].starts_with(power) {
-            len += 1 + usize::from(rest[len + 1..].starts_with(['+', '-']));
-            take(&mut len, "0123456789_");
-        }
-        if let Some(c) = rest[len..].chars().next().filter(|c| is_word(*c)) {
-            return Err((
-                format!("bad number syntax: {}", crate::quote(&rest[..len + c.len_utf8()])),
-                self.at,
-            ));
+        let next = rest[len..].chars().next().filter(|c| is_word(*c));
+        if next.is_some() || !is_valid {
+            let text = &rest[..len + next.map_or(0, char::len_utf8)];
+            return Err((format!("bad number syntax: {}", crate::quote(text)), self.at));
         }
         self.push(Kind::Number, len);
         Ok(())
     }
+}
+
+fn number_len(text: &str) -> usize {
+    const DECIMAL: &str = "0123456789_";
+    fn skip<'a>(text: &'a str, digits: &str) -> &'a str {
+        text.trim_start_matches(|c| digits.contains(c))
+    }
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let (prefix, digits, exponent) = match unsigned.as_bytes() {
+        [b'0', b'x' | b'X', ..] => (2, "0123456789abcdefABCDEF_", "pP"),
+        [b'0', b'o' | b'O', ..] => (2, "01234567_", ""),
+        [b'0', b'b' | b'B', ..] => (2, "01_", ""),
+        _ => (0, DECIMAL, "eE"),
+    };
+    let mut rest = skip(&unsigned[prefix..], digits);
+    if let Some(fraction) = rest.strip_prefix('.') {
+        rest = skip(fraction, digits);
+    }
+    if let Some(power) = rest.strip_prefix(|c| exponent.contains(c)) {
+        rest = skip(power.strip_prefix(['+', '-']).unwrap_or(power), DECIMAL);
+    }
+    text.len() - rest.strip_prefix('i').unwrap_or(rest).len()
 }
 
 /// `%#U`: `U+007B '{'`.

@@ -1,9 +1,11 @@
 //! Go's `text/template` and `html/template` over [`Value`]s.
 //!
-//! `lex` → `parse` → `node` (the tree) → `exec`, which calls `builtins` and the caller's [`Functions`]; in
-//! HTML `html` escapes each value by its context in the output.
+//! `lex` → `parse` → `node` (the tree) → `exec` and `eval`, which call `builtins`, `methods` and the caller's [`Functions`].
+//! For HTML, `html` first rewrites the trees so that each action is escaped for its context.
 
 mod builtins;
+mod constants;
+mod eval;
 mod exec;
 mod html;
 mod lex;
@@ -19,7 +21,10 @@ use std::sync::Arc;
 
 use crate::value::{Kind, Value};
 
-pub use html::query_unescape;
+pub(crate) use constants::CONSTANT_BRACKET;
+
+/// Levels of nested lists of nodes and pipelines, including those of called templates.
+const MAX_DEPTH: usize = 300;
 
 /// What is wrong with a template, in Go's words: `template: NAME:LINE: …`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,7 +82,8 @@ pub enum Mode {
     Text,
     /// `html/template`.
     Html,
-    /// `text/template`, but each value goes through the function.
+    /// `text/template`, but the output of each action goes through the function. A `<` from one of the template's string
+    /// constants bypasses it.
     Escaped(fn(&str) -> String),
 }
 
@@ -94,6 +100,8 @@ pub enum Param {
     Time,
     /// `time.Duration`.
     Duration,
+    /// `*time.Location`.
+    Location,
     /// A list, map or struct of this type or made of it.
     Of(&'static Kind),
 }
@@ -106,6 +114,7 @@ impl Param {
             Self::Int => "int",
             Self::Time => "time.Time",
             Self::Duration => "time.Duration",
+            Self::Location => "*time.Location",
             Self::Of(kind) => kind.name,
         }
     }
@@ -117,6 +126,7 @@ impl Param {
             Self::Int => matches!(value, Value::Int(_)),
             Self::Time => matches!(value, Value::Time(_)),
             Self::Duration => matches!(value, Value::Duration(_)),
+            Self::Location => matches!(value, Value::Location(_)),
             Self::Of(kind) => value.kind().is_some_and(|k| k.name == kind.name || k.underlying == kind.name),
         }
     }
@@ -156,7 +166,53 @@ pub trait Functions {
 /// Templates by name.
 #[derive(Clone, Debug, Default)]
 pub struct Templates {
-    trees: BTreeMap<String, Arc<node::Tree>>,
+    trees: Trees,
+}
+
+type Trees = BTreeMap<String, Arc<node::Tree>>;
+
+/// The templates that an execution can call.
+#[derive(Clone, Copy)]
+struct Library<'a> {
+    /// Those defined by the executed text. They take precedence unless they are empty.
+    own: &'a Trees,
+    shared: &'a Trees,
+}
+
+impl<'a> Library<'a> {
+    fn get(self, name: &str) -> Option<&'a node::Tree> {
+        let own = self.own.get(name);
+        own.filter(|tree| !tree.is_empty()).or_else(|| self.shared.get(name)).or(own).map(|tree| &**tree)
+    }
+
+    fn run(
+        self,
+        name: &str,
+        data: &Value,
+        functions: &dyn Functions,
+        mode: Mode,
+        budget: &Budget,
+        out: &mut String,
+    ) -> Result<(), TemplateError> {
+        let Some(root) = self.own.get(name) else {
+            return Err(TemplateError(format!("template: no template {}", crate::quote(name))));
+        };
+        let (escaped, cleaned);
+        let (library, root, data) = match mode {
+            Mode::Text => (self, root, data),
+            Mode::Html => {
+                escaped = html::escape_templates(self, root, budget)?;
+                (Library { own: &escaped, shared: &escaped }, &escaped[name], data)
+            }
+            Mode::Escaped(_) => {
+                cleaned = constants::without_marks(data, budget).map_err(TemplateError)?;
+                (self, root, &cleaned)
+            }
+        };
+        exec::Exec { library, functions, budget, mode, out, depth: 0 }
+            .template(root, data)
+            .map_err(|error| *error)
+    }
 }
 
 /// Whether `text` is a template, as `text/template` sees it.
@@ -190,10 +246,13 @@ impl Templates {
         mode: Mode,
         budget: &Budget,
     ) -> Result<String, TemplateError> {
-        exec::run(&[&self.trees], name, data, functions, mode, budget)
+        let mut out = String::new();
+        Library { own: &self.trees, shared: &self.trees }
+            .run(name, data, functions, mode, budget, &mut out)?;
+        Ok(out)
     }
 
-    /// Executes `text`, which may use these templates and define others.
+    /// Executes `text`, which may call these templates and define others. Also returns the output up to an error.
     pub fn execute(
         &self,
         name: &str,
@@ -202,8 +261,11 @@ impl Templates {
         functions: &dyn Functions,
         mode: Mode,
         budget: &Budget,
-    ) -> Result<String, TemplateError> {
-        let own = parse::parse(name, text, functions)?;
-        exec::run(&[&own, &self.trees], name, data, functions, mode, budget)
+    ) -> (String, Result<(), TemplateError>) {
+        let mut out = String::new();
+        let result = parse::parse(name, text, functions).and_then(|own| {
+            Library { own: &own, shared: &self.trees }.run(name, data, functions, mode, budget, &mut out)
+        });
+        (out, result)
     }
 }

@@ -1,11 +1,14 @@
-//! The tree of a template. It prints itself as messages of Go's templates quote it.
+//! The syntax tree of a template. Nodes print as they do in Go's error messages.
 
 use std::fmt;
 use std::sync::Arc;
 
 use model::number::{parse_float, parse_int_auto};
 
-use crate::quote::{quote, unquote};
+use super::html::Escaper;
+use crate::quote::{quote, unquote, unquote_char};
+use crate::strings::parse_uint;
+use crate::value::Value;
 
 /// A text that was parsed, for the places in messages.
 #[derive(Debug)]
@@ -13,6 +16,15 @@ pub(super) struct Source {
     /// What messages call it.
     pub(super) name: String,
     pub(super) text: String,
+}
+
+impl Source {
+    /// `NAME:LINE:COLUMN` of a byte offset.
+    pub(super) fn position(&self, at: usize) -> String {
+        let before = &self.text[..at.min(self.text.len())];
+        let column = before.len() - before.rfind('\n').map_or(0, |newline| newline + 1);
+        format!("{}:{}:{column}", self.name, before.matches('\n').count() + 1)
+    }
 }
 
 /// A template: what a `define` holds, or the text around them.
@@ -27,22 +39,29 @@ pub(super) struct Tree {
 pub(super) enum Node {
     Text(String),
     Action(Pipe),
+    /// An action in an HTML template, with the escapers for its context.
+    Escaped(Pipe, Vec<Escaper>),
     If(Branch),
     With(Branch),
     Range(Branch),
-    Template { at: usize, name: String, pipe: Option<Pipe> },
-    Break,
-    Continue,
+    Template {
+        at: usize,
+        name: String,
+        pipe: Option<Pipe>,
+    },
+    Break(usize),
+    Continue(usize),
 }
 
 #[derive(Debug)]
 pub(super) struct Branch {
-    pub(super) pipe: Pipe,
-    pub(super) list: Vec<Node>,
-    pub(super) otherwise: Option<Vec<Node>>,
+    /// The first condition, and one for each `else if` or `else with`. They are not nested, so that a long chain needs no
+    /// recursion.
+    pub(super) arms: Vec<(Pipe, Vec<Node>)>,
+    pub(super) otherwise: Vec<Node>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Pipe {
     pub(super) at: usize,
     /// Names of variables with their `$`.
@@ -52,16 +71,16 @@ pub(super) struct Pipe {
 }
 
 /// A command: the first word and its arguments; never empty.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Command(pub(super) Vec<Word>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Word {
     pub(super) at: usize,
     pub(super) kind: WordKind,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum WordKind {
     Dot,
     Nil,
@@ -81,35 +100,56 @@ pub(super) enum WordKind {
     Pipe(Pipe),
 }
 
-/// A constant: an integer, a float, or both.
-#[derive(Clone, Debug, PartialEq)]
+/// A numeric constant.
+#[derive(Clone, Debug)]
 pub(super) struct Number {
     pub(super) text: String,
+    /// Its value where an integer is expected.
     pub(super) int: Option<i64>,
-    pub(super) float: Option<f64>,
+    /// Its value elsewhere; `None` if it overflows `int`.
+    pub(super) value: Option<Value>,
 }
 
 impl Number {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let number = |int, value| Ok(Self { text: text.into(), int, value });
+        let whole = |float: f64| Some(float as i64).filter(|int| *int as f64 == float && *int != i64::MAX);
         if text.starts_with('\'') {
-            let code = i64::from(u32::from(unquote(text)?.chars().next()?));
-            return Some(Self { text: text.into(), int: Some(code), float: None });
+            let Some(code) = unquote_char(text).map(i64::from) else {
+                let several = unquote(&text.replace('\'', "\"")).is_some_and(|text| !text.is_empty());
+                return Err(if several {
+                    format!("malformed character constant: {text}")
+                } else {
+                    "invalid syntax".into()
+                });
+            };
+            return number(Some(code), Some(Value::Int(code)));
         }
-        let int = parse_int_auto(text);
-        let is_float = text.contains(['.', 'e', 'E', 'p', 'P']) && int.is_none();
-        let float =
-            if is_float { parse_float(text).ok().filter(|f| f.is_finite()) } else { int.map(|n| n as f64) };
-        // A float without a fraction may stand where an integer is wanted.
-        let whole = float.filter(|f| is_float && f.fract() == 0.0 && f.abs() < 9e18).map(|f| f as i64);
-        let starts =
-            text.trim_start_matches(['+', '-']).starts_with(|c: char| c.is_ascii_digit() || c == '.');
-        (starts && float.is_some()).then(|| Self { text: text.into(), int: int.or(whole), float })
+        if let Some((real, imaginary)) = text.strip_suffix('i').and_then(complex) {
+            return number(whole(real).filter(|_| imaginary == 0.0), Some(Value::Complex(real, imaginary)));
+        }
+        if let Some(int) = parse_int_auto(text) {
+            return number(Some(int), Some(Value::Int(int)));
+        }
+        if parse_uint(&text.replace('_', "")).is_some_and(|uint| i64::try_from(uint).is_err()) {
+            return number(None, None);
+        }
+        match parse_float(text) {
+            Ok(float) if text.contains(['.', 'e', 'E', 'p', 'P']) => {
+                number(whole(float), Some(Value::Float(float)))
+            }
+            Ok(_) => Err(format!("integer overflow: {}", quote(text))),
+            Err(_) => Err(format!("illegal number syntax: {}", quote(text))),
+        }
     }
+}
 
-    /// Whether it is a float where nothing says what is wanted.
-    pub(super) fn is_float(&self) -> bool {
-        let is_hex = self.text.contains(['x', 'X']) && !self.text.contains(['p', 'P']);
-        !is_hex && !self.text.starts_with('\'') && self.text.contains(['.', 'e', 'E', 'p', 'P'])
+/// The parts of `2` or `1+2`, which were followed by `i`.
+fn complex(text: &str) -> Option<(f64, f64)> {
+    let is_split = |at: &usize| *at > 0 && !text[..*at].ends_with(['e', 'E', 'p', 'P']);
+    match text.match_indices(['+', '-']).map(|(at, _)| at).find(is_split) {
+        Some(at) => Some((parse_float(&text[..at]).ok()?, parse_float(&text[at..]).ok()?)),
+        None => Some((0.0, parse_float(text).ok()?)),
     }
 }
 
@@ -162,34 +202,6 @@ impl fmt::Display for Pipe {
             write!(f, "{}{command}", if at > 0 { " | " } else { "" })?;
         }
         Ok(())
-    }
-}
-
-impl fmt::Display for Node {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |f: &mut fmt::Formatter<'_>, nodes: &[Self]| {
-            nodes.iter().try_for_each(|node| write!(f, "{node}"))
-        };
-        let (word, branch) = match self {
-            Self::Text(text) => return f.write_str(text),
-            Self::Action(pipe) => return write!(f, "{{{{{pipe}}}}}"),
-            Self::Break => return f.write_str("{{break}}"),
-            Self::Continue => return f.write_str("{{continue}}"),
-            Self::Template { name, pipe: None, .. } => return write!(f, "{{{{template {}}}}}", quote(name)),
-            Self::Template { name, pipe: Some(pipe), .. } => {
-                return write!(f, "{{{{template {} {pipe}}}}}", quote(name));
-            }
-            Self::If(branch) => ("if", branch),
-            Self::With(branch) => ("with", branch),
-            Self::Range(branch) => ("range", branch),
-        };
-        write!(f, "{{{{{word} {}}}}}", branch.pipe)?;
-        list(f, &branch.list)?;
-        if let Some(nodes) = &branch.otherwise {
-            f.write_str("{{else}}")?;
-            list(f, nodes)?;
-        }
-        f.write_str("{{end}}")
     }
 }
 

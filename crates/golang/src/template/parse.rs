@@ -8,8 +8,8 @@ use super::node::{Branch, Command, Node, Number, Pipe, Source, Tree, Word, WordK
 use super::{Functions, TemplateError, builtins};
 use crate::quote::{quote, unquote};
 
-/// Blocks and parentheses within each other.
-const MAX_DEPTH: usize = 50;
+/// Levels of nested blocks and parentheses.
+const MAX_DEPTH: usize = 100;
 
 /// All templates that `text` defines, the text around them by the name `name`.
 pub(super) fn parse(
@@ -119,7 +119,7 @@ impl Parser<'_> {
         if token.kind == kind { Ok(token) } else { self.unexpected(&token, context) }
     }
 
-    /// Goes one level down; refused where it gets too deep.
+    /// Enters a nested construct.
     fn enter(&mut self) -> Parsed<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
@@ -243,14 +243,14 @@ impl Parser<'_> {
                 return Ok(Item::End(End::Else(follows)));
             }
             word @ ("break" | "continue") => {
-                let token = self.take_word();
+                let (at, token) = (token.at, self.take_word());
                 if token.kind != Kind::RightDelim {
                     return self.unexpected(&token, &format!("{{{{{word}}}}}"));
                 }
                 if self.ranges == 0 {
                     return self.error(format!("{{{{{word}}}}} outside {{{{range}}}}"));
                 }
-                if word == "break" { Node::Break } else { Node::Continue }
+                if word == "break" { Node::Break(at) } else { Node::Continue(at) }
             }
             "template" => {
                 let at = self.skip_space().at;
@@ -278,35 +278,30 @@ impl Parser<'_> {
 
     fn branch(&mut self, word: &'static str) -> Parsed<Branch> {
         let known = self.variables.len();
-        let pipe = self.pipeline(word, Kind::RightDelim)?;
         let is_range = usize::from(word == "range");
-        self.ranges += is_range;
-        let (list, end) = self.list()?;
-        self.ranges -= is_range;
-        let otherwise = match end {
-            End::End => None,
-            End::Else(Some(follows)) if follows == word => {
-                // `{{else if}}` is an `if` of its own, which the same `{{end}}` ends.
-                self.take_word();
-                self.enter()?;
-                let branch = self.branch(word)?;
-                self.depth -= 1;
-                Some(vec![if word == "if" { Node::If(branch) } else { Node::With(branch) }])
-            }
-            End::Else(Some(_)) => {
-                let token = self.take_word();
-                return self.unexpected(&token, "input");
-            }
-            End::Else(None) => {
-                let (list, end) = self.list()?;
-                if !matches!(end, End::End) {
-                    return self.error(format!("expected end; found {}", end.shown()));
+        let mut arms = Vec::new();
+        let otherwise = loop {
+            let pipe = self.pipeline(word, Kind::RightDelim)?;
+            self.ranges += is_range;
+            let (list, end) = self.list()?;
+            self.ranges -= is_range;
+            arms.push((pipe, list));
+            match end {
+                End::End => break Vec::new(),
+                End::Else(Some(follows)) => {
+                    let token = self.take_word();
+                    if follows != word {
+                        return self.unexpected(&token, "input");
+                    }
                 }
-                Some(list)
+                End::Else(None) => match self.list()? {
+                    (list, End::End) => break list,
+                    (_, end) => return self.error(format!("expected end; found {}", end.shown())),
+                },
             }
         };
         self.variables.truncate(known);
-        Ok(Branch { pipe, list, otherwise })
+        Ok(Branch { arms, otherwise })
     }
 
     fn pipeline(&mut self, context: &str, end: Kind) -> Parsed<Pipe> {
@@ -456,11 +451,8 @@ impl Parser<'_> {
             Kind::Field => WordKind::Field(vec![token.text[1..].to_owned()]),
             Kind::Bool => WordKind::Bool(token.text == "true"),
             Kind::Number | Kind::CharConstant => match Number::parse(&token.text) {
-                Some(number) => WordKind::Number(number),
-                None if token.kind == Kind::Number => {
-                    return self.error(format!("illegal number syntax: {}", quote(&token.text)));
-                }
-                None => return self.error(format!("malformed character constant: {}", token.text)),
+                Ok(number) => WordKind::Number(number),
+                Err(message) => return self.error(message),
             },
             Kind::Quoted => match unquote(&token.text) {
                 Some(value) => WordKind::Text { literal: token.text, value: value.into() },

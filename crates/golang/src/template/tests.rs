@@ -1,4 +1,7 @@
-//! Templates as Go evaluates them, and the bounds of those that would not end.
+//! Templates compared with Go's results, and the limits on those that would not terminate.
+
+mod differential;
+mod generate;
 
 use std::collections::BTreeMap;
 
@@ -11,8 +14,10 @@ struct Tools;
 impl Functions for Tools {
     fn signature(&self, name: &str) -> Option<Signature> {
         match name {
-            "up" | "fail" | "safe" => Some(Signature::of(&[Param::Text])),
+            "up" | "fail" | "safe" | "safeUrl" => Some(Signature::of(&[Param::Text])),
             "list" => Some(Signature::many(&[Param::Any])),
+            "tz" => Some(Signature::of(&[Param::Text, Param::Time])),
+            "toDate" => Some(Signature::of(&[Param::Text, Param::Text])),
             _ => None,
         }
     }
@@ -20,7 +25,10 @@ impl Functions for Tools {
     fn call(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
         let text = arguments.first().and_then(Value::as_text).unwrap_or_default();
         match name {
-            "up" => Ok(text.to_uppercase().into()),
+            "up" => Ok(crate::to_upper(text).into()),
+            "safeUrl" => Ok(Value::Markup(Markup::Url, text.into())),
+            "tz" if let Value::Time(time) = &arguments[1] => time.in_zone(text).map(Value::Time),
+            "toDate" => Time::parse(text, arguments[1].as_text().unwrap()).map(Value::Time),
             "safe" => Ok(Value::Markup(Markup::Html, text.into())),
             "list" => Ok(Value::any_list(arguments.to_vec())),
             _ => Err(format!("no {text}")),
@@ -59,31 +67,36 @@ static DATA: Kind = Kind::plain("*main.Data", false);
 /// What `tests/oracle/main.go` gives its templates.
 fn data() -> Value {
     let item = |name: &str, value: f64| {
-        Value::record(&ITEM, vec![("Name", "", name.into()), ("Value", "", Value::Float(value))])
+        Value::record(&ITEM, vec![("Name", "Name", name.into()), ("Value", "Value", Value::Float(value))])
     };
     let any = Value::any_list(vec![Value::Int(1), "s".into()]);
     let fields = vec![
-        ("Name", "", "web".into()),
-        ("Labels", "", Value::texts(&KV, [("job", "api"), ("a", "<b>")])),
-        ("Plain", "", Value::texts(&STRING_MAP, [("x", "1")])),
-        ("Items", "", Value::list(&ITEMS, vec![item("one", 1.0), item("two", 2.5)])),
-        ("N", "", Value::Int(3)),
-        ("F", "", Value::Float(1_234_567.0)),
-        ("At", "", Value::Time(Time::from_ms(1_766_080_513_120))),
-        ("For", "", Value::Duration(90_000_000_000)),
-        ("Any", "", Value::any_map([("k".to_owned(), any)].into())),
-        ("Bad", "", r#""><script>alert('x')</script> a+b&c"#.into()),
+        ("Name", "web".into()),
+        ("Labels", Value::texts(&KV, [("job", "api"), ("a", "<b>")])),
+        ("Plain", Value::texts(&STRING_MAP, [("x", "1")])),
+        ("Items", Value::list(&ITEMS, vec![item("one", 1.0), item("two", 2.5)])),
+        ("N", Value::Int(3)),
+        ("F", Value::Float(1_234_567.0)),
+        ("At", Value::Time(Time::from_ms(1_766_080_513_120))),
+        ("For", Value::Duration(90_000_000_000)),
+        ("Any", Value::any_map([("k".to_owned(), any)].into())),
+        ("Bad", r#""><script>alert('x')</script> a+b&c"#.into()),
     ];
-    Value::record(&DATA, fields)
+    Value::record(&DATA, fields.into_iter().map(|(name, value)| (name, name, value)).collect())
+}
+
+fn execute(text: &str, mode: Mode) -> (String, Result<(), TemplateError>) {
+    let budget = Budget::new(Limits { steps: 1_000_000, output: 100_000 });
+    Templates::default().execute("t", text, &data(), &Tools, mode, &budget)
 }
 
 fn run(text: &str, mode: Mode) -> Result<String, String> {
-    let budget = Budget::new(Limits { steps: 1_000_000, output: 100_000 });
-    Templates::default().execute("t", text, &data(), &Tools, mode, &budget).map_err(|error| error.0)
+    let (out, result) = execute(text, mode);
+    result.map(|()| out).map_err(|error| error.0)
 }
 
 #[test]
-fn templates_do_what_go_makes_of_them() {
+fn recorded_cases_match_go() {
     let cases = include_str!("../../tests/oracle/cases.txt");
     let mut wrong = Vec::new();
     let mut count = 0;
@@ -109,7 +122,7 @@ fn on_a_small_stack(test: impl FnOnce() + Send + 'static) {
 }
 
 #[test]
-fn what_never_ends_is_ended() {
+fn runaway_templates_are_stopped() {
     on_a_small_stack(|| {
         let check = |text: &str, expected: &str| {
             let error = run(text, Mode::Text).unwrap_err();
@@ -140,15 +153,34 @@ fn what_never_ends_is_ended() {
         check(&"{{if .}}".repeat(10_000), "nest deeper");
         check(&format!("{{{{{}1{}}}}}", "(".repeat(10_000), ")".repeat(10_000)), "nest deeper");
         check(r#"{{printf "%1000000d" 1}}"#, "longer than 100000 bytes");
+        check(r#"{{printf "%.200000e %.200000[1]f" 1.5}}"#, "longer than 100000 bytes");
+        let ranges = format!("{}{}", "{{range .}}".repeat(90), "{{end}}".repeat(90));
+        assert!(run(&ranges, Mode::Html).unwrap_err().contains("more than 1000000 steps"));
+        let calls: String = (0..1000)
+            .map(|n| {
+                format!(
+                    r#"{{{{define "{n}"}}}}{{{{if .}}}}{{{{template "{}"}}}}{{{{end}}}}{{{{end}}}}"#,
+                    n + 1
+                )
+            })
+            .collect();
+        assert!(
+            run(&(calls + r#"{{template "0"}}"#), Mode::Html).unwrap_err().contains("maximum template depth")
+        );
+        let shared = r#"{{$x := "<"}}{{range 60}}{{$x = list $x $x}}{{end}}"#;
+        assert!(run(shared, Mode::Escaped(str::to_owned)).unwrap_err().contains("more than 1000000 steps"));
     });
 }
 
 #[test]
-fn deep_but_honest_templates_fit_a_small_stack() {
+fn deeply_nested_templates_fit_a_small_stack() {
     on_a_small_stack(|| {
-        let deep = format!("{}x{}", "{{if .}}".repeat(45), "{{end}}".repeat(45));
-        assert_eq!(run(&deep, Mode::Text).unwrap(), "x");
-        let parentheses = format!("{{{{{}1{}}}}}", "(".repeat(45), ")".repeat(45));
+        let deep = format!("{}x{}", "{{if .}}".repeat(100), "{{end}}".repeat(100));
+        let chain = format!("{{{{if 0}}}}{}{{{{else}}}}x{{{{end}}}}", "{{else if 0}}".repeat(5_000));
+        for mode in [Mode::Text, Mode::Html] {
+            assert_eq!([run(&deep, mode).unwrap(), run(&chain, mode).unwrap()], ["x", "x"]);
+        }
+        let parentheses = format!("{{{{{}1{}}}}}", "(".repeat(100), ")".repeat(100));
         assert_eq!(run(&parentheses, Mode::Text).unwrap(), "1");
     });
 }
@@ -162,6 +194,32 @@ fn a_later_text_replaces_definitions() {
         .unwrap();
     templates.add("c.tmpl", r#"{{define "x"}}{{end}}"#, &Tools).unwrap();
     let budget = Budget::new(Limits::default());
-    let out = templates.execute("", r#"{{template "y"}}"#, &Value::Nil, &Tools, Mode::Text, &budget);
-    assert_eq!(out.unwrap(), "2");
+    let text = r#"{{define "y"}} {{end}}{{template "y"}}"#;
+    assert_eq!(templates.execute("", text, &Value::Nil, &Tools, Mode::Text, &budget), ("2".into(), Ok(())));
+}
+
+#[test]
+fn only_brackets_from_constants_bypass_the_escape_function() {
+    let mode = Mode::Escaped(|text| text.replace('<', "&lt;"));
+    for (text, expected) in [
+        (r#"<{{.Labels.a}}{{"<"}}{{$x := "<c>"}}{{$x}}"#, "<&lt;b><<c>"),
+        (r#"{{printf "<%s|%5s>" .Labels.a "<" | up}}"#, "<&lt;B>|    <>"),
+        (r#"{{range list "<c>" .Labels.a}}{{.}}{{end}}{{index (list "<d>") 0}}"#, "<c>&lt;b><d>"),
+        (r#"{{define "x"}}{{.}}{{end}}{{template "x" "<c>"}}{{.At.Format "<2006>"}}"#, "<c><2025>"),
+        (
+            r#"{{eq .Labels.a "<b>"}} {{len "<"}} {{urlquery "<"}} {{html "<"}} {{lt "<" "="}}"#,
+            "true 1 %3C &lt; true",
+        ),
+        // Where the origin of a bracket is uncertain, it is escaped.
+        (r#"{{slice (print "<" .Labels.a) 1}}"#, "&lt;b>"),
+        (r#"{{printf "%c" 0xfdd0}}"#, "\u{fffd}"),
+    ] {
+        assert_eq!(run(text, mode).as_deref(), Ok(expected), "{text}");
+    }
+    let forged = Value::strings(&crate::STRINGS, [format!("{CONSTANT_BRACKET}!here>")]);
+    let budget = Budget::new(Limits::default());
+    assert_eq!(
+        Templates::default().execute("", "{{.}}", &forged, &Tools, mode, &budget).0,
+        "[\u{fffd}!here>]"
+    );
 }

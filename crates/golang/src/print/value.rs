@@ -1,0 +1,152 @@
+//! Formats a value by one verb.
+
+use super::{MAX_TEXT, Verb, number};
+use crate::quote::quote_with;
+use crate::strings::from_bytes;
+use crate::value::{BYTE, Value};
+
+/// Appends an operand of `Sprintf`.
+pub(super) fn push_operand(out: &mut String, value: &Value, verb: Verb) {
+    match (value, verb.letter) {
+        _ if out.len() > MAX_TEXT => {}
+        (Value::Nil, 'v' | 'T') => verb.pad(out, "<nil>"),
+        (Value::Nil, letter) => out.push_str(&format!("%!{letter}(<nil>)")),
+        (_, 'T') => push_text(out, value.type_name(), Verb { letter: 's', ..verb }),
+        // Values have no addresses.
+        (_, 'p' | 'w') => push_bad_verb(out, value, verb),
+        (Value::List(_), _) if verb.go_syntax && value.as_bytes().is_some() => {
+            let start = out.len();
+            push(out, value, verb);
+            out.replace_range(start..start + value.type_name().len(), "[]byte");
+        }
+        (Value::Struct(record), _) if record.kind.name.starts_with('*') && record.kind.show.is_none() => {
+            out.push('&');
+            push(out, value, verb);
+        }
+        _ => push(out, value, verb),
+    }
+}
+
+/// Appends a value, using its `String` method where the verb asks for a string.
+pub(super) fn push(out: &mut String, value: &Value, verb: Verb) {
+    if !verb.go_syntax
+        && matches!(verb.letter, 'v' | 's' | 'q' | 'x' | 'X')
+        && out.len() <= MAX_TEXT
+        && let Some(text) = value.stringer()
+    {
+        return push_text(out, &text, verb);
+    }
+    push_raw(out, value, verb, push);
+}
+
+fn push_without_methods(out: &mut String, value: &Value, verb: Verb) {
+    push_raw(out, value, verb, push_without_methods);
+}
+
+fn push_bad_verb(out: &mut String, value: &Value, verb: Verb) {
+    out.push_str(&format!("%!{}({}=", verb.letter, value.type_name()));
+    push_without_methods(out, value, Verb { letter: 'v', ..verb });
+    out.push(')');
+}
+
+/// Appends the value itself. `part` appends each of its elements.
+fn push_raw(out: &mut String, value: &Value, verb: Verb, part: fn(&mut String, &Value, Verb)) {
+    let is_string_verb = matches!(verb.letter, 's' | 'q' | 'x' | 'X');
+    match value {
+        _ if out.len() > MAX_TEXT => {}
+        Value::Nil => out.push_str(if verb.go_syntax { "interface {}(nil)" } else { "<nil>" }),
+        Value::Bool(truth) if matches!(verb.letter, 'v' | 't') => verb.pad(out, &truth.to_string()),
+        Value::Text(text) | Value::Markup(_, text) if is_string_verb || verb.letter == 'v' => {
+            push_text(out, text, verb);
+        }
+        Value::Named(BYTE, byte) if verb.go_syntax => {
+            number::push_integer(out, *byte, Verb { letter: 'x', sharp: true, ..verb });
+        }
+        Value::Int(number) | Value::Named(_, number) | Value::Duration(number)
+            if "vdboOxXcqU".contains(verb.letter) =>
+        {
+            number::push_integer(out, *number, verb);
+        }
+        Value::Float(number) if number::is_float_verb(verb) => number::push_float(out, *number, verb),
+        Value::Complex(real, imaginary) if number::is_float_verb(verb) => {
+            out.push('(');
+            number::push_float(out, *real, verb);
+            number::push_float(out, *imaginary, Verb { plus: true, ..verb });
+            out.push_str("i)");
+        }
+        // Go would print the private fields of these two.
+        Value::Time(time) if verb.letter == 'v' => {
+            let text = if verb.go_syntax { time.to_go_syntax() } else { time.to_text() };
+            push_text(out, &text, Verb { letter: 's', ..verb });
+        }
+        Value::Location(location) if verb.letter == 'v' => push_text(out, location.name(), verb),
+        Value::List(_) if is_string_verb && let Some(bytes) = value.as_bytes() => match verb.letter {
+            'x' | 'X' => push_hex(out, &bytes, verb),
+            _ => push_text(out, &from_bytes(&bytes), verb),
+        },
+        Value::List(list) => {
+            push_parts(out, value, verb, ["[", "]"], &list.items, |out, item| part(out, item, verb));
+        }
+        Value::Map(map) => push_parts(out, value, verb, ["map[", "]"], &map.entries, |out, (key, item)| {
+            part(out, &Value::text(key), verb);
+            out.push(':');
+            part(out, item, verb);
+        }),
+        Value::Struct(record) => push_parts(out, value, verb, ["{", "}"], &record.fields, |out, field| {
+            if verb.field_names || verb.go_syntax {
+                out.extend([field.name, ":"]);
+            }
+            part(out, &field.value, verb);
+        }),
+        _ => push_bad_verb(out, value, verb),
+    }
+}
+
+fn push_parts<T>(
+    out: &mut String,
+    whole: &Value,
+    verb: Verb,
+    [open, close]: [&str; 2],
+    parts: impl IntoIterator<Item = T>,
+    push_part: impl Fn(&mut String, T),
+) {
+    let (open, separator, close) = if verb.go_syntax { ("{", ", ", "}") } else { (open, " ", close) };
+    if verb.go_syntax {
+        out.push_str(whole.type_name().trim_start_matches('*'));
+    }
+    out.push_str(open);
+    for (at, part) in parts.into_iter().enumerate() {
+        out.push_str(if at > 0 { separator } else { "" });
+        push_part(out, part);
+    }
+    out.push_str(close);
+}
+
+fn push_text(out: &mut String, text: &str, verb: Verb) {
+    if matches!(verb.letter, 'x' | 'X') {
+        return push_hex(out, text.as_bytes(), verb);
+    }
+    let end = verb.precision.and_then(|precision| text.char_indices().nth(precision));
+    let text = end.map_or(text, |(end, _)| &text[..end]);
+    let needs_escapes = |c: char| c.is_ascii_control() && c != '\t' || matches!(c, '`' | '\u{feff}');
+    if verb.letter != 'q' && !(verb.letter == 'v' && verb.go_syntax) {
+        verb.pad(out, text);
+    } else if verb.sharp && !text.contains(needs_escapes) {
+        verb.pad(out, &format!("`{text}`"));
+    } else {
+        verb.pad(out, &quote_with(text, '"', verb.plus));
+    }
+}
+
+fn push_hex(out: &mut String, bytes: &[u8], verb: Verb) {
+    let mut text = String::new();
+    for (at, byte) in bytes.iter().take(verb.precision.unwrap_or(usize::MAX)).enumerate() {
+        text.push_str(if verb.space && at > 0 { " " } else { "" });
+        text.push_str(if verb.sharp && (verb.space || at == 0) { "0x" } else { "" });
+        text.push_str(&format!("{byte:02x}"));
+    }
+    if verb.letter == 'X' {
+        text.make_ascii_uppercase();
+    }
+    verb.pad(out, &text);
+}

@@ -1,0 +1,106 @@
+//! String functions whose results differ between Go and Rust.
+
+use base64::alphabet::{Alphabet, URL_SAFE};
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use base64::{DecodeError, Engine as _};
+
+/// `strings.ToUpper`: one character for each character, so that `ß` stays.
+pub fn to_upper(text: &str) -> String {
+    let upper = |c: char| {
+        let mut full = c.to_uppercase();
+        // Greek letters with a subscript iota are the only ones that have both a long and a single capital.
+        let distance = match c {
+            _ if full.len() == 1 => return full.next().unwrap_or(c),
+            'ᾀ'..='ᾇ' | 'ᾐ'..='ᾗ' | 'ᾠ'..='ᾧ' => 8,
+            'ᾳ' | 'ῃ' | 'ῳ' => 9,
+            _ => 0,
+        };
+        char::from_u32(u32::from(c) + distance).unwrap_or(c)
+    };
+    text.chars().map(upper).collect()
+}
+
+/// `strings.ToLower`: one character for each character, regardless of its position in a word.
+pub fn to_lower(text: &str) -> String {
+    text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect()
+}
+
+/// Replaces each invalid byte by U+FFFD, as Go does when it encodes a string as JSON.
+pub(crate) fn from_bytes(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
+    }
+    text
+}
+
+/// `strconv.ParseUint` with the base taken from the prefix, for digits without underscores.
+pub(crate) fn parse_uint(text: &str) -> Option<u64> {
+    let (base, digits) = match text.as_bytes() {
+        [b'0', b'x' | b'X', ..] => (16, &text[2..]),
+        [b'0', b'o' | b'O', ..] => (8, &text[2..]),
+        [b'0', b'b' | b'B', ..] => (2, &text[2..]),
+        [b'0', ..] => (8, text),
+        _ => (10, text),
+    };
+    u64::from_str_radix(digits, base).ok().filter(|_| !digits.starts_with('+'))
+}
+
+/// Go's decoders ignore the unused bits of the last character.
+pub(crate) fn base64(alphabet: &Alphabet) -> GeneralPurpose {
+    GeneralPurpose::new(alphabet, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true))
+}
+
+/// `base64.URLEncoding.DecodeString`, which skips line breaks.
+pub fn base64_url_decode(text: &str) -> Result<String, String> {
+    let text = text.replace(['\r', '\n'], "");
+    let at = match base64(&URL_SAFE).decode(&text) {
+        Ok(bytes) => return Ok(from_bytes(&bytes)),
+        Err(DecodeError::InvalidByte(at, _)) => at,
+        Err(_) => text.len() / 4 * 4,
+    };
+    Err(format!("illegal base64 data at input byte {at}"))
+}
+
+/// `url.QueryUnescape`.
+pub fn query_unescape(text: &str) -> Result<String, String> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [byte, after @ ..] = rest {
+        if *byte != b'%' {
+            out.push(if *byte == b'+' { b' ' } else { *byte });
+            rest = after;
+            continue;
+        }
+        let digit = |at: usize| after.get(at).and_then(|digit| char::from(*digit).to_digit(16));
+        let (Some(high), Some(low)) = (digit(0), digit(1)) else {
+            return Err(format!(
+                "invalid URL escape {}",
+                crate::quote(&from_bytes(&rest[..rest.len().min(3)]))
+            ));
+        };
+        out.push((high << 4 | low) as u8);
+        rest = &after[2..];
+    }
+    Ok(from_bytes(&out))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn case_mapping_keeps_the_number_of_characters() {
+        assert_eq!(to_upper("straße ﬁ ᾳ é"), "STRAßE ﬁ ᾼ É");
+        assert_eq!(to_lower("İ ΟΔΟΣ"), "i οδοσ");
+    }
+
+    #[test]
+    fn decoders_accept_and_reject_what_go_does() {
+        assert_eq!(base64_url_decode("YT8-\nYR==\n").as_deref(), Ok("a?>a"));
+        assert_eq!(base64_url_decode("YT8+").unwrap_err(), "illegal base64 data at input byte 3");
+        assert_eq!(query_unescape("a+%3c%e2%82").as_deref(), Ok("a <\u{fffd}\u{fffd}"));
+        assert_eq!(query_unescape("100%zzz").unwrap_err(), r#"invalid URL escape "%zz""#);
+    }
+}

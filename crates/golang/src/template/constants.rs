@@ -1,0 +1,77 @@
+//! For [`Mode::Escaped`](super::Mode::Escaped): tracks which `<` come from the template's own string constants, through
+//! variables, collections and functions.
+//!
+//! Such a `<` is represented by a Unicode noncharacter, the mark. Functions always compute their result from the real strings.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::Budget;
+use crate::print::show;
+use crate::value::Value;
+
+/// The mark.
+pub(crate) const CONSTANT_BRACKET: char = '\u{fdd0}';
+const MARK: &str = "\u{fdd0}";
+
+pub(super) type Function<'a> = dyn Fn(&[Value]) -> Result<Value, String> + 'a;
+
+/// The value of a string constant.
+pub(super) fn mark(constant: &Arc<str>) -> Value {
+    if constant.contains('<') { constant.replace('<', MARK).into() } else { Value::Text(constant.clone()) }
+}
+
+/// `text` with its marks as `<`, and everything between them escaped.
+pub(super) fn escape_around(text: &str, escape: fn(&str) -> String) -> String {
+    text.split(CONSTANT_BRACKET).map(escape).collect::<Vec<_>>().join("<")
+}
+
+/// A value that does not come from the template, so that it cannot forge a mark.
+pub(super) fn without_marks(value: &Value, budget: &Budget) -> Result<Value, String> {
+    replace_marks(value, "\u{fffd}", budget)
+}
+
+/// Calls `function`. The result has marks if a second call with marked arguments differs in nothing else.
+pub(super) fn call(function: &Function<'_>, marked: &[Value], budget: &Budget) -> Result<Value, String> {
+    if !marked.iter().any(Value::has_constant_bracket) {
+        return without_marks(&function(marked)?, budget);
+    }
+    let real = marked.iter().map(|value| replace_marks(value, "<", budget)).collect::<Result<Vec<_>, _>>()?;
+    let result = function(&real)?;
+    let expected = show(&result);
+    budget.charge(expected.len() as u64 / 4)?;
+    if expected.contains('<') && !result.has_constant_bracket() {
+        // The first argument may be a pattern, which matches only without marks.
+        for arguments in [marked, &[&real[..1], &marked[1..]].concat()] {
+            if let Ok(candidate) = function(arguments)
+                && show(&candidate).replace(CONSTANT_BRACKET, "<") == expected
+            {
+                return Ok(candidate);
+            }
+        }
+    }
+    without_marks(&result, budget)
+}
+
+fn replace_marks(value: &Value, with: &str, budget: &Budget) -> Result<Value, String> {
+    if !value.has_constant_bracket() {
+        return Ok(value.clone());
+    }
+    budget.charge(1 + value.weight() / 8)?;
+    let part = |value: &Value| replace_marks(value, with, budget);
+    Ok(match value {
+        Value::Text(text) => text.replace(CONSTANT_BRACKET, with).into(),
+        Value::Markup(kind, text) => Value::Markup(*kind, text.replace(CONSTANT_BRACKET, with).into()),
+        Value::List(list) => Value::list(list.kind, list.items.iter().map(part).collect::<Result<_, _>>()?),
+        Value::Map(map) => {
+            let entries =
+                map.entries.iter().map(|(key, item)| Ok((key.replace(CONSTANT_BRACKET, with), part(item)?)));
+            Value::map(map.kind, entries.collect::<Result<BTreeMap<_, _>, String>>()?)
+        }
+        Value::Struct(record) => {
+            let fields = record.fields.iter().map(|field| Ok((field.name, field.json, part(&field.value)?)));
+            Value::record(record.kind, fields.collect::<Result<_, String>>()?)
+        }
+        _ => value.clone(),
+    })
+}

@@ -1,0 +1,237 @@
+//! Escapes or filters a value for one context.
+
+use super::context::Attr;
+use super::markup::{attribute_language, is_space};
+use super::{script, style, text};
+use crate::template::builtins;
+use crate::value::{Markup, Value};
+
+/// Go's replacement for an unsafe value.
+const REJECTED: &str = "ZgotmplZ";
+
+/// Attributes that a value may not name, in addition to those with scripts, styles and URLs.
+const SENSITIVE_ATTRIBUTES: [&str; 20] = [
+    "async",
+    "challenge",
+    "charset",
+    "content",
+    "crossorigin",
+    "defer",
+    "enctype",
+    "form",
+    "formenctype",
+    "formmethod",
+    "formnovalidate",
+    "keytype",
+    "language",
+    "method",
+    "novalidate",
+    "pattern",
+    "rel",
+    "sandbox",
+    "type",
+    "value",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::template) enum Escaper {
+    Text,
+    Rcdata,
+    Attr,
+    /// In an attribute value without quotes.
+    BareAttr,
+    AttrName,
+    Comment,
+    /// Rejects unsafe schemes.
+    UrlFilter,
+    UrlNormalize,
+    UrlQuery,
+    Srcset,
+    JsValue,
+    JsString,
+    JsTemplate,
+    JsRegexp,
+    CssValue,
+    CssString,
+    BuiltinHtml,
+    BuiltinUrlQuery,
+}
+
+impl Escaper {
+    /// The predefined function that can take its place.
+    pub(super) fn builtin(self) -> Option<Self> {
+        match self {
+            Self::Text | Self::Rcdata | Self::Attr => Some(Self::BuiltinHtml),
+            Self::UrlNormalize | Self::UrlQuery => Some(Self::BuiltinUrlQuery),
+            _ => None,
+        }
+    }
+
+    pub(in crate::template) fn apply(self, value: &Value) -> String {
+        let is_html = matches!(value, Value::Markup(Markup::Html, _));
+        let is_url = matches!(value, Value::Markup(Markup::Url, _));
+        let text = match value {
+            Value::Nil if matches!(self, Self::BuiltinHtml | Self::BuiltinUrlQuery) => {
+                "<no value>".to_owned()
+            }
+            Value::Nil => String::new(),
+            _ if matches!(self, Self::JsValue | Self::Comment) => String::new(),
+            _ => crate::show(value),
+        };
+        match self {
+            Self::Text if is_html => text,
+            Self::BareAttr if text.is_empty() => REJECTED.into(),
+            Self::Attr | Self::BareAttr if is_html => {
+                html(&text::strip_tags(&text), true, self == Self::BareAttr)
+            }
+            Self::Text | Self::Rcdata | Self::Attr | Self::BareAttr => {
+                html(&text, is_html, self == Self::BareAttr)
+            }
+            Self::AttrName => attribute_name(&text),
+            Self::Comment => String::new(),
+            Self::UrlFilter if is_url || has_safe_scheme(&text) => text,
+            Self::UrlFilter => format!("#{REJECTED}"),
+            Self::UrlNormalize | Self::UrlQuery => url(&text, is_url || self == Self::UrlNormalize),
+            Self::Srcset if is_url => url(&text, true).replace(',', "%2c"),
+            Self::Srcset => text.split(',').map(image_candidate).collect::<Vec<_>>().join(","),
+            Self::JsValue => js_value(value),
+            Self::JsString => js_literal(&text, "`", ""),
+            Self::JsTemplate => js_literal(&text, "`${}", ""),
+            Self::JsRegexp if text.is_empty() => "(?:)".into(),
+            Self::JsRegexp => js_literal(&text, "", "$()*-.?[]^{|}"),
+            Self::CssValue => css_value(&text),
+            Self::CssString => css_string(&text),
+            Self::BuiltinHtml => builtins::escape_html(&text),
+            Self::BuiltinUrlQuery => crate::query_escape(&text),
+        }
+    }
+}
+
+/// With `keeps_references`, a `&` is not escaped. `is_bare` also escapes what would end an attribute without quotes.
+fn html(text: &str, keeps_references: bool, is_bare: bool) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        let code = u32::from(c);
+        match c {
+            '\0' => out.push_str(if is_bare { "&#xfffd;" } else { "\u{fffd}" }),
+            '&' if !keeps_references => out.push_str("&amp;"),
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '"' | '\'' | '+' => out.push_str(&format!("&#{code};")),
+            '\t'..='\r' | ' ' | '=' | '`' if is_bare => out.push_str(&format!("&#{code};")),
+            '\u{fdd0}'..='\u{fdef}' | '\u{fff0}'..='\u{ffff}' if is_bare => {
+                out.push_str(&format!("&#x{code:x};"))
+            }
+            _ => out.push(c),
+        }
+    }
+    out
+}
+
+fn attribute_name(text: &str) -> String {
+    let name = crate::to_lower(text);
+    let is_harmless = !name.is_empty()
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        && attribute_language(&name) == Attr::None
+        && name != "srcdoc"
+        && !SENSITIVE_ATTRIBUTES.contains(&name.as_str());
+    if is_harmless { name } else { REJECTED.into() }
+}
+
+fn has_safe_scheme(url: &str) -> bool {
+    let scheme = url.split_once(':').map(|(scheme, _)| scheme).filter(|scheme| !scheme.contains('/'));
+    scheme
+        .is_none_or(|scheme| ["http", "https", "mailto"].iter().any(|safe| scheme.eq_ignore_ascii_case(safe)))
+}
+
+/// Percent-encodes `text`. If it `is_whole`, reserved characters and existing escapes stay.
+fn url(text: &str, is_whole: bool) -> String {
+    let bytes = text.as_bytes();
+    let mut out = String::with_capacity(text.len());
+    for (at, byte) in bytes.iter().enumerate() {
+        let stays = match byte {
+            b'-' | b'.' | b'_' | b'~' => true,
+            b'%' => {
+                is_whole && bytes.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
+            }
+            _ => byte.is_ascii_alphanumeric() || is_whole && b"!#$&*+,/:;=?@[]".contains(byte),
+        };
+        if stays {
+            out.push(char::from(*byte));
+        } else {
+            out.push_str(&format!("%{byte:02x}"));
+        }
+    }
+    out
+}
+
+/// One entry of a `srcset`: a URL and a descriptor such as `2x`.
+fn image_candidate(entry: &str) -> String {
+    let rest = entry.trim_ascii_start();
+    let (address, descriptor) = rest.split_at(rest.find(is_space).unwrap_or(rest.len()));
+    if has_safe_scheme(address) && descriptor.chars().all(|c| is_space(c) || c.is_ascii_alphanumeric()) {
+        format!("{}{}{descriptor}", &entry[..entry.len() - rest.len()], url(address, true))
+    } else {
+        format!("#{REJECTED}")
+    }
+}
+
+/// A value as a JavaScript expression.
+fn js_value(value: &Value) -> String {
+    let shown = value.stringer().filter(|_| !matches!(value, Value::Time(_))).map(Value::from);
+    match crate::to_json(shown.as_ref().unwrap_or(value)) {
+        // Spaces keep a number or keyword apart from adjacent words.
+        Ok(json) if json.ends_with(script::is_identifier_part) => format!(" {json} "),
+        Ok(json) => json,
+        // The message contains no text from the value.
+        Err(error) => format!(" /* {error} */null "),
+    }
+}
+
+/// Escapes text in a JavaScript literal. The characters of `coded` also become `\u…`, and those of `quoted` get a backslash.
+fn js_literal(text: &str, coded: &str, quoted: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\t' => out.push_str("\\t"),
+            '\n' => out.push_str("\\n"),
+            '\x0c' => out.push_str("\\f"),
+            '\r' => out.push_str("\\r"),
+            _ if matches!(c, '/' | '\\') || quoted.contains(c) => out.extend(['\\', c]),
+            _ if c < ' ' || "\"&'+<>\u{2028}\u{2029}".contains(c) || coded.contains(c) => {
+                out.push_str(&format!("\\u{:04x}", u32::from(c)));
+            }
+            _ => out.push(c),
+        }
+    }
+    out
+}
+
+/// A keyword, colour or quantity, unless it could change the structure of the style sheet or run code.
+fn css_value(text: &str) -> String {
+    let value = style::decode(text);
+    let letters =
+        value.replace(|c: char| !c.is_ascii() || !style::is_name_part(c) || c == '-', "").to_lowercase();
+    let is_unsafe = value.contains(|c| "\0\"'()/;@[\\]`{}<>".contains(c))
+        || value.contains("--")
+        || letters.contains("expression")
+        || letters.contains("mozbinding");
+    if is_unsafe { REJECTED.into() } else { value }
+}
+
+fn css_string(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        if c == '\\' {
+            out.push_str("\\\\");
+        } else if "\0\t\n\x0c\r\"&'()+/:;<>{}".contains(c) {
+            // A space ends the escape where the next character could continue it.
+            let ends = chars.peek().is_none_or(|next| next.is_ascii_hexdigit() || is_space(*next));
+            out.push_str(&format!("\\{:x}{}", u32::from(c), if ends { " " } else { "" }));
+        } else {
+            out.push(c);
+        }
+    }
+    out
+}

@@ -1,0 +1,202 @@
+//! Processes literal HTML: rewrites the text of a template, and strips the tags from a value.
+
+use super::context::{Attr, Comment, Context, Delim, Element, State};
+use super::markup::{self, Step, is_space, starts_with_ignoring_case};
+use super::script;
+use crate::quote::quote;
+
+/// The named character references that can affect the context in an attribute.
+const REFERENCES: [(&str, char); 32] = [
+    ("quot", '"'),
+    ("QUOT", '"'),
+    ("amp", '&'),
+    ("AMP", '&'),
+    ("lt", '<'),
+    ("LT", '<'),
+    ("gt", '>'),
+    ("GT", '>'),
+    ("nbsp", '\u{a0}'),
+    ("apos;", '\''),
+    ("grave;", '`'),
+    ("num;", '#'),
+    ("quest;", '?'),
+    ("sol;", '/'),
+    ("bsol;", '\\'),
+    ("lpar;", '('),
+    ("rpar;", ')'),
+    ("lbrack;", '['),
+    ("lsqb;", '['),
+    ("rbrack;", ']'),
+    ("rsqb;", ']'),
+    ("lbrace;", '{'),
+    ("lcub;", '{'),
+    ("rbrace;", '}'),
+    ("rcub;", '}'),
+    ("ast;", '*'),
+    ("dollar;", '$'),
+    ("equals;", '='),
+    ("excl;", '!'),
+    ("semi;", ';'),
+    ("Tab;", '\t'),
+    ("NewLine;", '\n'),
+];
+
+/// Advances `context` over a text node, and returns the text without comments and with stray `<` escaped.
+pub(super) fn rewrite(context: &mut Context, text: &str) -> Result<String, String> {
+    let mut out = String::with_capacity(text.len());
+    let mut end_tag = None;
+    let mut at = 0;
+    while at < text.len() {
+        let (state, in_attribute) = (context.state, context.delim != Delim::None);
+        let len = if in_attribute {
+            attribute_value(context, &text[at..])?
+        } else {
+            // The search is repeated only when its result has been passed, which keeps a long script linear.
+            let end = match end_tag {
+                _ if markup::hides_end_tag(context) || context.element == Element::None => text.len(),
+                Some((element, end)) if element == context.element && end >= at => end,
+                _ => {
+                    let end = markup::end_tag(context, &text[at..]).map_or(text.len(), |len| at + len);
+                    end_tag = Some((context.element, end));
+                    end
+                }
+            };
+            if end == at {
+                out.push_str(if state == State::Comment(Comment::CssBlock) { " " } else { "" });
+                *context = Context::default();
+                continue;
+            }
+            markup::step(context, &text[at..end])?
+        };
+        let mut piece = &text[at..at + len];
+        if let State::Comment(kind) = context.state
+            && state != context.state
+            && !in_attribute
+        {
+            let marker = match kind {
+                Comment::Html | Comment::JsHtmlOpen => "<!--".len(),
+                Comment::JsHtmlClose => "-->".len(),
+                _ => "/*".len(),
+            };
+            piece = &piece[..piece.len() - marker];
+        }
+        match state {
+            State::Text | State::Rcdata => {
+                let tag = piece.rfind('<').filter(|_| context.state == State::Tag).unwrap_or(piece.len());
+                replace_brackets(&mut out, piece, "&lt;", |offset| {
+                    offset < tag && !starts_with_ignoring_case(&text[at + offset..], "<!DOCTYPE")
+                });
+            }
+            State::Comment(_) if in_attribute => out.push_str(piece),
+            // A block comment separates tokens, and in a script possibly statements.
+            State::Comment(Comment::JsBlock) if piece.contains(script::LINE_ENDS) => out.push('\n'),
+            State::Comment(Comment::JsBlock | Comment::CssBlock) => out.push(' '),
+            State::Comment(_) => {}
+            _ if state.is_script_literal() => replace_brackets(&mut out, piece, "\\x3C", |offset| {
+                ["<script", "</script", "<!--"]
+                    .iter()
+                    .any(|tag| starts_with_ignoring_case(&piece[offset..], tag))
+            }),
+            _ => out.push_str(piece),
+        }
+        at += len;
+    }
+    Ok(out)
+}
+
+/// Appends `text`, with a `<` replaced where `applies` to its offset.
+fn replace_brackets(out: &mut String, text: &str, with: &str, applies: impl Fn(usize) -> bool) {
+    let mut written = 0;
+    for (at, _) in text.match_indices('<').filter(|(at, _)| applies(*at)) {
+        out.extend([&text[written..at], with]);
+        written = at + 1;
+    }
+    out.push_str(&text[written..]);
+}
+
+/// The end of the current attribute value, and the offset after its delimiter.
+fn value_end(delim: Delim, text: &str) -> Option<(usize, usize)> {
+    match delim {
+        Delim::DoubleQuote => text.find('"').map(|end| (end, end + 1)),
+        Delim::SingleQuote => text.find('\'').map(|end| (end, end + 1)),
+        Delim::SpaceOrTagEnd | Delim::None => text.find(|c| is_space(c) || c == '>').map(|end| (end, end)),
+    }
+}
+
+fn attribute_value(context: &mut Context, text: &str) -> Step {
+    let end = value_end(context.delim, text);
+    let value = end.map_or(text, |(end, _)| &text[..end]);
+    if context.delim == Delim::SpaceOrTagEnd
+        && let Some(bad) = value.matches(['"', '\'', '<', '=', '`']).next()
+    {
+        return Err(format!("{} in unquoted attr: {}", quote(bad), quote(value)));
+    }
+    let Some((_, len)) = end else {
+        let decoded = decode_references(text);
+        let mut rest = decoded.as_str();
+        while !rest.is_empty() {
+            rest = &rest[markup::step(context, rest)?..];
+        }
+        return Ok(text.len());
+    };
+    let holds_data = context.attr == Attr::ScriptType && !script::is_script_type(value);
+    *context = Context::in_element(State::Tag, if holds_data { Element::None } else { context.element });
+    Ok(len)
+}
+
+fn decode_references(text: &str) -> String {
+    let mut parts = text.split('&');
+    let mut out = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (c, rest) = reference(part).unwrap_or(('&', part));
+        out.push(c);
+        out.push_str(rest);
+    }
+    out
+}
+
+/// The character for the reference after a `&`, and the text after it.
+fn reference(text: &str) -> Option<(char, &str)> {
+    let (c, rest) = match text.strip_prefix('#') {
+        Some(number) => {
+            let (base, digits) = number.strip_prefix(['x', 'X']).map_or((10, number), |digits| (16, digits));
+            let rest = digits.trim_start_matches(|c: char| c.is_digit(base));
+            let code = u32::from_str_radix(&digits[..digits.len() - rest.len()], base).ok()?;
+            (char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER), rest)
+        }
+        None => {
+            let (name, c) = REFERENCES.iter().find(|(name, _)| text.starts_with(name))?;
+            (*c, &text[name.trim_end_matches(';').len()..])
+        }
+    };
+    Some((c, rest.strip_prefix(';').unwrap_or(rest)))
+}
+
+/// The text of an HTML fragment without its tags, comments, scripts and styles.
+pub(super) fn strip_tags(html: &str) -> String {
+    let (mut out, mut context, mut rest) = (String::new(), Context::default(), html);
+    let mut is_all_text = true;
+    while !rest.is_empty() {
+        if context.delim != Delim::None {
+            let Some((_, len)) = value_end(context.delim, rest) else { break };
+            (context, rest) = (Context::in_element(State::Tag, context.element), &rest[len..]);
+            continue;
+        }
+        let state = context.state;
+        let len = if matches!(state, State::Js | State::Css) {
+            markup::end_tag(&context, rest).inspect(|_| context = Context::default()).unwrap_or(rest.len())
+        } else if let Ok(len) = markup::step(&mut context, rest) {
+            len
+        } else {
+            return out;
+        };
+        let piece;
+        (piece, rest) = rest.split_at(len);
+        if matches!(state, State::Text | State::Rcdata) {
+            out.push_str(&piece[..piece.rfind('<').filter(|_| context.state != state).unwrap_or(len)]);
+        } else {
+            is_all_text = false;
+        }
+    }
+    if is_all_text { html.to_owned() } else { out }
+}

@@ -1,0 +1,74 @@
+//! Compares the output and errors of generated templates with those of Go's own packages.
+
+use std::io::{Seek as _, Write as _};
+use std::process::Command;
+
+use super::generate::Generator;
+use super::{Mode, execute};
+
+/// Patch releases of Go change the HTML escaper.
+const OLDEST_GO: [u32; 3] = [1, 26, 8];
+
+fn go(arguments: &[&str]) -> Command {
+    let mut command = Command::new("go");
+    command.args(arguments).env("GOTOOLCHAIN", "local");
+    command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/oracle"));
+    command
+}
+
+fn has_recent_go() -> bool {
+    let output = go(&["env", "GOVERSION"]).output().map(|output| output.stdout).unwrap_or_default();
+    let version = String::from_utf8_lossy(&output);
+    version.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse::<u32>().ok()).ge(OLDEST_GO)
+}
+
+/// The output and the error of each case.
+fn results_of_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
+    let mut input = tempfile::tempfile().unwrap();
+    input.write_all(&serde_json::to_vec(cases).unwrap()).unwrap();
+    input.rewind().unwrap();
+    let output = go(&["run", "main.go"]).stdin(input).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// Values have no static types here, so an error names the actual type where Go's names `interface {}`.
+fn comparable(error: &str) -> &str {
+    error.split(" in type ").next().unwrap_or(error)
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the environment selects the seed")]
+fn generated_templates_match_go() {
+    if !has_recent_go() {
+        println!(
+            "skipped: tier peers: Go {} or newer is not installed",
+            OLDEST_GO.map(|n| n.to_string()).join(".")
+        );
+        return;
+    }
+    let mut generator =
+        Generator::new(std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap()));
+    let mut cases = Vec::new();
+    for _ in 0..2_000 {
+        cases.extend([generator.program(), generator.printf(), generator.times()].map(|text| ("text", text)));
+        cases.push(("text", generator.mutated_program()));
+        cases.extend([generator.page(), generator.markup_soup()].map(|text| ("html", text)));
+    }
+    let expected = results_of_go(&cases);
+    assert_eq!(expected.len(), cases.len());
+    let mut differences = Vec::new();
+    for ((mode, text), (go_output, go_error)) in cases.iter().zip(&expected) {
+        let (output, result) = execute(text, if *mode == "html" { Mode::Html } else { Mode::Text });
+        let error = result.err().map(|error| error.0).unwrap_or_default();
+        if output != *go_output || comparable(&error) != comparable(go_error) {
+            differences
+                .push(format!("{mode} {text:?}\n  here {output:?} {error}\n  Go   {go_output:?} {go_error}"));
+        }
+    }
+    differences.sort_by_key(String::len);
+    let shortest = differences[..differences.len().min(40)].join("\n");
+    assert!(differences.is_empty(), "{} of {} differ:\n{shortest}", differences.len(), cases.len());
+    let rendered = expected.iter().filter(|(_, error)| error.is_empty()).count();
+    assert!(rendered > cases.len() / 2, "only {rendered} templates rendered without an error");
+}

@@ -1,0 +1,171 @@
+//! Seeded generators of templates over the test data. In the lists below, `¦` separates alternatives.
+
+const STRINGS: &str = r#".Name¦$.Name¦$.Bad¦$.Labels.a¦$.Labels.none¦""¦"a b"¦"ß\t\u2028é"¦`x\y`¦"javascript:x"¦"http://h/a b?c=%2f&d#e"¦"a.png 2x, b:c"¦"1px"¦"\\3c a--b"¦"title"¦"onx"¦"\x00`${}=""#;
+const NUMBERS: &str = "$.N¦$.F¦0¦1¦2¦-7¦255¦0x1F¦0b11¦017¦1_000¦'a'¦'\\n'¦'世'¦1.0¦-0.0¦2.5¦.125¦1e-7¦1e21¦99999.5¦0x1p-3¦1+2i¦$.For¦$.At.Unix¦$.At.Month";
+const OTHERS: &str = r#"true¦false¦$.Any.none¦$.Any¦$.Any.k¦$.Labels¦$.Plain¦$.Items¦$.Items.Last¦(index $.Items 0)¦(index $.Name 0)¦(list 1 nil "a")¦(safe "<b title='>'>a&amp;</b><script>x</script>\"")¦(safeUrl "tel:a b,c?d")¦$.At.MarshalText"#;
+const FUNCTIONS: &str = "and¦or¦not¦eq¦ne¦lt¦le¦gt¦ge¦len¦index¦slice¦print¦println¦html¦js¦urlquery¦call¦up¦fail¦list¦$.Labels.Without¦$.Labels.Size";
+const SYNTAX: &str = "{{¦}}¦{{- ¦ -}}¦(¦)¦|¦ ¦\n¦$¦$x¦.¦,¦:=¦=¦\"¦'¦`¦/*¦*/¦-¦+¦1¦e¦i¦_¦nil¦else ¦end¦if ¦with ¦range ¦{{end}}¦{{else}}¦{{break}}¦{{/* c */}}¦18446744073709551615";
+const ZONES: &str = "UTC¦Local¦Europe/Berlin¦America/St_Johns¦Asia/Kathmandu¦Australia/Lord_Howe¦Nowhere";
+const LAYOUTS: &str = "2006¦06¦01¦1¦Jan¦January¦02¦2¦_2¦002¦__2¦Mon¦Monday¦15¦3¦03¦04¦4¦05¦5¦PM¦pm¦MST¦Z07:00¦-0700¦-07¦Z070000¦.000¦,999¦.999999999¦T¦x";
+const DURATIONS: &str =
+    "0¦1¦-1500¦999999999¦$.For¦3600000000000¦-86400000000000¦8726400000000000¦15552000000000000";
+const TIME_METHODS: &str = "String¦GoString¦Year¦Month¦Day¦Weekday¦YearDay¦Hour¦Minute¦Second¦Nanosecond¦Unix¦UnixMilli¦UnixMicro¦UnixNano¦IsZero¦IsDST¦UTC¦Local¦Location¦Location.String¦Month.String¦MarshalText¦MarshalJSON¦MarshalBinary¦GobEncode¦Date¦Clock¦ISOWeek¦Zone¦ZoneBounds¦Compare $.At¦Before $.At¦After $.At¦Equal $.At¦Sub $.At¦AppendText nil¦AppendBinary nil¦AppendFormat $.At.MarshalText \"06\"";
+const DURATION_METHODS: &str =
+    "String¦Hours¦Minutes¦Seconds¦Milliseconds¦Microseconds¦Nanoseconds¦Abs¦Round $.For¦Truncate 7000000";
+/// Well-formed markup in which `@` stands for an action.
+const CONTEXTS: &str = r#"a < b @ <= <5¦<b>@</b>¦<title>a<b @</title>¦<textarea>@</textarea>¦<!-- @ -->¦<!DOCTYPE html>¦<p title="@" id='a@' lang=@>¦<p @="x" a@>¦<a href="@">¦<a href='/a/@?b=@#@'>¦<a href=@>¦<img srcset="@, b @" data-src="@">¦<svg xlink:href="@" xmlns:a="@">¦<meta content="@; URL = @;@">¦<p style="color: @; background: url(@) url('@') url(&quot;a?@&quot;)">¦<style>a { b: @; c: "@" '/@' '\3f @' /* @ */ } // @
+</style>¦<p onclick="f(@, '@', &quot;@&quot;) /* @ */">¦<script>a = @ / 2; b = /@[/]/; return /x@/ // @
+</script>¦<script>a = "@</script>" + '<!--@' + `@${ {a: @} }@` /*
+@ */ <!-- @
+</script>¦<script type="application/ld+json">{"a": @, "b": "@"}</script>¦<script type="text/template"><b>@</b></script>¦<script type=module>@</script>"#;
+const MARKUP: &str = "<¦>¦</¦<a¦<b ¦</a>¦<a-b:c¦ href¦ title¦ style¦ onload¦ srcset¦ type¦ content¦=¦=\"¦='¦\"¦'¦`¦\">¦ ¦\n¦<script>¦<script¦</script>¦</SCRIPT ¦<style>¦</style>¦<title>¦</title>¦<meta¦<!--¦-->¦/¦//¦/*¦*/¦\\¦${¦{ ¦}¦[¦]¦url(¦url=¦)¦?¦#¦#!¦;¦x¦1.¦++¦-¦return¦&quot;¦&#39;¦&#x3f¦é";
+
+pub(super) struct Generator(u64);
+
+impl Generator {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    fn below(&mut self, end: usize) -> usize {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as usize % end
+    }
+
+    fn pick(&mut self, alternatives: &str) -> String {
+        let all: Vec<&str> = alternatives.split('¦').collect();
+        all[self.below(all.len())].to_owned()
+    }
+
+    /// The concatenation of 1 to `most` parts.
+    fn several(&mut self, most: usize, part: impl Fn(&mut Self) -> String) -> String {
+        (0..=self.below(most)).map(|_| part(self)).collect()
+    }
+
+    /// `pattern` with a part in place of each `@`.
+    fn fill(&mut self, pattern: &str, part: impl Fn(&mut Self) -> String) -> String {
+        pattern.chars().map(|c| if c == '@' { part(self) } else { c.to_string() }).collect()
+    }
+
+    fn operand(&mut self) -> String {
+        let list = [STRINGS, NUMBERS, OTHERS][self.below(3)];
+        self.pick(list)
+    }
+
+    fn pipeline(&mut self, depth: usize) -> String {
+        let argument = |this: &mut Self| match this.below(5) {
+            0 if depth > 0 => format!("({})", this.pipeline(depth - 1)),
+            _ => this.operand(),
+        };
+        let pattern = self
+            .pick("@¦@¦@¦F @¦F @ @¦@ | F¦@ | F @¦and @ @ @¦print @ @¦slice $.Bad 1 4¦index $.Any \"k\" 1");
+        let pattern = pattern.replace('F', &self.pick(FUNCTIONS));
+        self.fill(&pattern, argument)
+    }
+
+    /// Control structures around the parts that `leaf` generates.
+    fn structure(&mut self, depth: usize, leaf: fn(&mut Self) -> String) -> String {
+        if depth == 0 || self.below(2) == 0 {
+            return leaf(self);
+        }
+        let pattern = self.pick(
+            "{{if C}}@{{end}}¦{{if C}}@{{else if $.N}}@{{else}}@{{end}}¦{{with $x := C}}@{{$x}}{{else with C}}@{{end}}¦\
+             {{range $.Items}}@{{else}}@{{end}}¦{{range $i, $x := $.Labels}}{{$i}}@{{end}}¦@@¦\
+             {{range $i := 3}}@{{if eq $i 1}}{{break}}{{end}}@{{end}}¦{{range 2}}@{{if .}}{{continue}}{{end}}@{{end}}¦\
+             {{range 2}}{{range 0}}{{else}}{{break}}{{end}}@{{end}}¦{{$x := 0}}{{range $x = $.Any.k}}@{{end}}{{$x}}¦\
+             {{block \"T\" $}}@{{end}}¦{{block \"T\" $}}@{{end}}@{{template \"T\" $}}¦ \n{{- 1 -}} @",
+        );
+        let pattern = pattern.replace('C', &self.pick("0¦1¦$.Name¦$.Any.none"));
+        let pattern = pattern.replace('T', &format!("t{}", self.below(1 << 30)));
+        self.fill(&pattern, |this| this.structure(depth - 1, leaf))
+    }
+
+    pub(super) fn program(&mut self) -> String {
+        self.structure(2, |this| match this.below(8) {
+            0 => format!("{{{{range {}}}}}{{{{.}}}}{{{{end}}}}", this.pick(OTHERS)),
+            _ => format!("{{{{{}}}}}", this.pipeline(1)),
+        })
+    }
+
+    /// A program with a few pieces of syntax inserted or characters removed.
+    pub(super) fn mutated_program(&mut self) -> String {
+        let mut text = self
+            .structure(1, |this| this.pick("{{.Name}}¦{{$x := 1.5}}{{$x}}¦{{print 'a' `b` (len \"c\")}}¦x"));
+        for _ in 0..=self.below(2) {
+            let start = self.below(text.len() + 1);
+            let end = (start + self.below(2)).min(text.len());
+            text.replace_range(start..end, &self.pick(SYNTAX));
+        }
+        text
+    }
+
+    pub(super) fn printf(&mut self) -> String {
+        let format = self.several(2, |this| {
+            let flags = this.several(2, |this| this.pick("¦¦¦+¦-¦#¦ ¦0"));
+            let size = this.pick("¦¦¦¦7¦12¦.0¦.2¦9.3¦.¦*¦.*¦[1]¦[2]¦[3]¦[1]4¦[x]");
+            format!("%{flags}{size}{}|", this.pick("v¦v¦s¦d¦f¦q¦x¦X¦b¦o¦O¦c¦U¦e¦E¦g¦G¦t¦T¦%¦z¦"))
+        });
+        // A width from `*` could exceed the limit on output.
+        let operands = self
+            .several(2, |this| format!(" {}", this.operand().replace("$.F", "5").replace("$.At.Unix", "6")));
+        format!("{{{{printf {format:?}{operands}}}}}")
+    }
+
+    fn time(&mut self, depth: usize) -> String {
+        if depth == 0 {
+            return format!("(tz {:?} $.At)", self.pick(ZONES));
+        }
+        let receiver = self.time(depth - 1);
+        match self.below(4) {
+            0 => format!(
+                "({receiver}.AddDate {} {} {})",
+                self.below(9),
+                self.below(40) as i64 - 20,
+                self.below(200)
+            ),
+            1 => format!("({receiver}.In {}.Location)", self.time(0)),
+            _ => format!("({receiver}.{} {})", self.pick("Add¦Round¦Truncate"), self.pick(DURATIONS)),
+        }
+    }
+
+    pub(super) fn times(&mut self) -> String {
+        let depth = self.below(3);
+        let time = self.time(depth);
+        let layout = self.several(6, |this| this.pick(LAYOUTS) + &this.pick(" ¦ ¦-¦:¦/"));
+        match self.below(4) {
+            0 => format!("{{{{{time}.Format {layout:?}}}}}"),
+            1 => format!("{{{{toDate {layout:?} ({time}.Format {layout:?})}}}}"),
+            2 => format!("{{{{({time}.Sub $.At).{}}}}}", self.pick(DURATION_METHODS)),
+            _ => format!("{{{{{time}}}}} {{{{{time}.{}}}}}", self.pick(TIME_METHODS)),
+        }
+    }
+
+    fn html_action(&mut self) -> String {
+        let pattern =
+            self.pick("@¦@¦@¦@¦@¦@¦@¦@¦@¦@¦$.At¦@ | html¦@ | urlquery¦urlquery @ @¦html @¦@ | js¦$x := @");
+        format!("{{{{{}}}}}", self.fill(&pattern, Self::operand))
+    }
+
+    pub(super) fn page(&mut self) -> String {
+        self.structure(1, |this| {
+            let markup = this.pick(CONTEXTS);
+            this.fill(&markup, |this| this.structure(1, Self::html_action))
+        })
+    }
+
+    /// Markup that is mostly malformed.
+    pub(super) fn markup_soup(&mut self) -> String {
+        let ends = [
+            ("", ""),
+            ("<script>", "\n</script>"),
+            ("<style>", "\n</style>"),
+            ("<a ", ">"),
+            ("<a onload=\"", "\">"),
+        ];
+        let (start, end) = ends[self.below(ends.len())];
+        let leaf = |this: &mut Self| {
+            this.several(6, |this| if this.below(4) == 0 { this.html_action() } else { this.pick(MARKUP) })
+        };
+        format!("{start}{}{end}", self.structure(1, leaf))
+    }
+}

@@ -1,0 +1,148 @@
+//! Time zones, including the local one.
+
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
+
+use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone};
+
+const LOCALTIME: &str = "/etc/localtime";
+
+/// As in Go, the local zone is determined once per process.
+static LOCAL: LazyLock<Location> = LazyLock::new(|| {
+    let tz = std::env::var_os("TZ").map(|tz| tz.to_string_lossy().into_owned());
+    let zone = local_zone(tz.as_deref(), Path::new(LOCALTIME)).unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to load the local time zone; using UTC");
+        Zone::named("UTC", TimeZone::UTC)
+    });
+    Location(Some(Arc::new(Zone { is_local: true, ..zone })))
+});
+
+/// A time zone: `*time.Location`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location(Option<Arc<Zone>>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct Zone {
+    name: String,
+    rules: TimeZone,
+    /// The name is also the abbreviation.
+    is_fixed: bool,
+    is_local: bool,
+}
+
+impl Zone {
+    fn named(name: &str, rules: TimeZone) -> Self {
+        Self { name: name.to_owned(), rules, is_fixed: false, is_local: false }
+    }
+
+    fn from_database(name: &str) -> Result<Self, String> {
+        let rules = TimeZone::get(name).ok().filter(|rules| !rules.is_unknown());
+        rules.map(|rules| Self::named(name, rules)).ok_or_else(|| format!("unknown time zone {name}"))
+    }
+
+    fn from_file(name: &str, path: &Path) -> Result<Self, String> {
+        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+        let bytes = std::fs::read(path).map_err(|error| failed(&error))?;
+        Ok(Self::named(name, TimeZone::tzif(name, &bytes).map_err(|error| failed(&error))?))
+    }
+}
+
+/// The zone that `tz`, the value of `TZ`, selects: a name or a file. Like Go, this does not accept POSIX rules such as `KST-9`.
+fn local_zone(tz: Option<&str>, localtime: &Path) -> Result<Zone, String> {
+    match tz.map(|tz| tz.strip_prefix(':').unwrap_or(tz)) {
+        None if !localtime.is_file() => Ok(Zone::named("UTC", TimeZone::UTC)),
+        None | Some(LOCALTIME) => Zone::from_file("Local", localtime),
+        Some("" | "UTC") => Ok(Zone::named("UTC", TimeZone::UTC)),
+        Some(path) if path.starts_with('/') => Zone::from_file(path, Path::new(path)),
+        Some(name) => Zone::from_database(name),
+    }
+}
+
+/// The nearest instant that the zone database can represent.
+fn timestamp(seconds: i64) -> Timestamp {
+    Timestamp::from_second(seconds).unwrap_or(if seconds < 0 { Timestamp::MIN } else { Timestamp::MAX })
+}
+
+impl Location {
+    /// `time.UTC`.
+    pub const UTC: Self = Self(None);
+
+    /// `time.Local`: the zone in `TZ`, or else in `/etc/localtime`.
+    pub fn local() -> Self {
+        LOCAL.clone()
+    }
+
+    /// `time.LoadLocation`.
+    pub fn load(name: &str) -> Result<Self, String> {
+        match name {
+            "" | "UTC" => Ok(Self::UTC),
+            "Local" => Ok(Self::local()),
+            _ => Zone::from_database(name).map(|zone| Self(Some(Arc::new(zone)))),
+        }
+    }
+
+    /// `time.FixedZone`, for an offset of less than 26 hours.
+    pub(super) fn fixed(name: &str, offset: i32) -> Self {
+        let rules = TimeZone::fixed(Offset::from_seconds(offset).unwrap_or(Offset::UTC));
+        Self(Some(Arc::new(Zone { is_fixed: true, ..Zone::named(name, rules) })))
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.0.as_ref().map_or("UTC", |zone| &zone.name)
+    }
+
+    pub(super) fn to_go_syntax(&self) -> String {
+        match &self.0 {
+            None => "time.UTC".into(),
+            Some(zone) if zone.is_local => "time.Local".into(),
+            Some(zone) => format!("time.Location({})", crate::quote(&zone.name)),
+        }
+    }
+
+    /// Seconds east of UTC at an instant.
+    pub(super) fn offset(&self, seconds: i64) -> i32 {
+        self.0.as_ref().map_or(0, |zone| zone.rules.to_offset(timestamp(seconds)).seconds())
+    }
+
+    /// The name of the offset at an instant, such as `CEST`; may be empty.
+    pub(super) fn abbreviation(&self, seconds: i64) -> String {
+        match &self.0 {
+            Some(zone) if !zone.is_fixed => {
+                zone.rules.to_offset_info(timestamp(seconds)).abbreviation().into()
+            }
+            _ => self.name().into(),
+        }
+    }
+
+    pub(crate) fn is_dst(&self, seconds: i64) -> bool {
+        self.0.as_ref().is_some_and(|zone| zone.rules.to_offset_info(timestamp(seconds)).dst().is_dst())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_local_zone_comes_from_tz_or_localtime() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, missing) = (directory.path().join("zone"), directory.path().join("missing"));
+        // A version 1 zone file with one offset, +09:00.
+        let mut tzif = [b"TZif".as_slice(), &[0; 16]].concat();
+        tzif.extend([0u32, 0, 0, 0, 1, 4, 9 * 3600].into_iter().flat_map(u32::to_be_bytes));
+        tzif.extend(b"\0\0KST\0");
+        std::fs::write(&file, tzif).unwrap();
+        let offset = |tz, localtime: &Path| {
+            local_zone(tz, localtime)
+                .map(|zone| zone.rules.to_offset(timestamp(1_767_576_600)).seconds() / 3600)
+        };
+        assert_eq!(offset(None, &file), Ok(9));
+        assert_eq!(offset(None, &missing), Ok(0));
+        assert_eq!(offset(Some(""), &file), Ok(0));
+        assert_eq!(offset(Some(":Europe/Berlin"), &file), Ok(1));
+        assert_eq!(offset(Some(":/etc/localtime"), &file), Ok(9));
+        assert_eq!(offset(file.to_str(), &missing), Ok(9));
+        assert_eq!(offset(Some("KST-9"), &file).unwrap_err(), "unknown time zone KST-9");
+    }
+}

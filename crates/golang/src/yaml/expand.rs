@@ -1,0 +1,203 @@
+//! Builds the tree of a document: expands aliases within limits, applies merge keys and rejects duplicate keys.
+
+use std::collections::{HashMap, HashSet};
+
+use super::cursor::Mark;
+use super::syntax::{Document, Id, Syntax, Tag};
+use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, resolve, too_deep};
+
+/// Aliases may always expand to this many values. A tree of that size takes less than 100 MB.
+const FREE_ALIASED_NODES: usize = 400_000;
+/// Bytes of scalars that aliases may expand to.
+const MAX_ALIASED_BYTES: usize = 64 << 20;
+
+/// go-yaml v2 decodes a merged key and the key that overrides it into the same field. The Go types of these keys do not reset
+/// themselves first, so that they end up with the entries of both mappings.
+const ACCUMULATING_KEYS: [&str; 23] = [
+    "attach_metadata",
+    "attributes",
+    "authorization",
+    "basic_auth",
+    "custom_fields",
+    "details",
+    "endpoint_params",
+    "exp_annotations",
+    "exp_labels",
+    "headers",
+    "http_headers",
+    "match",
+    "match_re",
+    "metadata_config",
+    "oauth2",
+    "params",
+    "proxy_connect_header",
+    "queue_config",
+    "source_match",
+    "source_match_re",
+    "target_match",
+    "target_match_re",
+    "tls_config",
+];
+
+pub(super) fn expand(document: &Document, version: Version) -> Result<Node, YamlError> {
+    Expander { nodes: &document.nodes, version, count: 0, aliased: 0, aliased_bytes: 0 }.node(0, 0, None)
+}
+
+struct Expander<'a> {
+    nodes: &'a [(Syntax, Mark)],
+    version: Version,
+    count: usize,
+    aliased: usize,
+    aliased_bytes: usize,
+}
+
+impl Expander<'_> {
+    /// `alias` is the position of the outermost alias that is being expanded.
+    fn node(&mut self, id: Id, depth: usize, alias: Option<Mark>) -> Result<Node, YamlError> {
+        let (syntax, mark) = &self.nodes[id];
+        if depth > MAX_DEPTH {
+            return Err(too_deep(alias.unwrap_or(*mark)));
+        }
+        self.count += 1;
+        if let Some(alias) = alias {
+            self.charge(syntax).map_err(|message| alias.error(message))?;
+        }
+        let kind = match syntax {
+            Syntax::Alias(target) => self.node(*target, depth, alias.or(Some(*mark)))?.kind,
+            Syntax::Scalar { text, plain, tag } => {
+                resolve::scalar(text, *plain, *tag, self.version).map_err(|message| mark.error(message))?
+            }
+            Syntax::Sequence(items) => {
+                let mut list = Vec::with_capacity(items.len());
+                for item in items {
+                    list.push(self.node(*item, depth + 1, alias)?);
+                }
+                Kind::List(list)
+            }
+            Syntax::Mapping(pairs) => Kind::Map(self.mapping(pairs, depth + 1, alias)?),
+            Syntax::Open => Kind::Null,
+        };
+        Ok(Node { kind, line: mark.line as u64 + 1, column: mark.column as u64 + 1 })
+    }
+
+    fn charge(&mut self, syntax: &Syntax) -> Result<(), &'static str> {
+        self.aliased += 1;
+        if let Syntax::Scalar { text, .. } = syntax {
+            self.aliased_bytes += text.len();
+        }
+        // go-yaml allows a share of aliased values that falls from 99% of 400,000 values to 10% of 4 million.
+        let share = 0.99 - 0.89 * ((self.count as f64 - 4e5) / 3.6e6).clamp(0.0, 1.0);
+        let too_many = self.aliased > FREE_ALIASED_NODES && self.aliased as f64 > share * self.count as f64;
+        if too_many || self.count > MAX_NODES || self.aliased_bytes > MAX_ALIASED_BYTES {
+            return Err("document contains excessive aliasing");
+        }
+        Ok(())
+    }
+
+    fn is_merge_key(&self, id: Id) -> bool {
+        match &self.nodes[id].0 {
+            Syntax::Scalar { text, plain, tag } if text == "<<" => {
+                matches!(tag, Some(Tag::Merge | Tag::NonSpecific)) || *plain && tag.is_none()
+            }
+            _ => false,
+        }
+    }
+
+    fn mapping(
+        &mut self,
+        pairs: &[(Id, Id)],
+        depth: usize,
+        alias: Option<Mark>,
+    ) -> Result<Vec<(Node, Node)>, YamlError> {
+        let mut own = Vec::with_capacity(pairs.len());
+        // Each merged mapping, with the number of own keys before it. Later ones take precedence.
+        let mut merged = Vec::new();
+        for &(key, value) in pairs {
+            if !self.is_merge_key(key) {
+                own.push((self.node(key, depth, alias)?, self.node(value, depth, alias)?));
+                continue;
+            }
+            let node = self.node(value, depth, alias)?;
+            let sources = if let Kind::List(items) = node.kind { items } else { vec![node] };
+            for source in sources.into_iter().rev() {
+                match source.kind {
+                    Kind::Map(entries) => merged.push((own.len(), entries)),
+                    Kind::Null => {}
+                    _ => return Err(source.error("map merge requires map or sequence of maps as the value")),
+                }
+            }
+        }
+        check_keys(&own)?;
+        if merged.is_empty() {
+            return Ok(own);
+        }
+        let mut result = Overlay::new(self.version);
+        let (mut own, mut applied) = (own.into_iter(), 0);
+        for (before, entries) in merged {
+            // In v2 a merge overrides the keys before it. In v3 the mapping's own keys always win.
+            if self.version == Version::V2 {
+                result.extend(own.by_ref().take(before - applied));
+                applied = before;
+            }
+            result.extend(entries);
+        }
+        result.extend(own);
+        Ok(result.finish())
+    }
+}
+
+fn check_keys(pairs: &[(Node, Node)]) -> Result<(), YamlError> {
+    let mut seen = HashSet::with_capacity(pairs.len());
+    for (key, _) in pairs {
+        let name = key.text().ok_or_else(|| key.error("invalid map key: expected a scalar"))?;
+        if key.kind != Kind::Null && !seen.insert(name) {
+            return Err(key.error(format!("duplicate mapping key: {}", model::text::shortened(name))));
+        }
+    }
+    Ok(())
+}
+
+/// A mapping in which later keys override earlier ones.
+struct Overlay {
+    version: Version,
+    /// Each key and its last value, with the entries of the earlier values that it is added to.
+    pairs: Vec<(Node, Node, Vec<(Node, Node)>)>,
+    positions: HashMap<String, usize>,
+}
+
+impl Overlay {
+    fn new(version: Version) -> Self {
+        Self { version, pairs: Vec::new(), positions: HashMap::new() }
+    }
+
+    fn extend(&mut self, pairs: impl IntoIterator<Item = (Node, Node)>) {
+        for (key, value) in pairs {
+            let name = key.text().unwrap_or_default();
+            let Some(&at) = self.positions.get(name) else {
+                self.positions.insert(name.to_owned(), self.pairs.len());
+                self.pairs.push((key, value, Vec::new()));
+                continue;
+            };
+            let accumulates = self.version == Version::V2 && ACCUMULATING_KEYS.contains(&name);
+            let (last_key, last, earlier) = &mut self.pairs[at];
+            match (&mut last.kind, &value.kind) {
+                (Kind::Map(entries), Kind::Map(_)) if accumulates => earlier.append(entries),
+                _ => earlier.clear(),
+            }
+            (*last_key, *last) = (key, value);
+        }
+    }
+
+    fn finish(self) -> Vec<(Node, Node)> {
+        let pair = |(key, mut value, earlier): (Node, Node, Vec<_>)| {
+            if let (Kind::Map(entries), false) = (&mut value.kind, earlier.is_empty()) {
+                let mut all = Self::new(self.version);
+                all.extend(earlier);
+                all.extend(std::mem::take(entries));
+                *entries = all.finish();
+            }
+            (key, value)
+        };
+        self.pairs.into_iter().map(pair).collect()
+    }
+}

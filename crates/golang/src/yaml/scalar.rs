@@ -1,0 +1,203 @@
+//! Reads the text of plain, quoted and block scalars. `indent` is the column of the enclosing block collection, if any.
+
+use super::YamlError;
+use super::cursor::{Cursor, is_blank, is_break, is_separated};
+
+/// The white space between two words of a plain or quoted scalar.
+#[derive(Default)]
+struct Gap {
+    text: String,
+    has_break: bool,
+}
+
+impl Gap {
+    /// Consumes the gap and folds it: a single line break becomes a space, and blanks around line breaks are dropped. A tab
+    /// may not indent a line with content to less than `min_column`.
+    fn read(cursor: &mut Cursor<'_>, min_column: usize) -> Result<Self, YamlError> {
+        let blanks = cursor.take_while(is_blank);
+        let Some(first) = cursor.take_break() else {
+            return Ok(Self { text: blanks.to_owned(), has_break: false });
+        };
+        let empty_lines = empty_lines(cursor, min_column)?;
+        let text = match first {
+            '\n' if empty_lines.is_empty() => " ".to_owned(),
+            '\n' => empty_lines,
+            other => format!("{other}{empty_lines}"),
+        };
+        Ok(Self { text, has_break: true })
+    }
+}
+
+/// Consumes blank lines and the indentation after them, and returns their line breaks.
+fn empty_lines(cursor: &mut Cursor<'_>, min_column: usize) -> Result<String, YamlError> {
+    let mut breaks = String::new();
+    loop {
+        cursor.take_while(|c| c == ' ');
+        if cursor.peek() == Some('\t') && cursor.mark.column < min_column && !cursor.is_line_finished() {
+            return Err(cursor.mark.error("found a tab character that violates indentation"));
+        }
+        cursor.take_while(is_blank);
+        match cursor.take_break() {
+            Some(c) => breaks.push(c),
+            None => return Ok(breaks),
+        }
+    }
+}
+
+/// A plain scalar, and whether a line break was consumed after it.
+pub(super) fn plain(
+    cursor: &mut Cursor<'_>,
+    indent: Option<usize>,
+    in_flow: bool,
+) -> Result<(String, bool), YamlError> {
+    let min_column = indent.map_or(0, |indent| indent + 1);
+    let (mut text, mut gap) = (String::new(), Gap::default());
+    while !cursor.at_document_marker() && cursor.peek() != Some('#') {
+        let rest = cursor.rest();
+        let ends = |&(at, c): &(usize, char)| match c {
+            ':' => is_separated(&rest[at + 1..]),
+            ',' | '?' | '[' | ']' | '{' | '}' => in_flow,
+            _ => is_blank(c) || is_break(c),
+        };
+        let len = rest.char_indices().find(ends).map_or(rest.len(), |(at, _)| at);
+        if len == 0 {
+            break;
+        }
+        text.push_str(&gap.text);
+        text.push_str(cursor.take(len));
+        gap = Gap::read(cursor, min_column)?;
+        if !in_flow && cursor.mark.column < min_column {
+            break;
+        }
+    }
+    Ok((text, gap.has_break))
+}
+
+/// A scalar in `quote`s. Unlike in YAML 1.2, its continuation lines may have any indentation.
+pub(super) fn quoted(cursor: &mut Cursor<'_>, quote: char) -> Result<String, YamlError> {
+    let start = cursor.mark;
+    cursor.take(1);
+    let mut text = String::new();
+    loop {
+        if cursor.at_document_marker() {
+            return Err(start.error("found unexpected document indicator"));
+        }
+        text.push_str(cursor.take_while(|c| c != quote && !is_blank(c) && (c != '\\' || quote == '\'')));
+        if cursor.eat(quote) {
+            if quote == '"' || !cursor.eat(quote) {
+                return Ok(text);
+            }
+            text.push(quote);
+        } else if cursor.eat('\\') {
+            match cursor.take_break() {
+                Some(_) => text.push_str(&empty_lines(cursor, 0)?),
+                None => text.push(escape(cursor)?),
+            }
+        } else if cursor.peek().is_none() {
+            return Err(start.error("found unexpected end of stream"));
+        } else {
+            text.push_str(&Gap::read(cursor, 0)?.text);
+        }
+    }
+}
+
+/// The character that the text after a backslash stands for. JSON's `\/` and surrogate pairs are accepted too.
+fn escape(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
+    let start = cursor.mark;
+    let hex = |cursor: &mut Cursor<'_>, len: usize| {
+        let digits = cursor.rest().get(..len).filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
+        let code = digits.and_then(|_| u32::from_str_radix(cursor.take(len), 16).ok());
+        code.ok_or_else(|| start.error("did not find expected hexdecimal number"))
+    };
+    let letter = cursor.peek().unwrap_or_default();
+    cursor.eat(letter);
+    let mut code = match letter {
+        ' ' | '\t' | '"' | '\'' | '\\' | '/' => u32::from(letter),
+        '0' => 0,
+        'a' => 7,
+        'b' => 8,
+        't' => 9,
+        'n' => 10,
+        'v' => 11,
+        'f' => 12,
+        'r' => 13,
+        'e' => 0x1b,
+        'N' => 0x85,
+        '_' => 0xa0,
+        'L' => 0x2028,
+        'P' => 0x2029,
+        'x' => hex(cursor, 2)?,
+        'u' => hex(cursor, 4)?,
+        'U' => hex(cursor, 8)?,
+        _ => return Err(start.error("found unknown escape character")),
+    };
+    if (0xd800..0xdc00).contains(&code) && cursor.rest().starts_with("\\u") {
+        cursor.take(2);
+        if let low @ 0xdc00..0xe000 = hex(cursor, 4)? {
+            code = 0x10000 + ((code - 0xd800) << 10) + (low - 0xdc00);
+        }
+    }
+    char::from_u32(code).ok_or_else(|| start.error("found invalid Unicode character escape code"))
+}
+
+/// A literal (`|`) or folded (`>`) scalar.
+pub(super) fn block(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<String, YamlError> {
+    let folds = cursor.take(1) == ">";
+    let (mut chomping, mut column) = (None, None);
+    loop {
+        match cursor.peek() {
+            Some(c @ ('+' | '-')) if chomping.is_none() => chomping = Some(c),
+            Some('0') if column.is_none() => {
+                return Err(cursor.mark.error("found an indentation indicator equal to 0"));
+            }
+            Some(c @ '1'..='9') if column.is_none() => {
+                column = Some(indent.unwrap_or(0) + (c as usize - '0' as usize));
+            }
+            _ => break,
+        }
+        cursor.take(1);
+    }
+    if !cursor.finish_line() {
+        return Err(cursor.mark.error("did not find expected comment or line break"));
+    }
+    cursor.take_break();
+    let (mut breaks, widest) = block_indentation(cursor, column)?;
+    let column = column.unwrap_or_else(|| widest.max(indent.unwrap_or(0) + 1));
+    let (mut text, mut line_end, mut was_indented) = (String::new(), None, false);
+    while cursor.mark.column == column && cursor.peek().is_some() {
+        let is_indented = cursor.peek().is_some_and(is_blank);
+        if !(folds && line_end == Some('\n') && !was_indented && !is_indented) {
+            text.extend(line_end);
+        } else if breaks.is_empty() {
+            text.push(' ');
+        }
+        text.push_str(&breaks);
+        text.push_str(cursor.take_while(|_| true));
+        (line_end, was_indented) = (cursor.take_break(), is_indented);
+        breaks = block_indentation(cursor, Some(column))?.0;
+    }
+    if chomping != Some('-') {
+        text.extend(line_end);
+    }
+    if chomping == Some('+') {
+        text.push_str(&breaks);
+    }
+    Ok(text)
+}
+
+/// Consumes empty lines and indentation up to `column`. Returns the line breaks and the widest indentation.
+fn block_indentation(cursor: &mut Cursor<'_>, column: Option<usize>) -> Result<(String, usize), YamlError> {
+    let limit = column.unwrap_or(usize::MAX);
+    let (mut breaks, mut widest) = (String::new(), 0);
+    loop {
+        cursor.take(cursor.rest().bytes().take(limit).take_while(|byte| *byte == b' ').count());
+        widest = widest.max(cursor.mark.column);
+        if cursor.mark.column < limit && cursor.peek() == Some('\t') {
+            return Err(cursor.mark.error("found a tab character where an indentation space is expected"));
+        }
+        match cursor.take_break() {
+            Some(c) => breaks.push(c),
+            None => return Ok((breaks, widest)),
+        }
+    }
+}

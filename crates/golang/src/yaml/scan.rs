@@ -1,0 +1,367 @@
+//! Splits YAML into tokens by libyaml's rules. Indentation becomes start and end tokens, and a key is recognised when its
+//! colon is found.
+
+use std::collections::VecDeque;
+
+use super::cursor::{Cursor, Mark, is_blank, is_separated};
+use super::{MAX_DEPTH, YamlError, scalar, too_deep};
+
+/// The longest key without `?`, in characters. This bounds the token queue.
+const MAX_KEY_COLUMNS: usize = 1024;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Token<'a> {
+    StreamEnd,
+    VersionDirective,
+    TagDirective {
+        handle: &'a str,
+        prefix: &'a str,
+    },
+    DocumentStart,
+    DocumentEnd,
+    BlockSequence,
+    BlockMapping,
+    BlockEnd,
+    BlockEntry,
+    FlowSequence,
+    FlowSequenceEnd,
+    FlowMapping,
+    FlowMappingEnd,
+    FlowEntry,
+    Key,
+    Value,
+    Alias(&'a str),
+    Anchor(&'a str),
+    /// The handle is empty in `!<verbatim>`.
+    Tag {
+        handle: &'a str,
+        suffix: &'a str,
+    },
+    Scalar {
+        text: String,
+        plain: bool,
+    },
+}
+
+/// A token that starts a key if a colon follows on its line.
+#[derive(Clone, Copy)]
+struct Candidate {
+    /// The token's number in the stream.
+    number: usize,
+    mark: Mark,
+    /// It is at the indentation of a block mapping, where nothing but a key may be.
+    required: bool,
+}
+
+pub(super) struct Scanner<'a> {
+    pub(super) cursor: Cursor<'a>,
+    queue: VecDeque<(Token<'a>, Mark)>,
+    /// Tokens that have left the queue.
+    taken: usize,
+    /// Columns of the open block collections.
+    indents: Vec<usize>,
+    /// The candidate outside flow collections, then one for each open flow collection.
+    candidates: Vec<Option<Candidate>>,
+    key_allowed: bool,
+}
+
+type Scanned<T = ()> = Result<T, YamlError>;
+
+fn is_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '_' | '-')
+}
+
+fn is_uri(c: char) -> bool {
+    is_name(c) || ";/?:@&=+$,.!~*'()[]%".contains(c)
+}
+
+impl<'a> Scanner<'a> {
+    pub(super) fn new(text: &'a str) -> Self {
+        Self {
+            cursor: Cursor::new(text),
+            queue: VecDeque::new(),
+            taken: 0,
+            indents: Vec::new(),
+            candidates: vec![None],
+            key_allowed: true,
+        }
+    }
+
+    /// The next token. Scans no further than necessary, so that errors in later documents do not matter.
+    pub(super) fn peek(&mut self) -> Scanned<(&Token<'a>, Mark)> {
+        while self.queue.is_empty() || self.may_start_key()? {
+            self.scan()?;
+        }
+        let (token, mark) = &self.queue[0];
+        Ok((token, *mark))
+    }
+
+    pub(super) fn take(&mut self) -> Scanned<Token<'a>> {
+        self.peek()?;
+        self.taken += 1;
+        Ok(self.queue.pop_front().map_or(Token::StreamEnd, |(token, _)| token))
+    }
+
+    /// Whether a `Key` may yet be inserted before the next token.
+    fn may_start_key(&mut self) -> Scanned<bool> {
+        match self.candidates.iter().position(|one| one.is_some_and(|one| one.number == self.taken)) {
+            Some(level) => Ok(self.candidate(level)?.is_some()),
+            None => Ok(false),
+        }
+    }
+
+    /// The candidate of a flow level, unless the cursor has moved too far from it.
+    fn candidate(&mut self, level: usize) -> Scanned<Option<Candidate>> {
+        let now = self.cursor.mark;
+        let is_stale =
+            |one: Candidate| one.mark.line < now.line || one.mark.column + MAX_KEY_COLUMNS < now.column;
+        if self.candidates[level].is_some_and(is_stale) {
+            self.discard_candidate(level)?;
+        }
+        Ok(self.candidates[level])
+    }
+
+    fn discard_candidate(&mut self, level: usize) -> Scanned {
+        match self.candidates[level].take() {
+            Some(one) if one.required => Err(one.mark.error("could not find expected ':'")),
+            _ => Ok(()),
+        }
+    }
+
+    fn flow_level(&self) -> usize {
+        self.candidates.len() - 1
+    }
+
+    /// Called before a token that cannot be part of a key.
+    fn end_candidate(&mut self, key_allowed: bool) -> Scanned {
+        self.key_allowed = key_allowed;
+        self.discard_candidate(self.flow_level())
+    }
+
+    /// Called before a token that may start a key.
+    fn start_candidate(&mut self) -> Scanned {
+        if self.key_allowed {
+            self.end_candidate(false)?;
+            let (mark, level) = (self.cursor.mark, self.flow_level());
+            let required = level == 0 && self.indents.last() == Some(&mark.column);
+            self.candidates[level] =
+                Some(Candidate { number: self.taken + self.queue.len(), mark, required });
+        }
+        Ok(())
+    }
+
+    /// Starts a block collection at `mark` if that is indented further than the current one.
+    fn open_block(&mut self, token: Token<'a>, mark: Mark, position: usize) {
+        if self.flow_level() == 0 && self.indents.last().is_none_or(|indent| *indent < mark.column) {
+            self.indents.push(mark.column);
+            self.queue.insert(position, (token, mark));
+        }
+    }
+
+    /// Ends the block collections that are indented further than `column`, or all.
+    fn close_blocks(&mut self, column: Option<usize>) {
+        while self.flow_level() == 0 && self.indents.last().copied() > column {
+            self.indents.pop();
+            self.queue.push_back((Token::BlockEnd, self.cursor.mark));
+        }
+    }
+
+    /// Handles `-`, `?` or a `:` without a key before it, each of which may start a block collection.
+    fn block_indicator(&mut self, collection: Token<'a>, what: &str) -> Scanned {
+        if self.flow_level() == 0 && !self.key_allowed {
+            return Err(self.cursor.mark.error(format!("{what} are not allowed in this context")));
+        }
+        self.open_block(collection, self.cursor.mark, self.queue.len());
+        Ok(())
+    }
+
+    fn skip_to_token(&mut self) {
+        loop {
+            self.cursor.take_while(|c| c == ' ');
+            // A tab cannot indent a block collection.
+            if self.flow_level() > 0 || !self.key_allowed || self.cursor.is_line_finished() {
+                self.cursor.finish_line();
+            }
+            if self.cursor.take_break().is_none() {
+                return;
+            }
+            self.key_allowed |= self.flow_level() == 0;
+        }
+    }
+
+    /// Appends at least one token to the queue.
+    fn scan(&mut self) -> Scanned {
+        self.skip_to_token();
+        let mark = self.cursor.mark;
+        self.close_blocks(Some(mark.column));
+        let token = match self.cursor.peek() {
+            Some(c) if !(self.cursor.at_document_marker() || c == '%' && mark.column == 0) => {
+                self.content(c)?
+            }
+            boundary => {
+                self.close_blocks(None);
+                self.end_candidate(false)?;
+                match boundary {
+                    None => {
+                        // No colon can follow.
+                        (0..self.flow_level()).try_for_each(|level| self.discard_candidate(level))?;
+                        Token::StreamEnd
+                    }
+                    Some('%') => self.directive()?,
+                    Some(_) if self.cursor.take(3) == "---" => Token::DocumentStart,
+                    Some(_) => Token::DocumentEnd,
+                }
+            }
+        };
+        self.queue.push_back((token, mark));
+        Ok(())
+    }
+
+    /// The token that starts with `c` inside a document.
+    fn content(&mut self, c: char) -> Scanned<Token<'a>> {
+        let in_flow = self.flow_level() > 0;
+        let alone = is_separated(&self.cursor.rest()[c.len_utf8()..]);
+        let indicator = match c {
+            '[' | '{' => {
+                self.start_candidate()?;
+                self.candidates.push(None);
+                self.key_allowed = true;
+                if self.flow_level() > MAX_DEPTH {
+                    return Err(too_deep(self.cursor.mark));
+                }
+                if c == '[' { Token::FlowSequence } else { Token::FlowMapping }
+            }
+            ']' | '}' => {
+                self.end_candidate(false)?;
+                self.candidates.truncate(self.flow_level().max(1));
+                if c == ']' { Token::FlowSequenceEnd } else { Token::FlowMappingEnd }
+            }
+            ',' => {
+                self.end_candidate(true)?;
+                Token::FlowEntry
+            }
+            '-' if alone => {
+                self.block_indicator(Token::BlockSequence, "block sequence entries")?;
+                self.end_candidate(true)?;
+                Token::BlockEntry
+            }
+            '?' if alone || in_flow => {
+                self.block_indicator(Token::BlockMapping, "mapping keys")?;
+                self.end_candidate(!in_flow)?;
+                Token::Key
+            }
+            ':' if alone || in_flow => {
+                self.colon()?;
+                Token::Value
+            }
+            '|' | '>' if !in_flow => {
+                self.end_candidate(true)?;
+                let text = scalar::block(&mut self.cursor, self.indents.last().copied())?;
+                return Ok(Token::Scalar { text, plain: false });
+            }
+            '|' | '>' | '%' | '@' | '`' | '\t' => {
+                return Err(self.cursor.mark.error("found character that cannot start any token"));
+            }
+            _ => return self.word(c),
+        };
+        self.cursor.take(1);
+        Ok(indicator)
+    }
+
+    fn colon(&mut self) -> Scanned {
+        let level = self.flow_level();
+        let Some(key) = self.candidate(level)? else {
+            self.block_indicator(Token::BlockMapping, "mapping values")?;
+            self.key_allowed = level == 0;
+            return Ok(());
+        };
+        let position = key.number - self.taken;
+        self.queue.insert(position, (Token::Key, key.mark));
+        self.open_block(Token::BlockMapping, key.mark, position);
+        self.candidates[level] = None;
+        self.key_allowed = false;
+        Ok(())
+    }
+
+    /// An alias, an anchor, a tag, or a plain or quoted scalar.
+    fn word(&mut self, c: char) -> Scanned<Token<'a>> {
+        self.start_candidate()?;
+        Ok(match c {
+            '*' => Token::Alias(self.anchor_name()?),
+            '&' => Token::Anchor(self.anchor_name()?),
+            '!' => self.tag()?,
+            '\'' | '"' => Token::Scalar { text: scalar::quoted(&mut self.cursor, c)?, plain: false },
+            _ => {
+                let (indent, in_flow) = (self.indents.last().copied(), self.flow_level() > 0);
+                let (text, on_new_line) = scalar::plain(&mut self.cursor, indent, in_flow)?;
+                self.key_allowed = on_new_line;
+                Token::Scalar { text, plain: true }
+            }
+        })
+    }
+
+    fn anchor_name(&mut self) -> Scanned<&'a str> {
+        self.cursor.take(1);
+        let name = self.cursor.take_while(is_name);
+        let rest = self.cursor.rest();
+        if name.is_empty()
+            || !(is_separated(rest) || rest.starts_with(['?', ':', ',', ']', '}', '%', '@', '`']))
+        {
+            return Err(self.cursor.mark.error("did not find expected alphabetic or numeric character"));
+        }
+        Ok(name)
+    }
+
+    fn tag(&mut self) -> Scanned<Token<'a>> {
+        let rest = self.cursor.rest();
+        let (handle, suffix) = if rest.starts_with("!<") {
+            self.cursor.take(2);
+            let suffix = self.cursor.take_while(is_uri);
+            if !self.cursor.eat('>') {
+                return Err(self.cursor.mark.error("did not find the expected '>'"));
+            }
+            ("", suffix)
+        } else {
+            let after_name = rest[1..].trim_start_matches(is_name);
+            let len = if after_name.starts_with('!') { rest.len() - after_name.len() + 1 } else { 1 };
+            (self.cursor.take(len), self.cursor.take_while(is_uri))
+        };
+        if suffix.is_empty() && handle != "!" {
+            return Err(self.cursor.mark.error("did not find expected tag URI"));
+        }
+        if !is_separated(self.cursor.rest()) {
+            return Err(self.cursor.mark.error("did not find expected whitespace or line break"));
+        }
+        Ok(if suffix.is_empty() {
+            Token::Tag { handle: "", suffix: "!" }
+        } else {
+            Token::Tag { handle, suffix }
+        })
+    }
+
+    fn directive(&mut self) -> Scanned<Token<'a>> {
+        let start = self.cursor.mark;
+        let mut word = |wanted: fn(char) -> bool| {
+            self.cursor.take_while(is_blank);
+            self.cursor.take_while(wanted)
+        };
+        let token = match word(is_uri) {
+            "%YAML" if word(is_uri).trim_start_matches('0').starts_with("1.") => Token::VersionDirective,
+            "%YAML" => return Err(start.error("found incompatible YAML document")),
+            "%TAG" => match (word(is_uri), word(is_uri)) {
+                (handle, prefix)
+                    if handle.starts_with('!') && handle.ends_with('!') && !prefix.is_empty() =>
+                {
+                    Token::TagDirective { handle, prefix }
+                }
+                _ => return Err(start.error("did not find expected tag URI")),
+            },
+            _ => return Err(start.error("found unknown directive name")),
+        };
+        if !self.cursor.finish_line() {
+            return Err(self.cursor.mark.error("did not find expected comment or line break"));
+        }
+        self.cursor.take_break();
+        Ok(token)
+    }
+}
