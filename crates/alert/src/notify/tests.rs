@@ -355,7 +355,7 @@ fn broken_templates_and_files_are_named() {
             .starts_with("read webhook_url_file: /none: ")
     );
     assert!(
-        error("slack_configs: [{api_url: 'http://x', title: '{{ .Nope }}'}]")
+        error("discord_configs: [{webhook_url: 'http://x', title: '{{ .Nope }}'}]")
             .starts_with("title: template: :1:3")
     );
     assert!(
