@@ -104,7 +104,7 @@ pub fn check(args: Vec<String>) -> ExitCode {
         say(ruler::check_text("standard input", "", text, lint, lenient, &options));
     }
     for file in &check.files {
-        let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
+        let text = ruler::read_text(Path::new(file));
         say(ruler::check_text(file, file, text, lint, lenient, &options));
     }
     match (broken, linted && check.lint_fatal) {
@@ -192,7 +192,7 @@ fn suite(file: &str, tested: &[TestGroupResult]) -> String {
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestGroupResult> {
     let failed = |errors: Vec<String>| vec![("unknown".to_owned(), errors)];
-    let text = match std::fs::read_to_string(file) {
+    let text = match ruler::read_text(file) {
         Ok(text) => text,
         Err(error) => return failed(vec![format!("{}: {error}", file.display())]),
     };
@@ -212,7 +212,7 @@ fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestG
         }
         files.extend(found);
     }
-    let read = |path: &PathBuf| std::fs::read_to_string(path).map_err(|error| error.to_string());
+    let read = |path: &PathBuf| ruler::read_text(path);
     unit::run(&tests, &files, &read, choice, engine, &engine.options)
 }
 

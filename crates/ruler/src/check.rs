@@ -31,6 +31,9 @@ pub fn check_text(
 ) -> CheckReport {
     let mut checked = CheckReport { out: format!("Checking {shown}\n"), ..CheckReport::default() };
     let before = if name.is_empty() { String::new() } else { format!("{name}: ") };
+    if let Some(warning) = text.as_deref().ok().and_then(crate::file::ignored_content) {
+        checked.err = format!("  WARNING: {warning}\n");
+    }
     let parsed = text.map_err(|error| vec![error]).and_then(|text| parse(&text, lenient, options));
     // Writing into a String cannot fail.
     match parsed {

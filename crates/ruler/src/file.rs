@@ -1,9 +1,10 @@
 //! Rule files: YAML to checked groups. Findings are worded as `promtool check rules` words them and name line and column.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use golang::Decoder;
-use golang::yaml::{self, Kind, Node};
+use golang::yaml::{self, Kind, Node, Version};
 use promql::ParseOptions;
 
 use crate::templates;
@@ -72,9 +73,22 @@ impl RuleSpec {
     }
 }
 
+/// The text of a rule or test file. Like go-yaml, this accepts UTF-16 with a byte-order mark.
+pub fn read_text(path: &Path) -> Result<String, String> {
+    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+    model::text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
+}
+
+/// A warning if the file has content that Prometheus and [`parse`] ignore.
+pub(crate) fn ignored_content(text: &str) -> Option<String> {
+    yaml::first_document(text)
+        .1
+        .map(|line| format!("line {line}: another document begins; only the first one is read"))
+}
+
 /// Reads a rule file. The error holds everything that is wrong, in order; `lenient` lets unknown fields pass.
 pub fn parse(text: &str, lenient: bool, options: &ParseOptions) -> Result<RuleFile, Vec<String>> {
-    let root = yaml::parse(text).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_as(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(lenient);
     let file = read_file(&mut decoder, &root);
     let mut errors = decoder.finish();
@@ -86,7 +100,7 @@ pub fn parse(text: &str, lenient: bool, options: &ParseOptions) -> Result<RuleFi
 
 /// Reads one group that stands alone, as in Mimir's API. Fields that are not known pass.
 pub fn parse_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<String>> {
-    let root = yaml::parse(text).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_as(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(true);
     let group = read_group(&mut decoder, &root);
     let errors = decoder.finish();
@@ -101,6 +115,11 @@ pub fn parse_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<
     }
 }
 
+/// go-yaml v3 skips a null in a list of groups or rules, such as a `-` whose content is commented out.
+fn is_set(node: &&Node) -> bool {
+    node.kind != Kind::Null
+}
+
 fn read_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
     const TYPE: &str = "rulefmt.RuleGroups";
     let mut file = RuleFile::default();
@@ -108,7 +127,7 @@ fn read_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
         match key.text() {
             Some("groups") => {
                 let groups = decoder.items(value, "[]rulefmt.RuleGroup");
-                file.groups = groups.iter().map(|group| read_group(decoder, group)).collect();
+                file.groups = groups.iter().filter(is_set).map(|group| read_group(decoder, group)).collect();
             }
             _ => decoder.unknown(key, TYPE),
         }
@@ -130,7 +149,7 @@ fn read_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
             "labels" => group.labels = decoder.texts(value),
             "rules" => {
                 let rules = decoder.items(value, "[]rulefmt.Rule");
-                group.rules = rules.iter().map(|rule| read_rule(decoder, rule)).collect();
+                group.rules = rules.iter().filter(is_set).map(|rule| read_rule(decoder, rule)).collect();
             }
             _ => decoder.unknown(key, TYPE),
         }
@@ -243,6 +262,23 @@ mod tests {
 
     fn errors(text: &str) -> Vec<String> {
         parse(text, false, &ParseOptions::default()).unwrap_err()
+    }
+
+    #[test]
+    fn nulls_numbers_and_merge_keys_are_read_as_by_prometheus() {
+        let text = "groups:\n-\n- name: g\n  limit: 1e3\n  interval:\n  rules:\n  - # record: old\n  - alert: A\n    \
+                    <<: {alert: B, expr: up}\n    for: ~\n    labels: {a: null, b: no}\n";
+        let groups = parse(text, false, &ParseOptions::default()).unwrap().groups;
+        assert_eq!((groups.len(), groups[0].limit, groups[0].rules.len()), (1, 1000, 1));
+        let rule = &groups[0].rules[0];
+        assert_eq!([&rule.alert, &rule.expr, &rule.labels["a"], &rule.labels["b"]], ["A", "up", "", "no"]);
+    }
+
+    #[test]
+    fn content_after_the_first_document_is_reported() {
+        let text = " groups: []\ngroups: [{name: ignored}]\n";
+        let report = crate::check_text("f", "f", Ok(text.into()), false, false, &ParseOptions::default());
+        assert!(!report.broken && report.err.contains("WARNING: line 2: another document"), "{}", report.err);
     }
 
     #[test]

@@ -36,7 +36,7 @@ mod wire;
 pub use assignment::Peer;
 pub use check::{CheckReport, check_files, check_text, problems};
 pub use emit::quoted as yaml_text;
-pub use file::{GroupSpec, RuleFile, RuleSpec, parse, parse_group};
+pub use file::{GroupSpec, RuleFile, RuleSpec, parse, parse_group, read_text};
 pub use group::Settings;
 pub use manager::{LoadError, Manager, load_text};
 pub use restore::{GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, restore, wanted};

@@ -286,7 +286,10 @@ async fn look(shared: &Shared, own: Option<Vec<u8>>) -> Result<(), Failure> {
 
 fn load_file(path: &Path, defaults: Defaults, options: &ParseOptions) -> Result<Vec<Group>, Vec<String>> {
     let file = path.to_string_lossy();
-    let text = std::fs::read_to_string(path).map_err(|error| vec![format!("{file}: {error}")])?;
+    let text = crate::read_text(path).map_err(|error| vec![format!("{file}: {error}")])?;
+    if let Some(warning) = crate::file::ignored_content(&text) {
+        tracing::warn!(%file, %warning, "part of a rule file is ignored");
+    }
     load_text(&file, &text, defaults, options)
 }
 

@@ -107,14 +107,8 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
 }
 
 fn float(decoder: &mut Decoder, node: &Node) -> f64 {
-    let special = |text: &str| match text.to_ascii_lowercase().as_str() {
-        ".nan" | "nan" => Some(f64::NAN),
-        ".inf" | "+.inf" | "inf" | "+inf" => Some(f64::INFINITY),
-        "-.inf" | "-inf" => Some(f64::NEG_INFINITY),
-        _ => None,
-    };
     let text = node.text().unwrap_or("a mapping or list");
-    match model::number::parse_float(text).ok().or_else(|| special(text)) {
+    match node.float().or_else(|| model::number::parse_float(text).ok()) {
         Some(value) => value,
         None if node.kind == Kind::Null => 0.0,
         None => {
@@ -157,6 +151,9 @@ fn test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
 
 /// RFC 3339 or seconds since 1970.
 fn time(decoder: &mut Decoder, node: &Node) -> i64 {
+    if node.kind == Kind::Null {
+        return 0;
+    }
     let text = node.text().unwrap_or_default();
     let seconds = || model::number::parse_float(text).ok().filter(|seconds| seconds.abs() < 9e15);
     match model::time::parse_rfc3339(text)
