@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use golang::yaml;
+use golang::{Decoder, yaml};
 use model::text::{TextError, decode};
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, Visitor};
 
@@ -42,22 +42,22 @@ pub enum GroupsError {
     TooLarge,
 }
 
-/// A group, read as Go reads it: in JSON the keys in `ANY_CASE`, and null for empty texts.
-struct Group<const ANY_CASE: bool> {
+/// A group as Go reads it: null is the empty string, and in JSON the keys may be in any case.
+struct Group {
     targets: Vec<String>,
     labels: BTreeMap<String, String>,
 }
 
-impl<'de, const ANY_CASE: bool> Deserialize<'de> for Group<ANY_CASE> {
+impl<'de> Deserialize<'de> for Group {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(GroupVisitor::<ANY_CASE>)
+        deserializer.deserialize_map(GroupVisitor)
     }
 }
 
-struct GroupVisitor<const ANY_CASE: bool>;
+struct GroupVisitor;
 
-impl<'de, const ANY_CASE: bool> Visitor<'de> for GroupVisitor<ANY_CASE> {
-    type Value = Group<ANY_CASE>;
+impl<'de> Visitor<'de> for GroupVisitor {
+    type Value = Group;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a target group: a mapping with the keys targets and labels")
@@ -66,8 +66,7 @@ impl<'de, const ANY_CASE: bool> Visitor<'de> for GroupVisitor<ANY_CASE> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut group = Group { targets: Vec::new(), labels: BTreeMap::new() };
         while let Some(key) = map.next_key::<String>()? {
-            let folded = if ANY_CASE { key.to_ascii_lowercase() } else { key };
-            match folded.as_str() {
+            match key.to_ascii_lowercase().as_str() {
                 "targets" => {
                     let targets: Option<Vec<Option<String>>> = map.next_value()?;
                     group.targets = targets.into_iter().flatten().map(Option::unwrap_or_default).collect();
@@ -86,20 +85,36 @@ impl<'de, const ANY_CASE: bool> Visitor<'de> for GroupVisitor<ANY_CASE> {
 
 /// Parses a JSON list of groups.
 pub fn parse_groups_json(text: &[u8]) -> Result<Vec<TargetGroup>, GroupsError> {
-    let groups: Option<Vec<Option<Group<true>>>> = serde_json::from_str(&decode(text)?)?;
+    let groups: Option<Vec<Option<Group>>> = serde_json::from_str(&decode(text)?)?;
     checked(groups)
 }
 
 /// Parses a YAML list of groups.
 pub fn parse_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
-    let (text, _) = yaml::first_document(text);
-    if text.trim().is_empty() {
-        return Ok(Vec::new());
+    let root = yaml::parse(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
+    let mut decoder = Decoder::default();
+    let items = decoder.items(&root, "[]*targetgroup.Group");
+    let groups = items
+        .iter()
+        .map(|item| (item.kind != yaml::Kind::Null).then(|| yaml_group(&mut decoder, item)))
+        .collect();
+    match decoder.finish().pop() {
+        Some(error) => Err(GroupsError::Yaml(error)),
+        None => checked(Some(groups)),
     }
-    let groups: Option<Vec<Option<Group<false>>>> =
-        serde_saphyr::from_str_with_options(text, yaml::options())
-            .map_err(|e| GroupsError::Yaml(e.to_string()))?;
-    checked(groups)
+}
+
+fn yaml_group(decoder: &mut Decoder, node: &yaml::Node) -> Group {
+    const TYPE: &str = "targetgroup.Group";
+    let mut group = Group { targets: Vec::new(), labels: BTreeMap::new() };
+    for (key, value) in decoder.pairs(node, TYPE) {
+        match key.text() {
+            Some("targets") => group.targets = decoder.strings(value),
+            Some("labels") => group.labels = decoder.texts(value),
+            _ => decoder.unknown(key, TYPE),
+        }
+    }
+    group
 }
 
 /// Reads a file of groups; the ending of its name says whether it is JSON or YAML.
@@ -116,9 +131,7 @@ pub fn read_groups(path: &Path) -> Result<Vec<TargetGroup>, GroupsError> {
     }
 }
 
-fn checked<const ANY_CASE: bool>(
-    groups: Option<Vec<Option<Group<ANY_CASE>>>>,
-) -> Result<Vec<TargetGroup>, GroupsError> {
+fn checked(groups: Option<Vec<Option<Group>>>) -> Result<Vec<TargetGroup>, GroupsError> {
     let mut out = Vec::new();
     for (i, group) in groups.unwrap_or_default().into_iter().enumerate() {
         let group = group.ok_or(GroupsError::Null)?;
@@ -167,6 +180,7 @@ mod tests {
         let json = br#"[{"Targets": ["a:1"], "LABELS": {"dc": "north", "rack": null}}]"#;
         let got = parse_groups_json(json).unwrap().remove(0);
         assert_eq!((got.targets.join(","), &got.labels["rack"]), ("a:1".into(), ""));
+        assert_eq!(parse_groups_yaml("- targets: ['a:1']#b\n").unwrap()[0].targets, ["a:1"]);
         assert!(parse_groups_yaml("- Targets: []").is_err(), "as upstream");
         let latin = b"[{\"targets\": [\"a:1\"], \"labels\": {\"city\": \"M\xfcnchen\"}}]";
         assert!(parse_groups_json(latin).unwrap_err().to_string().contains("save the file as UTF-8"));
@@ -184,7 +198,9 @@ mod tests {
     #[test]
     fn what_is_no_list_of_groups_is_refused() {
         assert!(parse_groups_json(b"[{\"target\": []}]").unwrap_err().to_string().contains("unknown field"));
-        assert!(parse_groups_yaml("- target: []").unwrap_err().to_string().contains("unknown field"));
+        assert!(
+            parse_groups_yaml("- target: []").unwrap_err().to_string().contains("field target not found")
+        );
         assert!(matches!(parse_groups_json(b"[null]"), Err(GroupsError::Null)));
         assert!(matches!(parse_groups_yaml("-\n"), Err(GroupsError::Null)));
         assert!(matches!(parse_groups_json(br#"[{"labels": {"": "x"}}]"#), Err(GroupsError::LabelName(_))));
