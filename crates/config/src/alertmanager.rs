@@ -20,8 +20,12 @@ pub fn texts(patterns: &[String]) -> Result<NotificationTemplates, String> {
         let paths =
             discovery::glob::glob(pattern).map_err(|error| format!("templates: {pattern}: {error}"))?;
         for path in paths {
-            let text =
-                std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            let bytes = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            // Go loads a template in any encoding.
+            let text = String::from_utf8(bytes).unwrap_or_else(|error| {
+                tracing::warn!(file = %path.display(), "template file is not valid UTF-8; invalid bytes are replaced");
+                String::from_utf8_lossy(error.as_bytes()).into_owned()
+            });
             templates.push((path.to_string_lossy().into_owned(), text));
         }
     }
