@@ -151,8 +151,8 @@ pub(crate) fn otlp(top: &mut Section<'_>, scheme: NameScheme) -> OtlpSettings {
     settings.keep_identifying = otlp.flag("keep_identifying_resource_attributes");
     settings.convert_histograms = otlp.flag("convert_histograms_to_nhcb");
     settings.promote_scope = otlp.flag("promote_scope_metadata");
-    settings.sanitize_underscore = otlp.bool("label_name_underscore_sanitization").unwrap_or(true);
-    settings.keep_underscores = otlp.bool("label_name_preserve_multiple_underscores").unwrap_or(true);
+    settings.sanitize_underscore = otlp.bool_unless_absent("label_name_underscore_sanitization", true);
+    settings.keep_underscores = otlp.bool_unless_absent("label_name_preserve_multiple_underscores", true);
     let out = otlp.finish();
     top.put("otlp", out);
     settings

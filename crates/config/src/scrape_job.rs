@@ -363,7 +363,11 @@ pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfi
     job.native_histogram_min_bucket_factor =
         section.float("native_histogram_min_bucket_factor").unwrap_or(0.0);
     names(&mut section, &mut job, global);
-    job.extra_scrape_metrics = section.bool_or("extra_scrape_metrics", global.extra_metrics);
+    // A null inherits the global setting.
+    job.extra_scrape_metrics = section.bool("extra_scrape_metrics").unwrap_or_else(|| {
+        section.put("extra_scrape_metrics", EffectiveValue::Bool(global.extra_metrics));
+        global.extra_metrics
+    });
     job.http = http::client(&mut section, true);
     job.relabel =
         rules(&mut section, "relabel_configs", "target relabeling rule in scrape config", job.name_scheme);

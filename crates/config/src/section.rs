@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 
 use golang::yaml::{self, Kind, Node};
 use http_client::{REDACTED, Secret, redact_url};
-use model::number::{parse_float, parse_int_auto};
 use model::size;
 use model::time::{format_duration, parse_duration};
 
@@ -313,6 +312,15 @@ impl<'a> Section<'a> {
         value
     }
 
+    /// As [`Section::bool_or`], but put out only when the key is there.
+    pub(crate) fn bool_unless_absent(&mut self, key: &str, default: bool) -> bool {
+        if self.keys(|name| name == key).is_empty() {
+            self.bool(key).unwrap_or(default)
+        } else {
+            self.bool_or(key, default)
+        }
+    }
+
     /// A boolean, false by default; put out when true.
     pub(crate) fn flag(&mut self, key: &str) -> bool {
         let value = self.raw_bool(key).flatten().unwrap_or(false);
@@ -346,10 +354,7 @@ impl<'a> Section<'a> {
     /// A whole number that is not negative, if it is there; not put out.
     pub(crate) fn raw_number(&mut self, key: &str) -> Option<u64> {
         let Some(node) = self.given(key)? else { return Some(0) };
-        let value = match &node.kind {
-            Kind::Number(text) => whole(text),
-            _ => None,
-        };
+        let value = node.integer();
         if value.is_none() {
             self.reader.problem(node, format!("{} must be a non-negative integer", self.path_of(key)));
         }
@@ -359,10 +364,7 @@ impl<'a> Section<'a> {
     /// A number; put out when it is there.
     pub(crate) fn float(&mut self, key: &str) -> Option<f64> {
         let node = self.get(key)?;
-        let value = match &node.kind {
-            Kind::Number(text) => parse_float(text).ok(),
-            _ => None,
-        };
+        let value = node.float().filter(|value| value.is_finite());
         match value {
             Some(value) => self.put(key, EffectiveValue::Float(value)),
             None => self.reader.problem(node, format!("{} must be a number", self.path_of(key))),
@@ -536,15 +538,6 @@ fn masked(node: &Node, key: &str) -> EffectiveValue {
         }
         Kind::Text(text) => EffectiveValue::Text(text.clone()),
     }
-}
-
-/// The number that Go's YAML library puts into an unsigned field: the whole part also of `1e4` and `1.5`.
-fn whole(text: &str) -> Option<u64> {
-    if let Some(number) = parse_int_auto(text) {
-        return u64::try_from(number).ok();
-    }
-    let number = parse_float(text).ok()?;
-    (0.0..=u64::MAX as f64).contains(&number).then_some(number as u64)
 }
 
 fn is_secret_key(key: &str) -> bool {

@@ -253,6 +253,15 @@ fn authentication_is_one_of() {
     assert_eq!((kind.as_str(), credentials), ("Bearer", Source::File("/etc/p/t".into())));
 }
 
+#[test]
+fn null_inherits_extra_scrape_metrics_and_switches_off_otlp_defaults() {
+    let text = "global: {extra_scrape_metrics: true}\nscrape_configs: [{job_name: j, extra_scrape_metrics: }]\n\
+                otlp: {label_name_underscore_sanitization: }\n";
+    let loaded = load(text).unwrap();
+    assert!(loaded.scrape.jobs[0].extra_scrape_metrics);
+    assert!(!loaded.otlp.sanitize_underscore && loaded.otlp.keep_underscores);
+}
+
 /// What a key without a value means: as Prometheus 3.16's `/api/v1/status/config` shows it.
 #[test]
 fn null_is_empty_zero_or_false() {
