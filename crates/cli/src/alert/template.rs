@@ -105,7 +105,7 @@ fn render(
         since: now,
         message: "",
     };
-    texts.render(text, kind == Kind::Html, &told)
+    texts.render_payload(text, kind == Kind::Html, &told, data)
 }
 
 #[cfg(test)]
@@ -128,6 +128,9 @@ mod tests {
             json!({"alerts": [{"labels": {"job": "<a>"}, "status": "resolved"}, {"labels": {"job": "<a>"}}]});
         assert_eq!(shown("{{ template \"mine\" . }}", Kind::Text, &data).unwrap(), "<a> 1");
         assert_eq!(shown("{{ template \"mine\" . }}", Kind::Html, &data).unwrap(), "&lt;a&gt; 1");
+        let payload = json!({"commonLabels": {"job": "given"}, "alerts": [{"startsAt": "2026-01-05T01:30:15.25+09:00"}]});
+        let text = "{{ .CommonLabels.job }} {{ (index .Alerts 0).StartsAt }}";
+        assert_eq!(shown(text, Kind::Text, &payload).unwrap(), "given 2026-01-05 01:30:15.25 +0900 +0900");
         assert!(shown("{{ nope }}", Kind::Text, &data).unwrap_err().contains("nope"));
     }
 }
