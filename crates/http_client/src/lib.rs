@@ -23,6 +23,7 @@ mod socks;
 #[cfg(any(test, feature = "test_server"))]
 pub mod test_server;
 mod tls;
+mod tls_client;
 mod transport;
 mod url;
 pub mod xml;
@@ -37,6 +38,7 @@ pub use redact::{
 };
 pub use request_client::{CallError, OutboundRequest, OutboundResponse, RequestClient};
 pub use secret::{REDACTED, Secret, Source, redacted_address};
+pub use tls_client::TlsClient;
 pub use url::Url;
 
 /// The `User-Agent` of outgoing requests.

@@ -1,0 +1,54 @@
+//! TLS for protocols other than HTTP, with the same settings and certificate verification.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::AlertDescription;
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+
+use crate::config::TlsConfig;
+use crate::error::ClientError;
+use crate::tls::{Files, client_config};
+
+const SUPPORTED: &str = "Isobar supports TLS 1.2 and 1.3 with ECDHE and AES-GCM or ChaCha20, but not TLS 1.0 and 1.1, CBC \
+                         cipher suites or RSA key exchange";
+
+/// Starts TLS on connections to one server.
+pub struct TlsClient {
+    connector: TlsConnector,
+    name: ServerName<'static>,
+}
+
+impl TlsClient {
+    /// A client for `host`, unless `config` has a `server_name`. Reads the files of `config`, so it blocks.
+    pub fn new(config: &TlsConfig, host: &str) -> Result<Self, ClientError> {
+        let name = if config.server_name.is_empty() { host } else { &config.server_name };
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|_| ClientError::Tls(format!("{name:?} is not a valid server name")))?;
+        let connector = Arc::new(client_config(config, &Files::read(config)?)?).into();
+        Ok(Self { connector, name })
+    }
+
+    /// Performs the handshake. If the server may lack a common version or cipher suite, the error lists the supported ones.
+    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin + Send>(
+        &self,
+        stream: S,
+    ) -> Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<S>, String> {
+        self.connector.connect(self.name.clone(), stream).await.map_err(|error| match is_mismatch(&error) {
+            true => format!("{error} ({SUPPORTED})"),
+            false => error.to_string(),
+        })
+    }
+}
+
+fn is_mismatch(error: &io::Error) -> bool {
+    use AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion))
+        | Some(rustls::Error::PeerIncompatible(_)) => true,
+        // Some servers close the connection without an alert.
+        _ => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset),
+    }
+}
