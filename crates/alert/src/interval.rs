@@ -72,6 +72,10 @@ impl Interval {
             |key: &str, member: fn(&str) -> Result<i64, String>, check: fn(Range) -> Result<(), String>| {
                 let items = fields.list(key)?;
                 let range = |item: &Node| {
+                    // go-yaml leaves the zero value, without any check.
+                    if item.kind == Kind::Null {
+                        return Some((0, 0));
+                    }
                     let parsed = range(item.text().unwrap_or_default(), member)
                         .and_then(|range| check(range).map(|()| range));
                     parsed.map_err(|error| fields.error_at(item, error)).ok()
@@ -148,11 +152,14 @@ fn check_days((from, to): Range) -> Result<(), String> {
 }
 
 fn times(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
+    if item.kind == Kind::Null {
+        return Some((0, 0));
+    }
     let mut inner = fields.inner(item, "timeinterval.yamlTimeRange");
     let (start, end) =
         (inner.text("start_time").unwrap_or_default(), inner.text("end_time").unwrap_or_default());
     inner.finish();
-    if item.kind == Kind::Null || start.is_empty() || end.is_empty() {
+    if start.is_empty() || end.is_empty() {
         fields.error_at(item, "both start and end times must be provided");
         return None;
     }
