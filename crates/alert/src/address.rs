@@ -42,6 +42,11 @@ fn is_atom(c: char) -> bool {
     is_visible(c) && !"()<>[]:;@\\,\"".contains(c)
 }
 
+/// Older versions of Go accept brackets in a display name.
+fn is_name(c: char) -> bool {
+    is_atom(c) || matches!(c, '[' | ']')
+}
+
 fn is_dot_atom(text: &str) -> bool {
     text.split('.').all(|part| !part.is_empty() && part.chars().all(is_atom))
 }
@@ -133,7 +138,7 @@ impl<'a> Parser<'a> {
         loop {
             words.push(match self.0.chars().next() {
                 Some('"') => self.quoted()?,
-                Some(c) if is_atom(c) => self.atom().to_owned(),
+                Some(c) if is_name(c) => self.take(is_name).to_owned(),
                 _ if words.is_empty() => return Err("missing word in phrase"),
                 _ => return Ok(words.join(" ")),
             });
@@ -141,14 +146,14 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn atom(&mut self) -> &'a str {
-        let (atom, rest) = self.0.split_at(self.0.find(|c| !is_atom(c)).unwrap_or(self.0.len()));
+    fn take(&mut self, wanted: fn(char) -> bool) -> &'a str {
+        let (atom, rest) = self.0.split_at(self.0.find(|c| !wanted(c)).unwrap_or(self.0.len()));
         self.0 = rest;
         atom
     }
 
     fn dot_atom(&mut self) -> Parsed<&'a str> {
-        Some(self.atom()).filter(|atom| is_dot_atom(atom)).ok_or("invalid string")
+        Some(self.take(is_atom)).filter(|atom| is_dot_atom(atom)).ok_or("invalid string")
     }
 
     fn quoted(&mut self) -> Parsed<String> {
@@ -210,6 +215,7 @@ mod tests {
             ),
             ("Jörg <jörg@bücher.example>", "Jörg|jörg@bücher.example"),
             ("ops: a@x, B <b@x>; (team), c@x", "|a@x B|b@x |c@x"),
+            ("[prod] Alerts <a@x>", "[prod] Alerts|a@x"),
             ("undisclosed-recipients:;", ""),
             ("\"a b\"@x, \"c\"@ x, d@[127.0.0.1]", "|\"a b\"@x |c@x |d@[127.0.0.1]"),
         ] {

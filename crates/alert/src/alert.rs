@@ -1,9 +1,11 @@
 //! An incoming alert, and the merging of two updates of the same alert.
 
-use model::{Labels, LabelsBuilder};
+use std::collections::BTreeMap;
+
+use model::{LabelError, Labels};
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::labels;
+use crate::encoding::{self, labels};
 
 /// Bytes of an alert's labels, with its link.
 const MAX_LABELS: usize = 64 << 10;
@@ -37,8 +39,8 @@ pub struct Alert {
     /// What it is known by.
     #[serde(with = "labels")]
     pub labels: Labels,
-    /// What else there is to say.
-    #[serde(with = "labels")]
+    /// Further information. Unlike labels, these may have empty values; see [`annotations`].
+    #[serde(serialize_with = "labels::serialize", deserialize_with = "encoding::annotations")]
     pub annotations: Labels,
     /// Since when it fires.
     pub starts_at: i64,
@@ -72,7 +74,7 @@ impl Alert {
         if size <= MAX_ANNOTATION {
             return self;
         }
-        let (mut builder, mut left) = (LabelsBuilder::new(), MAX_ANNOTATIONS);
+        let (mut kept, mut left) = (BTreeMap::new(), MAX_ANNOTATIONS);
         for (name, value) in &self.annotations {
             let most = MAX_ANNOTATION.min(left);
             if name.len() > most {
@@ -83,13 +85,16 @@ impl Alert {
             if value.len() <= most
                 || value.len() <= most + MAX_NOTE && value.ends_with(&format!("the limit is {most})"))
             {
-                builder.set(name, value);
+                kept.insert(name.to_owned(), value.to_owned());
                 continue;
             }
             let cut = &value[..value.floor_char_boundary(most)];
-            builder.set(name, &format!("{cut}… (cut: it has {} bytes, the limit is {most})", value.len()));
+            kept.insert(
+                name.to_owned(),
+                format!("{cut}… (cut: it has {} bytes, the limit is {most})", value.len()),
+            );
         }
-        self.annotations = builder.build().unwrap_or_default();
+        self.annotations = annotations(&kept).unwrap_or_default();
         self
     }
 
@@ -128,6 +133,13 @@ impl Alert {
         }
         Ok(())
     }
+}
+
+/// The annotations of an alert, including those with empty values. Fails on an empty name.
+pub fn annotations(pairs: &BTreeMap<String, String>) -> Result<Labels, LabelError> {
+    let mut bytes = Vec::new();
+    pairs.iter().for_each(|(name, value)| model::labels::push_pair(&mut bytes, name, value));
+    Labels::from_canonical(&bytes)
 }
 
 /// FNV-1a over names and values, each followed by a byte that is in no text: `LabelSet.Fingerprint`.

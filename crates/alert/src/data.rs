@@ -146,8 +146,9 @@ impl TemplateData<'_> {
             let Some((first, others)) = self.alerts.split_first() else {
                 return Value::map(&KV, BTreeMap::new());
             };
-            let shared =
-                |(name, value): &(&str, &str)| others.iter().all(|alert| of(alert).get(name) == Some(value));
+            let shared = |(name, value): &(&str, &str)| {
+                others.iter().all(|alert| of(alert).get(name).unwrap_or("") == *value)
+            };
             Value::texts(&KV, of(first).iter().filter(shared))
         };
         let route_labels = self.route_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));

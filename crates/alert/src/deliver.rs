@@ -52,7 +52,7 @@ pub(crate) struct DeliveryOutcome {
     pub(crate) error: Option<String>,
     /// It may have arrived in spite of the error.
     pub(crate) unclear: bool,
-    /// The service accepted it, and the error is only about the body of the response.
+    /// The service accepted it: the error is about the body of the response, or about a part that was left out.
     pub(crate) accepted: bool,
     /// Nobody will know: the node does the alerting no longer, or stopped meanwhile.
     pub(crate) abandoned: bool,
@@ -209,7 +209,10 @@ impl DeliveryContext {
                 since: notification.since,
                 message: &notification.message,
             };
-            let route_labels = texts.route_labels(&told)?;
+            let (route_labels, error) = crate::route_labels::render(&texts, &told);
+            if let Some(error) = error {
+                tracing::error!(%receiver, %error, "failed to render a route label; it is left out");
+            }
             told.route_labels = &route_labels;
             let message = build(&integration, &told, &notification.key.group, &texts)?;
             Ok(Progress { message, name: String::new(), redactor: Redactor::of(&integration.service) })
@@ -224,7 +227,7 @@ impl DeliveryContext {
         let most = integration.timeout.map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
         let timeout = most.min(self.left(errand)).max(Duration::from_secs(1));
         if let (Message::Mail(mail), Service::Email(email)) = (&message, &integration.service) {
-            return mail::send(email, &integration.http, mail, timeout).await;
+            return mail::send(email, mail, timeout).await;
         }
         let mut answer = None;
         loop {

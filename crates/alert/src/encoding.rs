@@ -7,6 +7,11 @@ pub(crate) fn hash(bytes: impl AsRef<[u8]>) -> String {
     digest(&SHA256, bytes.as_ref()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Decodes annotations from a JSON object.
+pub(crate) fn annotations<'de, D: serde::Deserializer<'de>>(from: D) -> Result<model::Labels, D::Error> {
+    crate::alert::annotations(&serde::Deserialize::deserialize(from)?).map_err(serde::de::Error::custom)
+}
+
 /// Labels as a JSON object.
 pub(crate) mod labels {
     use std::collections::BTreeMap;

@@ -1,5 +1,8 @@
 //! Typed reader of one YAML mapping: each method consumes a key, and any remaining key is an unknown field. Errors are
 //! collected with line and column.
+//!
+//! As in go-yaml, `null` is the zero value of a string, number or boolean, and so replaces a default. Only for what
+//! Alertmanager keeps in a pointer, list or map does it mean the same as an absent key.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,13 +13,16 @@ use golang::yaml::{Kind, Node};
 use http_client::{Secret, Source};
 use model::time::parse_duration;
 
+use crate::config::MASK;
+
 /// What all mappings of a file share.
 #[derive(Default)]
 pub(crate) struct Reader {
-    /// Relative paths are relative to this folder.
+    /// Relative paths are relative to this directory.
     pub(crate) dir: PathBuf,
     decoder: RefCell<Decoder>,
     not_active: RefCell<Vec<String>>,
+    warnings: RefCell<Vec<String>>,
 }
 
 impl Reader {
@@ -46,6 +52,15 @@ impl Reader {
         self.not_active.take()
     }
 
+    /// Mistakes that do not stop the file from loading.
+    pub(crate) fn take_warnings(&self) -> Vec<String> {
+        self.warnings.take()
+    }
+
+    pub(crate) fn warn(&self, node: &Node, message: impl std::fmt::Display) {
+        self.warnings.borrow_mut().push(format!("{}:{}: {message}", node.line, node.column));
+    }
+
     pub(crate) fn not_active(&self, what: impl Into<String>) {
         self.not_active.borrow_mut().push(what.into());
     }
@@ -60,26 +75,39 @@ pub(crate) struct MappingReader<'n> {
 }
 
 impl<'n> MappingReader<'n> {
-    /// The value of `key`, unless it is absent or nothing.
-    pub(crate) fn get(&mut self, key: &str) -> Option<&'n Node> {
+    /// The value of `key`, even if it is null.
+    fn value(&mut self, key: &str) -> Option<&'n Node> {
         let pair = self.pairs.iter_mut().find(|(name, ..)| name.text() == Some(key))?;
         pair.2 = true;
-        (pair.1.kind != Kind::Null).then_some(pair.1)
+        Some(pair.1)
     }
 
-    /// Whether `key` is there with a value.
-    pub(crate) fn has(&self, key: &str) -> bool {
-        self.pairs.iter().any(|(name, value, _)| name.text() == Some(key) && value.kind != Kind::Null)
+    /// The value of `key`, unless it is absent or null.
+    pub(crate) fn get(&mut self, key: &str) -> Option<&'n Node> {
+        self.value(key).filter(|value| value.kind != Kind::Null)
     }
 
-    /// Notes a problem with the value of `key`, or with the mapping when it is not there.
-    pub(crate) fn error(&self, key: &str, message: impl std::fmt::Display) {
-        let node = self
-            .pairs
+    /// Whether `key` is present with the value null.
+    pub(crate) fn is_null(&mut self, key: &str) -> bool {
+        self.value(key).is_some_and(|value| value.kind == Kind::Null)
+    }
+
+    /// The value of `key`, or the mapping if the key is absent.
+    fn position(&self, key: &str) -> &'n Node {
+        self.pairs
             .iter()
             .find(|(name, ..)| name.text() == Some(key))
-            .map_or(self.node, |(_, value, _)| value);
-        self.error_at(node, message);
+            .map_or(self.node, |(_, value, _)| *value)
+    }
+
+    /// Reports an error at `key`.
+    pub(crate) fn error(&self, key: &str, message: impl std::fmt::Display) {
+        self.error_at(self.position(key), message);
+    }
+
+    /// Reports a mistake at `key` that does not stop the file from loading.
+    pub(crate) fn warn(&self, key: &str, message: impl std::fmt::Display) {
+        self.reader.warn(self.position(key), message);
     }
 
     /// Notes a problem with a node.
@@ -110,18 +138,44 @@ impl<'n> MappingReader<'n> {
         self.get(key).map(|node| self.reader.decoder.borrow_mut().items(node, "[]interface {}"))
     }
 
-    /// A text.
-    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().text(node))
+    /// The entries of a mapping.
+    pub(crate) fn pairs(&mut self, key: &str) -> &'n [(Node, Node)] {
+        self.get(key)
+            .map_or(&[], |node| self.reader.decoder.borrow_mut().pairs(node, "map[string]interface {}"))
     }
 
-    /// A text that is a template; checked.
-    pub(crate) fn template(&mut self, key: &str) -> Option<String> {
-        let text = self.text(key)?;
-        if let Err(error) = crate::templates::check(&text) {
-            self.error(key, format!("{key}: {error}"));
+    /// A string; null is the empty one.
+    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
+        self.value(key).map(|node| self.reader.decoder.borrow_mut().text(node))
+    }
+
+    /// A string, unless it is empty or null.
+    pub(crate) fn non_empty(&mut self, key: &str) -> Option<String> {
+        self.text(key).filter(|text| !text.is_empty())
+    }
+
+    /// The path of a file.
+    pub(crate) fn path(&mut self, key: &str) -> Option<PathBuf> {
+        self.non_empty(key).map(|path| self.reader.dir.join(path))
+    }
+
+    /// Warns if `text` is not a valid template. Alertmanager parses it only for a notification, so the file must load.
+    pub(crate) fn check_template(&self, key: &str, name: &str, text: &str) {
+        if let Err(error) = crate::templates::check(text) {
+            self.warn(key, format!("{name} will fail to render: {error}"));
         }
-        Some(text)
+    }
+
+    /// A template.
+    pub(crate) fn template(&mut self, key: &str) -> Option<String> {
+        self.text(key).inspect(|text| self.check_template(key, key, text))
+    }
+
+    /// A mapping whose values are templates.
+    pub(crate) fn template_map(&mut self, key: &str) -> BTreeMap<String, String> {
+        let templates = self.text_map(key);
+        templates.iter().for_each(|(name, text)| self.check_template(key, &format!("{key}.{name}"), text));
+        templates
     }
 
     /// A list of texts.
@@ -134,18 +188,27 @@ impl<'n> MappingReader<'n> {
         self.get(key).map(|node| self.reader.decoder.borrow_mut().texts(node)).unwrap_or_default()
     }
 
-    /// A boolean.
+    /// An optional boolean: null is the same as absent.
     pub(crate) fn bool(&mut self, key: &str) -> Option<bool> {
         self.get(key).map(|node| self.reader.decoder.borrow_mut().bool(node))
     }
 
-    /// A whole number, 0 when it is not there.
+    /// A boolean with a default; null is false.
+    pub(crate) fn bool_or(&mut self, key: &str, default: bool) -> bool {
+        if default && self.is_null(key) {
+            self.warn(key, format!("{key} has no value, which means false"));
+        }
+        self.value(key).map_or(default, |node| self.reader.decoder.borrow_mut().bool(node))
+    }
+
+    /// An integer, 0 if absent.
     pub(crate) fn int(&mut self, key: &str) -> i64 {
         self.get(key).map_or(0, |node| self.reader.decoder.borrow_mut().int(node))
     }
 
-    /// A Prometheus duration in ms.
+    /// An optional Prometheus duration in ms: null is the same as absent.
     pub(crate) fn duration(&mut self, key: &str) -> Option<i64> {
+        self.get(key)?;
         let text = self.text(key)?;
         match parse_duration(&text) {
             Ok(ms) => Some(ms),
@@ -156,13 +219,19 @@ impl<'n> MappingReader<'n> {
         }
     }
 
-    /// A `time.Duration` in ms; `None` for none and 0.
-    pub(crate) fn timeout(&mut self, key: &str) -> Option<i64> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().go_duration(node)).filter(|ms| *ms > 0)
+    /// A `time.Duration` in ms; null is 0.
+    pub(crate) fn go_duration(&mut self, key: &str) -> Option<i64> {
+        self.value(key).map(|node| self.reader.decoder.borrow_mut().go_duration(node))
     }
 
-    /// A URL with `http` or `https`.
+    /// A `time.Duration` in ms, if it is positive.
+    pub(crate) fn timeout(&mut self, key: &str) -> Option<i64> {
+        self.go_duration(key).filter(|ms| *ms > 0)
+    }
+
+    /// An optional `http` or `https` URL: null is the same as absent.
     pub(crate) fn url(&mut self, key: &str) -> Option<String> {
+        self.get(key)?;
         let text = self.text(key)?;
         if let Err(error) = check_url(&text) {
             self.error(key, error);
@@ -170,43 +239,58 @@ impl<'n> MappingReader<'n> {
         Some(text)
     }
 
-    /// A secret in place.
-    pub(crate) fn secret(&mut self, key: &str) -> Option<Secret> {
-        self.text(key).filter(|text| !text.is_empty()).map(Secret::new)
+    /// A URL with a default, which null removes.
+    pub(crate) fn url_or(&mut self, key: &str, default: &str) -> Option<String> {
+        self.url(key).or_else(|| (!self.is_null(key)).then(|| default.to_owned()))
     }
 
-    /// A secret in place, or in a file that another key names.
+    /// An inline secret.
+    pub(crate) fn secret(&mut self, key: &str) -> Option<Secret> {
+        self.non_empty(key).map(Secret::new)
+    }
+
+    /// A secret that is inline, or in the file that `file_key` names.
     pub(crate) fn source(&mut self, key: &str, file_key: &str) -> Option<Source> {
-        let inline = self.text(key).filter(|text| !text.is_empty());
-        let file = self.text(file_key).filter(|text| !text.is_empty());
+        let (inline, file) = (self.secret(key), self.path(file_key));
         if inline.is_some() && file.is_some() {
             self.error(file_key, format!("at most one of {key} & {file_key} must be configured"));
         }
-        inline
-            .map(|text| Source::Inline(Secret::new(text)))
-            .or(file.map(|file| Source::File(self.reader.dir.join(file))))
+        inline.map(Source::Inline).or(file.map(Source::File))
     }
 
-    /// As [`MappingReader::source`], for a URL, which is checked when it stands in place and is no template.
+    /// As [`MappingReader::source`], for a URL. An inline one is checked, unless it is a template.
     pub(crate) fn secret_url(&mut self, key: &str, file_key: &str) -> Option<Source> {
         let source = self.source(key, file_key);
-        if let Some(Source::Inline(url)) = &source
-            && !url.expose().contains("{{")
-            && let Err(error) = check_url(url.expose())
-        {
-            self.error(key, error);
+        if let Some(Source::Inline(url)) = &source {
+            match url.expose() {
+                MASK => self.warn(key, format!("{key} is the placeholder {MASK}: notifications will fail")),
+                // The template's own error could quote a part of the URL.
+                url if crate::templates::check(url).is_err() => self.error(key, "invalid template syntax"),
+                url if url.contains("{{") => {}
+                url => check_url(url).unwrap_or_else(|error| self.error(key, error)),
+            }
         }
         source
     }
+
+    /// Whether `http_config` sets the `Authorization` header to a token.
+    pub(crate) fn has_authorization(&mut self) -> bool {
+        let is_set = |http: &Node, key: &&str| http.get(key).is_some_and(|value| value.text() != Some(""));
+        self.get("http_config").is_some_and(|http| AUTHORIZATION.iter().any(|key| is_set(http, key)))
+    }
 }
 
-/// Upstream's checks of a URL; the messages do not show it.
+/// The keys of `http_config` that set the `Authorization` header to a token.
+pub(crate) const AUTHORIZATION: [&str; 3] = ["authorization", "bearer_token", "bearer_token_file"];
+
+/// Alertmanager's checks of a URL. The messages do not show it.
 fn check_url(text: &str) -> Result<(), String> {
     let Some((scheme, rest)) = text.split_once("://") else {
         return Err("unsupported scheme \"\" for URL".into());
     };
-    if !matches!(scheme, "http" | "https") {
-        return Err(format!("unsupported scheme {} for URL", golang::quote(scheme)));
+    let scheme = scheme.to_ascii_lowercase();
+    if !matches!(scheme.as_str(), "http" | "https") {
+        return Err(format!("unsupported scheme {} for URL", golang::quote(&scheme)));
     }
     if rest.is_empty() || rest.starts_with(['/', '?', '#']) {
         return Err("missing host for URL".into());

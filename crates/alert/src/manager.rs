@@ -182,10 +182,10 @@ impl Alerting {
         self.shared.loaded.lock().config.not_active.clone()
     }
 
-    /// The receivers by name, with their labels.
-    pub fn receivers(&self) -> BTreeMap<String, BTreeMap<String, String>> {
-        let loaded = Arc::clone(&self.shared.loaded.lock());
-        let receivers = loaded.config.receivers.values();
+    /// The names and labels of the receivers, in the order of the configuration.
+    pub fn receivers(&self) -> Vec<(String, BTreeMap<String, String>)> {
+        let config = &Arc::clone(&self.shared.loaded.lock()).config;
+        let receivers = config.receiver_names.iter().filter_map(|name| config.receivers.get(name));
         receivers.map(|receiver| (receiver.name.clone(), receiver.labels.clone())).collect()
     }
 
@@ -218,7 +218,8 @@ impl Alerting {
     /// The alerts that have not ended.
     pub async fn snapshot(&self) -> Snapshot {
         let table = |_: &DispatcherShared, core: &mut DispatcherCore, now| FiringAlerts::of(core, now);
-        Snapshot([self.shared.with_core(table).await, self.built_in.with_core(table).await])
+        let tables = [self.shared.with_core(table).await, self.built_in.with_core(table).await];
+        Snapshot { tables, external_url: self.shared.courier.external_url.clone() }
     }
 
     /// The last deliveries, latest first.

@@ -13,7 +13,7 @@ use crate::notify::{Request, ServiceResponse};
 use crate::state::RecordChange;
 use crate::state_store::WriteError;
 
-/// As where no majority of the nodes answers.
+/// A store without a quorum.
 struct Stuck;
 
 impl AlertStateStore for Stuck {
@@ -22,7 +22,7 @@ impl AlertStateStore for Stuck {
     }
 
     fn write(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
-        Box::pin(std::future::ready(Err(WriteError::Failed("nobody answers".into()))))
+        Box::pin(std::future::ready(Err(WriteError::Failed("no quorum".into()))))
     }
 
     fn ended(&self) -> BoxFuture<'_, ()> {
@@ -34,7 +34,7 @@ impl AlertStateStore for Stuck {
     }
 }
 
-/// Gives every request the same response, and says what it got.
+/// Returns the same response to every request, and reports the request bodies.
 struct Mock(mpsc::UnboundedSender<String>, ServiceResponse, Duration);
 
 impl Transport for Mock {
@@ -83,7 +83,18 @@ async fn started(
     reply: ServiceResponse,
     delay: u64,
 ) -> (Alerting, mpsc::UnboundedReceiver<String>) {
-    let (sender, told) = mpsc::unbounded_channel();
+    let route = "route: {receiver: a, group_wait: 0s, group_interval: 1m}";
+    configured(memory, &format!("{route}\nreceivers: [{{name: a, {receiver}}}]"), reply, delay).await
+}
+
+/// As [`started`], with a whole configuration.
+async fn configured(
+    memory: impl AlertStateStore + 'static,
+    text: &str,
+    reply: ServiceResponse,
+    delay: u64,
+) -> (Alerting, mpsc::UnboundedReceiver<String>) {
+    let (sender, bodies) = mpsc::unbounded_channel();
     let around = AlertingDependencies {
         transport: Arc::new(Mock(sender, reply, Duration::from_secs(delay))),
         memory: Arc::new(memory),
@@ -93,12 +104,9 @@ async fn started(
         unlogged: false,
     };
     let alerting = Alerting::new(&around, &mut Registry::default());
-    let text = format!(
-        "route: {{receiver: a, group_wait: 0s, group_interval: 1m}}\nreceivers: [{{name: a, {receiver}}}]"
-    );
-    alerting.apply(Config::parse(&text, Path::new("")).unwrap(), NotificationTemplates::new([]).unwrap());
+    alerting.apply(Config::parse(text, Path::new("")).unwrap(), NotificationTemplates::new([]).unwrap());
     alerting.wait_here().await;
-    (alerting, told)
+    (alerting, bodies)
 }
 
 fn alert() -> Alert {
@@ -116,37 +124,37 @@ fn alert() -> Alert {
 
 /// How many requests one alert leads to within `seconds`, and the errors in the notification log.
 async fn requests(receiver: &str, reply: ServiceResponse, delay: u64, seconds: u64) -> (usize, Vec<String>) {
-    let (alerting, told) = started(VolatileStateStore, receiver, reply, delay).await;
+    let (alerting, bodies) = started(VolatileStateStore, receiver, reply, delay).await;
     alerting.take(vec![alert()]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let outcome =
-        (told.len(), alerting.journal().await.iter().map(|delivery| delivery.error.clone()).collect());
+        (bodies.len(), alerting.journal().await.iter().map(|delivery| delivery.error.clone()).collect());
     alerting.shutdown().await;
     outcome
 }
 
 #[tokio::test(start_paused = true)]
-async fn people_are_told_and_the_node_stops_though_nothing_can_be_written() {
-    let (alerting, mut told) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
-    // Whoever sent it sends it again; people are told all the same.
+async fn notifications_and_shutdown_work_although_writes_fail() {
+    let (alerting, mut bodies) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
+    // The sender must retry, but the notification is sent anyway.
     assert!(alerting.take(vec![alert()]).await.is_err());
-    told.recv().await.unwrap();
+    bodies.recv().await.unwrap();
     tokio::time::timeout(Duration::from_secs(60), alerting.shutdown()).await.expect("it stops");
 }
 
 #[tokio::test(start_paused = true)]
 async fn built_in_alerts_need_no_storage_and_obey_silences() {
-    let (alerting, mut told) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
+    let (alerting, mut bodies) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
     let now = alerting.shared.clock.now_ms();
     let matchers = crate::parse_matchers("alertname=Muted").unwrap();
     let silence =
         Silence { matchers, starts_at: now, ends_at: i64::MAX / 2, ..crate::state::tests::maintenance() };
-    assert!(alerting.set_silence(silence).await.is_err(), "it is known, though not stored");
+    assert!(alerting.set_silence(silence).await.is_err(), "it is in memory, although not stored");
     alerting.take_built_in(alert()).await;
-    assert!(told.recv().await.unwrap().contains(r#""status":"firing""#));
+    assert!(bodies.recv().await.unwrap().contains(r#""status":"firing""#));
     alerting.take_built_in(Alert { labels: Labels::empty().with("alertname", "Muted"), ..alert() }).await;
     tokio::time::sleep(Duration::from_secs(200)).await;
-    assert_eq!((told.len(), alerting.snapshot().await.alerts(|_| true).len()), (0, 2));
+    assert_eq!((bodies.len(), alerting.snapshot().await.alerts(|_| true).len()), (0, 2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,4 +209,44 @@ async fn error_pages_do_not_reveal_secrets() {
         let errors = requests(receiver, reply, 0, 5).await.1.concat();
         assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeat_interval_starts_at_the_delivery() {
+    let route = "route: {receiver: a, group_wait: 0s, group_interval: 10s, repeat_interval: 19s}";
+    let text = format!("{route}\nreceivers: [{{name: a, {WEBHOOK}}}]");
+    let (alerting, bodies) = configured(VolatileStateStore, &text, reply(200, ""), 5).await;
+    alerting.take(vec![alert()]).await.unwrap();
+    for (seconds, expected) in [(27, 1), (10, 2)] {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        assert_eq!(bodies.len(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_labels_are_rendered_and_failing_ones_left_out() {
+    let text = format!(
+        r#"
+route:
+  receiver: z
+  group_wait: 0s
+  labels:
+    name: '{{{{ .CommonLabels.alertname }}}}'
+    invalid: '{{{{ nope }}}}'
+    cycle: 'x{{{{ routeLabels "cycle" }}}}'
+  routes: [{{receiver: z, continue: true}}, {{receiver: a}}]
+receivers: [{{name: z, {WEBHOOK}}}, {{name: a}}]"#
+    );
+    let (alerting, mut bodies) = configured(VolatileStateStore, &text, reply(200, ""), 0).await;
+    let annotations = crate::annotations(&BTreeMap::from([("empty".into(), String::new())])).unwrap();
+    alerting.take(vec![Alert { annotations, ..alert() }]).await.unwrap();
+    let body = bodies.recv().await.unwrap();
+    assert!(body.contains(r#""commonAnnotations":{"empty":""},"routeLabels":{"name":"A"}"#), "{body}");
+    let snapshot = alerting.snapshot().await;
+    let groups = snapshot.groups(|_| true, |_| true);
+    assert_eq!(groups[0].route_labels, BTreeMap::from([("name".into(), "A".into())]));
+    assert_eq!(groups[0].alerts[0].receivers, ["a", "z"]);
+    assert_eq!(snapshot.groups(|_| true, |name| name == "z")[0].alerts[0].receivers, ["z"]);
+    let stored = &groups[0].alerts[0].alert;
+    assert_eq!(&serde_json::from_str::<Alert>(&serde_json::to_string(stored).unwrap()).unwrap(), stored);
 }

@@ -1,6 +1,7 @@
 //! Matchers as alertmanager.yml, silences and filters write them: the classic syntax, and the one with quoted
 //! names and any UTF-8. Input that is valid in both is parsed as classic.
 
+use model::regex::Regex;
 use model::{Labels, MatchOp, Matcher};
 
 const OPERATORS: [(&str, MatchOp); 4] =
@@ -40,7 +41,20 @@ pub(crate) fn sort(matchers: &mut [Matcher]) {
 
 /// Whether all match; a label that is not there counts as empty.
 pub(crate) fn matches(matchers: &[Matcher], labels: &Labels) -> bool {
-    matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or("")))
+    matchers.iter().all(|matcher| matches_value(matcher, labels.get(matcher.name()).unwrap_or("")))
+}
+
+/// Whether a label's value matches. Unlike in PromQL, `.` does not match a line feed.
+pub fn matches_value(matcher: &Matcher, value: &str) -> bool {
+    let Some(regex) = matcher.regex() else { return matcher.matches(value) };
+    let mut is_match = regex.is_match(value);
+    // The stricter expression matches a subset, and differs only in this rare case.
+    if is_match && value.contains('\n') && matcher.value().contains('.') {
+        // Only an unterminated `\Q` fails inside a group, and Alertmanager rejects that.
+        let strict = Regex::matching(&format!("(?-s:{})", matcher.value()));
+        is_match = strict.map_or(true, |strict| strict.is_match(value));
+    }
+    is_match == (matcher.op() == MatchOp::Regex)
 }
 
 /// `{a="b",c=~"d"}`, as it stands in keys of routes.
@@ -187,7 +201,25 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_amtools() {
+    fn a_dot_matches_no_line_feed() {
+        let labels = Labels::from_pairs([("a", "x\ny")]).unwrap();
+        for (text, expected) in [
+            ("a=~.*", false),
+            ("a=~.+", false),
+            ("a=~x.*", false),
+            ("a=~.*y", false),
+            ("a=~x.y|z", false),
+            ("a!~.*", true),
+            ("a=~(?s).*", true),
+            (r"a=~.\s.", true),
+            ("a=~[^z]+", true),
+        ] {
+            assert_eq!(matches(&parse_matchers(text).unwrap(), &labels), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn errors_match_those_of_amtool() {
         for (text, expected) in [
             ("foo", "bad matcher format: foo"),
             (r#"foo="a"b""#, r#"matcher value contains unescaped double quote: "a"b""#),

@@ -7,9 +7,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
 use crate::dropped::DropCounters;
+
+/// The version of Alertmanager that Isobar follows. karma selects its API client by it.
+const ALERTMANAGER_VERSION: &str = "0.35.0";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct IntegrationLabel {
@@ -112,6 +116,11 @@ impl Metrics {
             "isobar_alerting_stand_ins",
             "Notifications delivered to a fallback receiver because the original receiver failed",
             metrics.stand_ins.clone(),
+        );
+        registry.register(
+            "alertmanager_build",
+            "A constant 1, labelled with the version of Alertmanager that Isobar follows",
+            Info::new([("version", ALERTMANAGER_VERSION)]),
         );
         metrics
     }

@@ -96,6 +96,9 @@ pub(crate) async fn tell(
             // The next one is a new message where this one could not be changed.
             core.state.name(notification, &outcome.message);
         }
+        if delivered {
+            core.state.delivered_at(notification, shared.clock.now_ms());
+        }
         core.state.finish(notification, delivered);
     }
     tokio::select! {
@@ -179,7 +182,7 @@ async fn note(
             tracing::debug!(%receiver, %integration, %group, alerts, attempts = outcome.attempts, "notification delivered")
         }
         Some(error) if outcome.accepted => {
-            tracing::warn!(%receiver, %integration, %group, alerts, %error, "a notification was accepted but not confirmed; it is not sent again");
+            tracing::warn!(%receiver, %integration, %group, alerts, %error, "a notification was accepted with an error; it is not sent again");
         }
         Some(error) => {
             tracing::error!(%receiver, %integration, %group, alerts, %error, "failed to deliver a notification");

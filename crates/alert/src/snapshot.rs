@@ -6,8 +6,11 @@ use std::sync::Arc;
 use model::Labels;
 
 use crate::alert::Alert;
+use crate::data::TemplateData;
 use crate::dispatch::{ActiveConfig, DispatcherCore};
+use crate::route::Route;
 use crate::state::{GroupId, InhibitSources, SilenceIndex, Suppression};
+use crate::{order, route_labels};
 
 /// An alert that is held beyond its end is shown as valid for so long, ms: clients hide alerts whose end has passed.
 const HELD_FOR: i64 = 60_000;
@@ -28,7 +31,7 @@ pub struct AlertStatus {
 pub struct GroupStatus {
     /// The labels that they have in common by the route.
     pub labels: Labels,
-    /// The route's labels, as written.
+    /// The route's labels, rendered.
     pub route_labels: BTreeMap<String, String>,
     /// Who is told.
     pub receiver: String,
@@ -39,7 +42,10 @@ pub struct GroupStatus {
 }
 
 /// The alerts that fire at one moment. Its methods take time in proportion to their number: not for threads of the runtime.
-pub struct Snapshot(pub(crate) [FiringAlerts; 2]);
+pub struct Snapshot {
+    pub(crate) tables: [FiringAlerts; 2],
+    pub(crate) external_url: String,
+}
 
 /// The firing alerts of one dispatcher.
 pub(crate) struct FiringAlerts {
@@ -72,6 +78,31 @@ impl FiringAlerts {
         InhibitSources::new(&self.loaded.config.inhibit_rules, &self.alerts, self.now)
     }
 
+    fn route_labels(
+        &self,
+        route: &Route,
+        group_labels: &Labels,
+        alerts: &[&Alert],
+        external_url: &str,
+    ) -> BTreeMap<String, String> {
+        if route.labels.values().all(|value| !value.contains("{{")) {
+            return route.labels.clone();
+        }
+        let data = TemplateData {
+            receiver: &route.receiver,
+            group_labels,
+            route_labels: &route.labels,
+            reason: "unknown",
+            external_url,
+            alerts: &alerts.iter().copied().cloned().collect::<Vec<_>>(),
+            now: self.now,
+            since: self.now,
+            message: "",
+        };
+        // Errors are logged with each notification instead of each listing.
+        route_labels::render(&self.loaded.texts, &data).0
+    }
+
     fn status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
         let routes = self.loaded.config.route.find(&alert.labels);
         let ends_at = if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_FOR };
@@ -91,7 +122,7 @@ impl Snapshot {
     /// The alerts whose labels are `wanted`, by fingerprint; built-in ones come last.
     pub fn alerts(&self, wanted: impl Fn(&Labels) -> bool) -> Vec<AlertStatus> {
         let mut found = Vec::new();
-        for table in &self.0 {
+        for table in &self.tables {
             let sources = table.sources();
             let alerts = table.alerts.values().filter(|alert| wanted(&alert.labels));
             found.extend(alerts.map(|alert| table.status(alert, &sources)));
@@ -99,26 +130,43 @@ impl Snapshot {
         found
     }
 
-    /// The groups of those alerts, by labels and receiver.
-    pub fn groups(&self, wanted: impl Fn(&Labels) -> bool) -> Vec<GroupStatus> {
+    /// The groups of those alerts whose receivers are `wanted_receiver`, sorted by labels and receiver. Each alert lists the
+    /// receivers of these groups only.
+    pub fn groups(
+        &self,
+        wanted: impl Fn(&Labels) -> bool,
+        wanted_receiver: impl Fn(&str) -> bool,
+    ) -> Vec<GroupStatus> {
         let mut groups = Vec::new();
-        for table in &self.0 {
+        for table in &self.tables {
             let (sources, routes) = (table.sources(), table.loaded.config.route.all());
+            let status = |alert: &&Alert| {
+                let mut status = table.status(alert, &sources);
+                status.receivers.retain(|name| wanted_receiver(name));
+                status.receivers.sort();
+                status
+            };
             for ((route, labels), muted_by, alerts) in &table.groups {
-                let Some(route) = routes.get(route.as_str()) else { continue };
-                let alerts = alerts.iter().filter_map(|fingerprint| table.alerts.get(fingerprint));
-                let alerts = alerts.filter(|alert| wanted(&alert.labels));
-                groups.push(GroupStatus {
-                    labels: labels.clone(),
-                    route_labels: route.labels.clone(),
-                    receiver: route.receiver.clone(),
-                    muted_by: muted_by.clone(),
-                    alerts: alerts.map(|alert| table.status(alert, &sources)).collect(),
-                });
+                let Some(route) = routes.get(route.as_str()).filter(|route| wanted_receiver(&route.receiver))
+                else {
+                    continue;
+                };
+                let mut all: Vec<&Alert> = alerts.iter().filter_map(|id| table.alerts.get(id)).collect();
+                all.sort_by(|a, b| order::of_alerts(&a.labels, &b.labels));
+                let alerts: Vec<_> = all.iter().filter(|alert| wanted(&alert.labels)).map(status).collect();
+                if !alerts.is_empty() {
+                    groups.push(GroupStatus {
+                        labels: labels.clone(),
+                        route_labels: table.route_labels(route, labels, &all, &self.external_url),
+                        receiver: route.receiver.clone(),
+                        muted_by: muted_by.clone(),
+                        alerts,
+                    });
+                }
             }
         }
-        groups.retain(|group| !group.alerts.is_empty());
-        groups.sort_by(|a, b| (&a.labels, &a.receiver).cmp(&(&b.labels, &b.receiver)));
+        groups
+            .sort_by(|a, b| order::of_labels(&a.labels, &b.labels).then_with(|| a.receiver.cmp(&b.receiver)));
         groups
     }
 }

@@ -1,7 +1,9 @@
 //! Parses alertmanager.yml as Alertmanager does: strictly, and with its error messages.
 
+mod email;
 mod extras;
 mod other_receivers;
+mod payload;
 mod receiver;
 mod services;
 mod show;
@@ -14,6 +16,7 @@ use std::path::Path;
 use golang::yaml::{Kind, Node};
 use model::Matcher;
 
+pub(crate) use email::Smarthost;
 pub use extras::Extras;
 pub(crate) use extras::STAND_IN;
 pub(crate) use receiver::{
@@ -22,6 +25,7 @@ pub(crate) use receiver::{
     Webhook, Wechat,
 };
 pub use receiver::{HttpConfigYaml, Integration, Receiver, Service};
+pub(crate) use show::MASK;
 
 use crate::fields::{MappingReader, Reader};
 use crate::interval::Interval;
@@ -39,12 +43,16 @@ pub struct Config {
     pub inhibit_rules: Vec<InhibitRule>,
     /// Who is told, by name.
     pub receivers: BTreeMap<String, Receiver>,
+    /// The names of the receivers, in the order of the file.
+    pub receiver_names: Vec<String>,
     /// Files with templates; `*` may stand in the last part.
     pub templates: Vec<String>,
     /// Time intervals by name.
     pub intervals: BTreeMap<String, Vec<Interval>>,
     /// What is accepted but has no effect yet.
     pub not_active: Vec<String>,
+    /// Mistakes that do not stop the file from loading, with line and column.
+    pub warnings: Vec<String>,
     /// The text with secrets masked.
     pub shown: String,
     /// What isobar's own configuration adds.
@@ -80,10 +88,12 @@ impl Config {
             route: Route::below(None, Vec::new()),
             inhibit_rules: Vec::new(),
             receivers: BTreeMap::new(),
+            receiver_names: Vec::new(),
             templates: Vec::new(),
             intervals: BTreeMap::new(),
             not_active: Vec::new(),
-            shown: String::new(),
+            warnings: Vec::new(),
+            shown: NOBODY.into(),
             extras: Extras::default(),
         }
     }
@@ -187,8 +197,8 @@ fn read(reader: &Reader, root: &Node) -> Option<Config> {
     let nothing = Node { kind: Kind::Null, line: root.line, column: root.column };
     let global = top.get("global").unwrap_or(&nothing);
     let global = services::GlobalDefaults::read(reader.fields(global, "config.plain"));
-    let mut receivers = BTreeMap::new();
-    for item in top.list("receivers").unwrap_or_default() {
+    let (mut receivers, mut receiver_names) = (BTreeMap::new(), Vec::new());
+    for item in named_items(&mut top, "receivers") {
         let receiver = Receiver::read(top.inner(item, "config.plain"), &global);
         if receivers.contains_key(&receiver.name) {
             top.error_at(
@@ -196,11 +206,12 @@ fn read(reader: &Reader, root: &Node) -> Option<Config> {
                 format!("notification config name {} is not unique", golang::quote(&receiver.name)),
             );
         }
+        receiver_names.push(receiver.name.clone());
         receivers.insert(receiver.name.clone(), receiver);
     }
     let intervals = intervals(&mut top);
     let route = match top.get("route") {
-        Some(node) => Some(read_route(&top.inner(node, "config.plain"), node, &receivers, &intervals)),
+        Some(node) => Some(root_route(reader, node, &receivers, &intervals)),
         None => {
             top.error("route", "no route provided in config");
             None
@@ -209,8 +220,11 @@ fn read(reader: &Reader, root: &Node) -> Option<Config> {
     let rules = top.list("inhibit_rules").unwrap_or_default();
     let inhibit_rules = rules.iter().map(|rule| inhibit_rule(top.inner(rule, "common.plain"))).collect();
     let templates = top.texts("templates").unwrap_or_default();
-    let templates =
-        templates.iter().map(|path| reader.dir.join(path).to_string_lossy().into_owned()).collect();
+    let templates = templates
+        .iter()
+        .filter(|path| !path.is_empty())
+        .map(|path| reader.dir.join(path).to_string_lossy().into_owned())
+        .collect();
     for key in ["tracing", "event_recorder"] {
         if top.get(key).is_some() {
             reader.not_active(key);
@@ -222,18 +236,25 @@ fn read(reader: &Reader, root: &Node) -> Option<Config> {
         route: route?,
         inhibit_rules,
         receivers,
+        receiver_names,
         templates,
         intervals,
         not_active: Vec::new(),
+        warnings: reader.take_warnings(),
         shown: String::new(),
         extras: Extras::default(),
     })
 }
 
+/// The items of a list of named things. A null item has no name, so nothing can refer to it.
+fn named_items<'n>(top: &mut MappingReader<'n>, key: &str) -> Vec<&'n Node> {
+    top.list(key).unwrap_or_default().iter().filter(|item| item.kind != Kind::Null).collect()
+}
+
 fn intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Interval>> {
     let mut all = BTreeMap::new();
     for (key, what) in [("mute_time_intervals", "mute time interval"), ("time_intervals", "time interval")] {
-        for item in top.list(key).unwrap_or_default() {
+        for item in named_items(top, key) {
             let mut named = top.inner(item, "config.plain");
             let name = named.text("name").unwrap_or_default();
             let times = named.list("time_intervals").unwrap_or_default();
@@ -299,28 +320,28 @@ fn inhibit_rule(mut fields: MappingReader<'_>) -> InhibitRule {
     rule
 }
 
-fn read_route(
-    root: &MappingReader<'_>,
+fn root_route(
+    reader: &Reader,
     node: &Node,
     receivers: &BTreeMap<String, Receiver>,
     intervals: &BTreeMap<String, Vec<Interval>>,
 ) -> Route {
-    let reader = root.reader;
+    let route = route(reader.fields(node, "config.plain"), None, receivers, intervals);
     let fields = reader.fields(node, "config.plain");
-    if !fields.has("receiver") {
-        fields.error("receiver", "root route must specify a default receiver");
-    }
-    if ["match", "match_re", "matchers"].iter().any(|key| fields.has(key)) {
-        fields.error("matchers", "root route must not have any matchers");
-    }
-    for (key, what) in [("mute_time_intervals", "mute"), ("active_time_intervals", "active")] {
-        if fields.has(key) {
-            fields.error(key, format!("root route must not have any {what} time intervals"));
+    for (is_wrong, key, message) in [
+        (route.receiver.is_empty(), "receiver", "root route must specify a default receiver"),
+        (!route.matchers.is_empty(), "matchers", "root route must not have any matchers"),
+        (!route.muted.is_empty(), "mute_time_intervals", "root route must not have any mute time intervals"),
+        (
+            !route.active.is_empty(),
+            "active_time_intervals",
+            "root route must not have any active time intervals",
+        ),
+        (route.goes_on, "continue", "cannot have continue in root route"),
+    ] {
+        if is_wrong {
+            fields.error(key, message);
         }
-    }
-    let route = route(fields, None, receivers, intervals);
-    if route.goes_on {
-        reader.fields(node, "config.plain").error("continue", "cannot have continue in root route");
     }
     route
 }
@@ -336,7 +357,7 @@ fn route(
 ) -> Route {
     let matchers = matchers(&mut fields, "match", "match_re", "matchers");
     let mut route = Route::below(place, matchers);
-    if let Some(name) = fields.text("receiver").filter(|name| !name.is_empty()) {
+    if let Some(name) = fields.non_empty("receiver") {
         if !receivers.contains_key(&name) {
             fields.error("receiver", format!("undefined receiver {} used in route", golang::quote(&name)));
         }
@@ -352,12 +373,9 @@ fn route(
             fields.error(key, format!("undefined time interval {} used in route", golang::quote(name)));
         }
     }
-    for (name, value) in fields.text_map("labels") {
+    for (name, value) in fields.template_map("labels") {
         if name.is_empty() {
             fields.error("labels", "invalid label name \"\" in route labels");
-        }
-        if let Err(error) = crate::templates::check(&value) {
-            fields.error("labels", format!("label {name}: {error}"));
         }
         route.labels.insert(name, value);
     }
@@ -379,14 +397,14 @@ fn route(
 fn group_by(fields: &mut MappingReader<'_>, route: &mut Route) {
     let Some(names) = fields.texts("group_by") else { return };
     let all = names.iter().any(|name| name == "...");
-    if all && names.len() > 1 {
+    if all && names.iter().any(|name| name != "...") {
         fields.error("group_by", "cannot have wildcard group_by (`...`) and other labels at the same time");
     }
     for (at, name) in names.iter().enumerate() {
         if name.is_empty() {
             fields.error("group_by", "invalid label name \"\" in group_by list");
         }
-        if names[..at].contains(name) {
+        if !all && names[..at].contains(name) {
             fields.error("group_by", format!("duplicated label {} in group_by", golang::quote(name)));
         }
     }

@@ -1,8 +1,6 @@
 //! Parses the less common integrations: Pushover, VictorOps, Webex, WeChat, legacy Teams connectors, incident.io,
 //! Rocket.Chat, Mattermost, Jira and SNS.
 
-use std::collections::BTreeMap;
-
 use golang::yaml::Kind;
 use http_client::Source;
 
@@ -10,15 +8,15 @@ use super::receiver::{
     IncidentIo, Jira, JiraText, LegacyTeams, Mattermost, MattermostAttachment, Payload, Pushover,
     RocketAction, RocketChat, Service, SlackField, Sns, TemplateFields, VictorOps, Webex, Wechat,
 };
-use super::services::{GlobalDefaults, IntegrationOptions, items, webhook_url};
-use crate::fields::MappingReader;
+use super::services::{GlobalDefaults, IntegrationOptions, api_url, items, webhook_url};
+use crate::fields::{AUTHORIZATION, MappingReader};
 
 /// What these receivers take from `global`.
 pub(super) struct ReceiverGlobals {
-    victorops_url: String,
+    victorops_url: Option<String>,
     victorops_key: Option<Source>,
-    webex_url: String,
-    wechat_url: String,
+    webex_url: Option<String>,
+    wechat_url: Option<String>,
     wechat_secret: Option<Source>,
     wechat_corp: Option<String>,
     rocketchat_url: String,
@@ -30,21 +28,22 @@ pub(super) struct ReceiverGlobals {
 
 impl ReceiverGlobals {
     pub(super) fn read(fields: &mut MappingReader<'_>) -> Self {
-        let mut url = |key: &str, default: &str| fields.url(key).unwrap_or_else(|| default.to_owned());
         Self {
-            victorops_url: url(
+            victorops_url: fields.url_or(
                 "victorops_api_url",
                 "https://alert.victorops.com/integrations/generic/20131114/alert/",
             ),
-            webex_url: url("webex_api_url", "https://webexapis.com/v1/messages"),
-            wechat_url: url("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
-            rocketchat_url: url("rocketchat_api_url", "https://open.rocket.chat/"),
+            webex_url: fields.url_or("webex_api_url", "https://webexapis.com/v1/messages"),
+            wechat_url: fields.url_or("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
+            rocketchat_url: fields
+                .url("rocketchat_api_url")
+                .unwrap_or_else(|| "https://open.rocket.chat/".into()),
             jira_url: fields.url("jira_api_url"),
             victorops_key: fields.source("victorops_api_key", "victorops_api_key_file"),
             wechat_secret: fields.source("wechat_api_secret", "wechat_api_secret_file"),
-            wechat_corp: fields.text("wechat_api_corp_id"),
-            rocketchat_token: fields.source("rocketchat_token", "rocketchat_token_file"),
-            rocketchat_user: fields.source("rocketchat_token_id", "rocketchat_token_id_file"),
+            wechat_corp: fields.non_empty("wechat_api_corp_id"),
+            rocketchat_token: rocketchat_token(fields, "rocketchat_token"),
+            rocketchat_user: rocketchat_token(fields, "rocketchat_token_id"),
             mattermost_url: fields.secret_url("mattermost_webhook_url", "mattermost_webhook_url_file"),
         }
     }
@@ -56,10 +55,6 @@ fn needed<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, message: &
         fields.error(key, message);
     }
     value
-}
-
-fn given(text: Option<String>) -> Option<String> {
-    text.filter(|text| !text.is_empty())
 }
 
 pub(super) fn pushover(
@@ -91,8 +86,8 @@ pub(super) fn pushover(
         texts,
         html,
         monospace,
-        retry: fields.timeout("retry").unwrap_or(60_000) / 1000,
-        expire: fields.timeout("expire").unwrap_or(3_600_000) / 1000,
+        retry: fields.go_duration("retry").unwrap_or(60_000) / 1000,
+        expire: fields.go_duration("expire").unwrap_or(3_600_000) / 1000,
         ttl: fields.timeout("ttl").unwrap_or(0) / 1000,
         user: user?,
         token: token?,
@@ -130,26 +125,15 @@ pub(super) fn victorops(
     if texts.get("routing_key").is_empty() {
         fields.error("routing_key", "missing Routing key in VictorOps config");
     }
-    let custom = templates(fields, "custom_fields");
+    let custom = fields.template_map("custom_fields");
     for name in VICTOROPS_RESERVED.iter().filter(|name| custom.contains_key(**name)) {
         let message = format!(
             "victorOps config contains custom field {name} which cannot be used as it conflicts with the fixed/static fields"
         );
         fields.error("custom_fields", message);
     }
-    let url = fields.url("api_url").unwrap_or_else(|| global.more.victorops_url.clone());
+    let url = api_url(fields, "api_url", global.more.victorops_url.as_ref(), "VictorOps");
     Some(Service::VictorOps(Box::new(VictorOps { url, texts, custom, key: key? })))
-}
-
-/// A mapping whose values are templates.
-fn templates(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, String> {
-    let texts = fields.text_map(key);
-    for (name, text) in &texts {
-        if let Err(error) = crate::templates::check(text) {
-            fields.error(key, format!("{name}: {error}"));
-        }
-    }
-    texts
 }
 
 pub(super) fn webex(
@@ -164,10 +148,10 @@ pub(super) fn webex(
     if texts.get("room_id").is_empty() {
         fields.error("room_id", "missing room_id on webex_config");
     }
-    if fields.get("http_config").is_none_or(|http| http.get("authorization").is_none()) {
+    if !fields.has_authorization() {
         fields.error("http_config", "missing webex_configs.http_config.authorization");
     }
-    let url = fields.url("api_url").unwrap_or_else(|| global.more.webex_url.clone());
+    let url = api_url(fields, "api_url", global.more.webex_url.as_ref(), "Webex");
     Some(Service::Webex(Webex { url, texts }))
 }
 
@@ -179,7 +163,7 @@ pub(super) fn wechat(
     let secret = fields.source("api_secret", "api_secret_file").or(global.more.wechat_secret.clone());
     let missing = "no global Wechat Api Secret set either inline or in a file";
     let secret = needed(fields, "api_secret", secret, missing);
-    let corp = given(fields.text("corp_id")).or(global.more.wechat_corp.clone());
+    let corp = fields.non_empty("corp_id").or(global.more.wechat_corp.clone());
     let corp = needed(fields, "corp_id", corp, "no global Wechat CorpID set");
     let texts = TemplateFields::read(
         fields,
@@ -191,13 +175,13 @@ pub(super) fn wechat(
             ("agent_id", r#"{{ template "wechat.default.agent_id" . }}"#),
         ],
     );
-    let kind = given(fields.text("message_type")).unwrap_or_else(|| "text".into());
+    let kind = fields.non_empty("message_type").unwrap_or_else(|| "text".into());
     if !matches!(kind.as_str(), "text" | "markdown") {
         let quoted = golang::quote(&kind);
         let message = format!("weChat message type {quoted} does not match valid options ^(text|markdown)$");
         fields.error("message_type", message);
     }
-    let url = fields.url("api_url").unwrap_or_else(|| global.more.wechat_url.clone());
+    let url = api_url(fields, "api_url", global.more.wechat_url.as_ref(), "Wechat");
     let is_markdown = kind == "markdown";
     Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp: corp? })))
 }
@@ -226,30 +210,43 @@ pub(super) fn incidentio(
     let url = fields.secret_url("url", "url_file");
     let url = needed(fields, "url", url, "one of url or url_file must be configured");
     let token = fields.source("alert_source_token", "alert_source_token_file");
-    let authorized = fields.get("http_config").is_some_and(|http| http.get("authorization").is_some());
-    match (authorized, &token) {
+    match (fields.has_authorization(), &token) {
         (true, Some(_)) => fields.error(
             "alert_source_token",
             "cannot specify alert_source_token or alert_source_token_file when using http_config.authorization",
         ),
-        (false, None) => fields.error(
+        // The global `http_config` may authorize.
+        (false, None) if fields.get("http_config").is_some() => fields.error(
             "alert_source_token",
             "at least one of alert_source_token, alert_source_token_file or http_config.authorization must be configured",
         ),
+        (false, Some(_)) => common.http.remove(&AUTHORIZATION),
         _ => {}
     }
-    Some(Service::IncidentIo(IncidentIo { token, max_alerts, url: url? }))
+    let metadata = fields.template_map("metadata");
+    Some(Service::IncidentIo(IncidentIo { token, metadata, max_alerts, url: url? }))
 }
 
-/// Fields of an attachment; `short` where a field does not say.
-fn attachment_fields(fields: &mut MappingReader<'_>, service: &str, short: bool) -> Vec<SlackField> {
+/// A field of an attachment. `short` is the default of the key of that name.
+fn attachment_field(inner: &mut MappingReader<'_>, short: bool) -> SlackField {
+    let texts = TemplateFields::read(inner, &[("title", ""), ("value", "")]);
+    SlackField { texts, short: inner.bool("short").unwrap_or(short) }
+}
+
+fn mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
     items(fields, "fields", |inner| {
-        let texts = TemplateFields::read(inner, &[("title", ""), ("value", "")]);
-        for key in ["title", "value"].iter().filter(|key| texts.get(key).is_empty()) {
-            inner.error(key, format!("missing {key} in {service} field configuration"));
+        let field = attachment_field(inner, false);
+        for key in ["title", "value"].iter().filter(|key| field.texts.get(key).is_empty()) {
+            inner.error(key, format!("missing {key} in Mattermost field configuration"));
         }
-        SlackField { texts, short: inner.bool("short").unwrap_or(short) }
+        field
     })
+}
+
+/// A token of Rocket.Chat. Unlike other secrets, an empty one counts as set.
+fn rocketchat_token(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
+    let source = fields.source(key, &format!("{key}_file"));
+    source.or_else(|| fields.get(key).map(|_| Source::Inline(http_client::Secret::default())))
 }
 
 pub(super) fn rocketchat(
@@ -257,10 +254,16 @@ pub(super) fn rocketchat(
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let user = fields.source("token_id", "token_id_file").or(global.more.rocketchat_user.clone());
+    let user = fields
+        .source("token_id", "token_id_file")
+        .or(global.more.rocketchat_user.clone())
+        .or_else(|| rocketchat_token(fields, "token_id"));
     let missing = "no global Rocketchat TokenID set either inline or in a file";
     let user = needed(fields, "token_id", user, missing);
-    let token = fields.source("token", "token_file").or(global.more.rocketchat_token.clone());
+    let token = fields
+        .source("token", "token_file")
+        .or(global.more.rocketchat_token.clone())
+        .or_else(|| rocketchat_token(fields, "token"));
     let missing = "no global Rocketchat Token set either inline or in a file";
     let token = needed(fields, "token", token, missing);
     let texts = TemplateFields::read(
@@ -275,13 +278,14 @@ pub(super) fn rocketchat(
             ("icon_url", r#"{{ template "rocketchat.default.iconurl" . }}"#),
             ("image_url", ""),
             ("thumb_url", ""),
+            ("message_text", ""),
         ],
     );
     let short = fields.bool("short_fields").unwrap_or(false);
-    // Upstream takes it and does nothing with it either.
+    // Alertmanager accepts and ignores it too.
     fields.get("link_names");
     let actions = items(fields, "actions", |inner| {
-        // What Rocket.Chat does not show in messages is passed over.
+        // Alertmanager ignores these. Its documentation spells them with underscores, and its loader without.
         for key in [
             "type",
             "image_url",
@@ -291,13 +295,14 @@ pub(super) fn rocketchat(
             "msg_processing_type",
         ] {
             inner.get(key);
+            inner.get(&key.replace('_', ""));
         }
         RocketAction(TemplateFields::read(inner, &[("text", ""), ("url", ""), ("msg", "")]))
     });
     Some(Service::RocketChat(Box::new(RocketChat {
         url: fields.url("api_url").unwrap_or_else(|| global.more.rocketchat_url.clone()),
         texts,
-        fields: attachment_fields(fields, "Rocketchat", short),
+        fields: items(fields, "fields", |inner| attachment_field(inner, short)),
         actions,
         user: user?,
         token: token?,
@@ -349,13 +354,11 @@ pub(super) fn mattermost(
         };
         (key, default)
     });
-    let own = MattermostAttachment {
-        texts: TemplateFields::read(fields, &own),
-        fields: attachment_fields(fields, "Mattermost", false),
-    };
+    let own =
+        MattermostAttachment { texts: TemplateFields::read(fields, &own), fields: mattermost_fields(fields) };
     let attachments = items(fields, "attachments", |inner| MattermostAttachment {
         texts: TemplateFields::read(inner, &MATTERMOST_ATTACHMENT),
-        fields: attachment_fields(inner, "Mattermost", false),
+        fields: mattermost_fields(inner),
     });
     let card = fields.section("props", "config.plain").map(|mut props| {
         let card = props.template("card").unwrap_or_default();
@@ -417,18 +420,12 @@ pub(super) fn jira(
     for key in ["project", "issue_type"].iter().filter(|key| texts.get(key).is_empty()) {
         fields.error(key, format!("missing {key} in jira_config"));
     }
-    let kind = given(fields.text("api_type")).unwrap_or_else(|| "auto".into());
+    let kind = fields.text("api_type").unwrap_or_else(|| "auto".into());
     if !matches!(kind.as_str(), "auto" | "cloud" | "datacenter") {
         fields.error("api_type", "unknown api_type on jira_config, must be auto, cloud or datacenter");
     }
     let labels = fields.texts("labels").unwrap_or_default();
-    for label in &labels {
-        if let Err(error) = crate::templates::check(label) {
-            fields.error("labels", error);
-        }
-    }
-    let custom = fields.get("fields").map(|node| node.to_value());
-    let custom = custom.as_ref().and_then(golang::Value::entries).cloned().unwrap_or_default();
+    labels.iter().for_each(|label| fields.check_template("labels", "labels", label));
     let url = url?;
     let host = url.split("://").nth(1).and_then(|rest| rest.split('/').next()).unwrap_or_default().to_owned();
     Some(Service::Jira(Box::new(Jira {
@@ -439,7 +436,7 @@ pub(super) fn jira(
         description: jira_text(fields, "description", r#"{{ template "jira.default.description" . }}"#),
         labels,
         reopen_minutes: fields.duration("reopen_duration").unwrap_or(0) / 60_000,
-        custom: custom.into_iter().map(|(name, value)| (name, Payload(value))).collect(),
+        custom: Payload::read_map(fields, "fields"),
     })))
 }
 
@@ -478,7 +475,7 @@ pub(super) fn sns(
         }
         sigv4.finish();
     }
-    let attributes = templates(fields, "attributes");
+    let attributes = fields.template_map("attributes");
     if secret_key.is_none() || access_key.is_empty() || region.is_empty() {
         let what = "sns_configs: credentials other than sigv4 (region, access_key, secret_key): no notifications are sent";
         fields.reader.not_active(what);

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use golang::Value;
 use golang::yaml::{Kind, Node};
-use http_client::Source;
+use http_client::{Source, TlsConfig};
 
+use super::email::Smarthost;
+pub(super) use super::payload::Payload;
 use crate::fields::MappingReader;
 
-/// How to reach a server: the `http_config` (or `tls_config`) in place, as YAML on one line. Who connects reads it.
+/// The effective `http_config` as YAML on one line, which the transport parses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HttpConfigYaml(Option<Hidden>);
 
@@ -33,13 +34,50 @@ impl HttpConfigYaml {
         if self.0.is_some() { self } else { other.clone() }
     }
 
+    /// The keys and values. The text was written from a tree, so it parses.
+    fn pairs(&self) -> Option<Vec<(Node, Node)>> {
+        match golang::yaml::parse(self.yaml()).ok()?.kind {
+            Kind::Map(pairs) => Some(pairs),
+            _ => None,
+        }
+    }
+
+    fn set_pairs(&mut self, pairs: Vec<(Node, Node)>) {
+        self.0 = Some(Hidden(Node { kind: Kind::Map(pairs), line: 0, column: 0 }.to_flow()));
+    }
+
+    pub(super) fn remove(&mut self, keys: &[&str]) {
+        let Some(mut pairs) = self.pairs() else { return };
+        if pairs.extract_if(.., |(key, _)| keys.contains(&key.text().unwrap_or_default())).count() > 0 {
+            self.set_pairs(pairs);
+        }
+    }
+
+    /// Takes `proxy_url` from `global`, unless this configuration selects a proxy itself.
+    pub(super) fn inherit_proxy(&mut self, global: &Self) {
+        let is = |(key, value): &(Node, Node), name| key.text() == Some(name) && value.kind != Kind::Null;
+        let Some(proxy) = global.pairs().into_iter().flatten().find(|pair| is(pair, "proxy_url")) else {
+            return;
+        };
+        let Some(mut pairs) = self.pairs() else { return };
+        let is_on = |value: &Node| matches!(value.kind, Kind::Bool(true, _));
+        if !pairs
+            .iter()
+            .any(|pair| is(pair, "proxy_url") || is(pair, "proxy_from_environment") && is_on(&pair.1))
+        {
+            pairs.retain(|(key, _)| key.text() != Some("proxy_url"));
+            pairs.push(proxy);
+            self.set_pairs(pairs);
+        }
+    }
+
     /// The YAML; `{}` when there is nothing.
     pub fn yaml(&self) -> &str {
         self.0.as_ref().map_or("{}", |hidden| &hidden.0)
     }
 }
 
-/// `node` with the paths in it no longer relative to the configuration's folder.
+/// `node` with the paths in it no longer relative to the configuration's directory.
 fn with_whole_paths(node: &Node, dir: &Path) -> Node {
     let whole = |value: &Node| match &value.kind {
         Kind::Text(path) if !path.is_empty() => {
@@ -145,16 +183,6 @@ pub struct Webhook {
     pub payload: Option<Payload>,
 }
 
-/// A value out of YAML that can be compared.
-#[derive(Clone, Debug)]
-pub struct Payload(pub Value);
-
-impl PartialEq for Payload {
-    fn eq(&self, other: &Self) -> bool {
-        golang::to_json(&self.0) == golang::to_json(&other.0)
-    }
-}
-
 /// Slack, by a webhook or as an app.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Slack {
@@ -221,7 +249,7 @@ pub struct Email {
     /// Name in the greeting.
     pub hello: String,
     /// Host and port of the server.
-    pub smarthost: (String, u16),
+    pub smarthost: Smarthost,
     /// User name; empty = without authentication.
     pub username: String,
     /// Password for PLAIN and LOGIN.
@@ -236,6 +264,8 @@ pub struct Email {
     pub require_tls: bool,
     /// TLS from the first byte; `None` = on port 465.
     pub implicit_tls: Option<bool>,
+    /// The TLS settings, or why they cannot be used.
+    pub tls: Result<TlsConfig, String>,
     /// Whether mails of a group are one thread.
     pub threading: EmailThreading,
 }
@@ -383,6 +413,8 @@ pub struct IncidentIo {
     pub url: Source,
     /// The alert source's token, unless `http_config` authorizes.
     pub token: Option<Source>,
+    /// Additional values: templates.
+    pub metadata: BTreeMap<String, String>,
     /// The most alerts in a message; 0 = any number.
     pub max_alerts: usize,
 }
@@ -396,7 +428,7 @@ pub struct RocketChat {
     pub user: Source,
     /// The user's token.
     pub token: Source,
-    /// `channel`, `color`, `title`, `title_link`, `text`, `emoji`, `icon_url`, `image_url`, `thumb_url`.
+    /// `channel`, `color`, `title`, `title_link`, `text`, `emoji`, `icon_url`, `image_url`, `thumb_url`, `message_text`.
     pub texts: TemplateFields,
     /// Fields of the attachment.
     pub fields: Vec<SlackField>,

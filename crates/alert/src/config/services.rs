@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use golang::yaml::Kind;
 use http_client::{Secret, Source};
 
+use super::email::{SmtpDefaults, email};
 use super::other_receivers::{self, ReceiverGlobals};
 use super::receiver::{
-    Discord, Email, EmailThreading, HttpConfigYaml, Integration, Opsgenie, PagerDuty, Payload, Receiver,
-    Service, Slack, SlackAction, SlackField, Teams, Telegram, TemplateFields, Webhook,
+    Discord, HttpConfigYaml, Integration, Opsgenie, PagerDuty, Payload, Receiver, Service, Slack,
+    SlackAction, SlackField, Teams, Telegram, TemplateFields, Webhook,
 };
 use crate::fields::MappingReader;
 
 /// Where apps post.
-const SLACK_APP_URL: &str = "https://slack.com/api/chat.postMessage";
+pub(super) const SLACK_APP_URL: &str = "https://slack.com/api/chat.postMessage";
 
 const SLACK_TEXTS: [(&str, &str); 15] = [
     ("channel", ""),
@@ -67,65 +69,48 @@ pub(super) struct GlobalDefaults {
     http: HttpConfigYaml,
     slack_url: Option<Source>,
     slack_token: Option<Source>,
-    slack_app_url: String,
-    pagerduty_url: String,
-    opsgenie_url: String,
+    slack_app_url: Option<String>,
+    pagerduty_url: Option<String>,
+    opsgenie_url: Option<String>,
     opsgenie_key: Option<Source>,
     telegram_url: String,
     telegram_token: Option<Source>,
-    mail: Mail,
+    pub(super) smtp: SmtpDefaults,
     pub(super) more: ReceiverGlobals,
-}
-
-/// What mails take that do not say otherwise.
-struct Mail {
-    from: String,
-    hello: String,
-    smarthost: Option<(String, u16)>,
-    username: String,
-    password: Option<Source>,
-    secret: Option<Source>,
-    identity: String,
-    require_tls: bool,
-    implicit_tls: Option<bool>,
-    tls: HttpConfigYaml,
 }
 
 impl GlobalDefaults {
     pub(super) fn read(mut fields: MappingReader<'_>) -> Self {
         let slack_url = fields.secret_url("slack_api_url", "slack_api_url_file");
         let slack_token = fields.source("slack_app_token", "slack_app_token_file");
-        let slack_app_url = fields.url("slack_app_url").unwrap_or_else(|| SLACK_APP_URL.into());
+        let slack_app_url = fields.url_or("slack_app_url", SLACK_APP_URL);
         // Whoever had an app's token in `http_config` names the app's URL here.
-        let is_app = matches!(&slack_url, Some(Source::Inline(url)) if url.expose() == slack_app_url);
+        let is_app =
+            matches!(&slack_url, Some(Source::Inline(url)) if Some(url.expose()) == slack_app_url.as_deref());
         if slack_url.is_some() && slack_token.is_some() && !is_app {
             let message = "at most one of slack_app_token/slack_app_token_file & slack_api_url/slack_api_url_file must be configured";
             fields.error("slack_app_token", message);
         }
-        let mut url = |key: &str, default: &str| fields.url(key).unwrap_or_else(|| default.to_owned());
+        let mut resolve_timeout = fields.duration("resolve_timeout").unwrap_or(300_000);
+        if fields.is_null("resolve_timeout") {
+            resolve_timeout = 0;
+            fields.warn(
+                "resolve_timeout",
+                "resolve_timeout has no value: alerts without an end resolve at once",
+            );
+        }
         let global = Self {
             slack_app_url,
-            pagerduty_url: url("pagerduty_url", "https://events.pagerduty.com/v2/enqueue"),
-            opsgenie_url: url("opsgenie_api_url", "https://api.opsgenie.com/"),
-            telegram_url: url("telegram_api_url", "https://api.telegram.org"),
+            pagerduty_url: fields.url_or("pagerduty_url", "https://events.pagerduty.com/v2/enqueue"),
+            opsgenie_url: fields.url_or("opsgenie_api_url", "https://api.opsgenie.com/"),
+            telegram_url: fields.url("telegram_api_url").unwrap_or_else(|| "https://api.telegram.org".into()),
             slack_url,
             slack_token,
-            resolve_timeout: fields.duration("resolve_timeout").unwrap_or(300_000),
+            resolve_timeout,
             http: HttpConfigYaml::read(&mut fields, "http_config"),
             opsgenie_key: fields.source("opsgenie_api_key", "opsgenie_api_key_file"),
             telegram_token: fields.source("telegram_bot_token", "telegram_bot_token_file"),
-            mail: Mail {
-                from: fields.template("smtp_from").unwrap_or_default(),
-                hello: fields.text("smtp_hello").unwrap_or_else(|| "localhost".into()),
-                smarthost: host_port(&mut fields, "smtp_smarthost"),
-                username: fields.text("smtp_auth_username").unwrap_or_default(),
-                password: fields.source("smtp_auth_password", "smtp_auth_password_file"),
-                secret: fields.source("smtp_auth_secret", "smtp_auth_secret_file"),
-                identity: fields.text("smtp_auth_identity").unwrap_or_default(),
-                require_tls: fields.bool("smtp_require_tls").unwrap_or(true),
-                implicit_tls: fields.bool("smtp_force_implicit_tls"),
-                tls: HttpConfigYaml::read(&mut fields, "smtp_tls_config"),
-            },
+            smtp: SmtpDefaults::read(&mut fields),
             more: ReceiverGlobals::read(&mut fields),
         };
         fields.finish();
@@ -133,31 +118,30 @@ impl GlobalDefaults {
     }
 }
 
-fn host_port(fields: &mut MappingReader<'_>, key: &str) -> Option<(String, u16)> {
-    let text = fields.text(key).filter(|text| !text.is_empty())?;
-    let found = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
-    match found {
-        Some((host, port)) if !host.contains(':') || host.starts_with('[') && host.ends_with(']') => {
-            Some((host.trim_matches(['[', ']']).to_owned(), port))
-        }
-        _ => {
-            fields.error(key, format!("address {text}: expected a host and a numeric port"));
-            None
-        }
-    }
+/// The URL of a service's API: the receiver's own, or the global one, which null may have removed.
+pub(super) fn api_url(
+    fields: &mut MappingReader<'_>,
+    key: &str,
+    global: Option<&String>,
+    service: &str,
+) -> String {
+    fields.url(key).or(global.cloned()).unwrap_or_else(|| {
+        fields.error(key, format!("no global {service} URL set"));
+        String::new()
+    })
 }
 
 /// What all integrations have.
 pub(super) struct IntegrationOptions {
     send_resolved: bool,
     pub(super) timeout: Option<i64>,
-    http: HttpConfigYaml,
+    pub(super) http: HttpConfigYaml,
 }
 
 impl IntegrationOptions {
     fn read(fields: &mut MappingReader<'_>, global: &GlobalDefaults, send_resolved: bool) -> Self {
         Self {
-            send_resolved: fields.bool("send_resolved").unwrap_or(send_resolved),
+            send_resolved: fields.bool_or("send_resolved", send_resolved),
             timeout: None,
             http: HttpConfigYaml::read(fields, "http_config").or(&global.http),
         }
@@ -202,12 +186,20 @@ impl Receiver {
         let mut integrations = Vec::new();
         for (key, kind, send_resolved, read) in KINDS {
             for (at, node) in fields.list(key).unwrap_or_default().iter().enumerate() {
+                let service_name = key.trim_end_matches("_configs");
+                // For these four, Alertmanager's loader takes null for the defaults.
+                if node.kind == Kind::Null
+                    && !["slack", "opsgenie", "wechat", "rocketchat"].contains(&service_name)
+                {
+                    fields.error_at(node, format!("missing {service_name} config"));
+                    continue;
+                }
                 let mut inner = fields.inner(node, kind);
                 let mut common = IntegrationOptions::read(&mut inner, global, send_resolved);
                 let service = read(&mut inner, global, &mut common);
                 inner.finish();
                 let IntegrationOptions { send_resolved, timeout, http } = common;
-                let name = format!("{}[{at}]", key.trim_end_matches("_configs"));
+                let name = format!("{service_name}[{at}]");
                 integrations.extend(service.map(|service| Integration {
                     name,
                     send_resolved,
@@ -229,7 +221,7 @@ fn webhook(
 ) -> Option<Service> {
     common.timeout = fields.timeout("timeout");
     let max_alerts = usize::try_from(fields.int("max_alerts")).unwrap_or(0);
-    let payload = fields.get("payload").map(|node| Payload(node.to_value()));
+    let payload = fields.get("payload").map(|node| Payload::read(fields, "payload", node));
     let url = fields.secret_url("url", "url_file");
     if url.is_none() {
         fields.error("url", "one of url or url_file must be configured");
@@ -245,20 +237,14 @@ fn slack(
     common.timeout = fields.timeout("timeout");
     let own_url = fields.secret_url("api_url", "api_url_file");
     let own_token = fields.source("app_token", "app_token_file");
-    let app_url = fields.url("app_url").unwrap_or_else(|| global.slack_app_url.clone());
+    let app_url = api_url(fields, "app_url", global.slack_app_url.as_ref(), "Slack App");
     if own_url.is_some() && own_token.is_some() {
         let message = "at most one of api_url/api_url_file & app_token/app_token_file must be configured";
         fields.error("app_token", message);
     }
-    let is_authorized = fields.get("http_config").is_some_and(|http| http.get("authorization").is_some());
+    let is_authorized = fields.has_authorization();
     if is_authorized && own_token.is_some() {
         fields.error("app_token", "http authorization can't be set when using Slack App tokens");
-    }
-    let updates = fields.bool("update_message") == Some(true);
-    let is_app = |url: &Source| matches!(url, Source::Inline(url) if url.expose() == SLACK_APP_URL);
-    if updates && !own_url.as_ref().is_some_and(is_app) {
-        let message = "update_message can only be used with bot tokens. api_url must be set to https://slack.com/api/chat.postMessage";
-        fields.error("update_message", message);
     }
     let others = global.slack_token.clone().filter(|_| own_url.is_none() && !is_authorized);
     let token = own_token.or(others);
@@ -268,6 +254,15 @@ fn slack(
     };
     if url.is_none() {
         fields.error("api_url", "no Slack API URL nor App token set either inline or in a file");
+    }
+    let updates = fields.bool("update_message") == Some(true);
+    let is_app = |url: &Source| matches!(url, Source::Inline(url) if url.expose() == SLACK_APP_URL);
+    if updates && !url.as_ref().is_some_and(is_app) {
+        let message = "update_message can only be used with bot tokens. api_url must be set to https://slack.com/api/chat.postMessage";
+        fields.error("update_message", message);
+    }
+    if fields.bool_or("post_updates_to_thread", false) {
+        fields.reader.not_active("slack_configs: post_updates_to_thread");
     }
     let short = fields.bool("short_fields").unwrap_or(false);
     let slack = Slack {
@@ -316,7 +311,7 @@ fn slack_action(inner: &mut MappingReader<'_>) -> SlackAction {
     SlackAction { texts, confirm }
 }
 
-/// The mappings of a list.
+/// The mappings of a list, without null items.
 pub(super) fn items<T>(
     fields: &mut MappingReader<'_>,
     key: &str,
@@ -329,7 +324,7 @@ pub(super) fn items<T>(
         inner.finish();
         item
     };
-    nodes.iter().map(item).collect()
+    nodes.iter().filter(|node| node.kind != Kind::Null).map(item).collect()
 }
 
 fn pagerduty(
@@ -349,15 +344,10 @@ fn pagerduty(
     }
     let mut details: BTreeMap<String, Payload> =
         PAGERDUTY_DETAILS.iter().map(|(key, text)| ((*key).to_owned(), Payload((*text).into()))).collect();
-    if let Some(node) = fields.get("details") {
-        let given = node.to_value();
-        details.extend(
-            given.entries().into_iter().flatten().map(|(key, value)| (key.clone(), Payload(value.clone()))),
-        );
-    }
+    details.extend(Payload::read_map(fields, "details"));
     let is_v1 = service.is_some();
     Some(Service::PagerDuty(Box::new(PagerDuty {
-        url: fields.url("url").unwrap_or_else(|| global.pagerduty_url.clone()),
+        url: api_url(fields, "url", global.pagerduty_url.as_ref(), "PagerDuty"),
         is_v1,
         texts,
         details,
@@ -369,95 +359,6 @@ fn pagerduty(
     })))
 }
 
-fn email(
-    fields: &mut MappingReader<'_>,
-    global: &GlobalDefaults,
-    common: &mut IntegrationOptions,
-) -> Option<Service> {
-    let mail = &global.mail;
-    common.http = HttpConfigYaml::read(fields, "tls_config").or(&mail.tls);
-    let texts = TemplateFields::read(
-        fields,
-        &[
-            ("to", ""),
-            ("from", &mail.from),
-            ("html", r#"{{ template "email.default.html" . }}"#),
-            ("text", ""),
-        ],
-    );
-    if texts.get("to").is_empty() {
-        fields.error("to", "missing to address in email config");
-    }
-    if texts.get("from").is_empty() {
-        fields.error("from", "no global SMTP from set");
-    }
-    let mut headers = BTreeMap::new();
-    for (name, value) in fields.text_map("headers") {
-        let name = canonical_header(&name);
-        if let Err(error) = crate::templates::check(&value) {
-            fields.error("headers", format!("{name}: {error}"));
-        }
-        if headers.insert(name.clone(), value).is_some() {
-            fields.error("headers", format!("duplicate header {} in email config", golang::quote(&name)));
-        }
-    }
-    let threading = threading(fields, &headers);
-    let smarthost = host_port(fields, "smarthost").or(mail.smarthost.clone());
-    if smarthost.is_none() {
-        fields.error("smarthost", "no global SMTP smarthost set");
-    }
-    let or = |text: Option<String>, other: &str| {
-        text.filter(|text| !text.is_empty()).unwrap_or_else(|| other.to_owned())
-    };
-    Some(Service::Email(Box::new(Email {
-        texts,
-        headers,
-        threading,
-        hello: or(fields.text("hello"), &mail.hello),
-        username: or(fields.text("auth_username"), &mail.username),
-        password: fields.source("auth_password", "auth_password_file").or(mail.password.clone()),
-        secret: fields.source("auth_secret", "auth_secret_file").or(mail.secret.clone()),
-        identity: or(fields.text("auth_identity"), &mail.identity),
-        require_tls: fields.bool("require_tls").unwrap_or(mail.require_tls),
-        implicit_tls: fields.bool("force_implicit_tls").or(mail.implicit_tls),
-        smarthost: smarthost?,
-    })))
-}
-
-/// `message-id` as `Message-Id`.
-fn canonical_header(name: &str) -> String {
-    let word = |word: &str| {
-        let mut chars = word.chars();
-        let first = chars.next().map(|c| c.to_ascii_uppercase());
-        first.into_iter().chain(chars.map(|c| c.to_ascii_lowercase())).collect::<String>()
-    };
-    name.split('-').map(word).collect::<Vec<_>>().join("-")
-}
-
-fn threading(fields: &mut MappingReader<'_>, headers: &BTreeMap<String, String>) -> EmailThreading {
-    let Some(mut inner) = fields.section("threading", "config.ThreadingConfig") else {
-        return EmailThreading::Off;
-    };
-    let enabled = inner.bool("enabled").unwrap_or(false);
-    let by = inner.text("thread_by_date").unwrap_or_default();
-    if enabled {
-        for header in ["References", "In-Reply-To"].iter().filter(|header| headers.contains_key(**header)) {
-            let message =
-                format!("conflicting configuration: threading.enabled conflicts with custom {header} header");
-            inner.error("enabled", message);
-        }
-        if !matches!(by.as_str(), "none" | "daily") {
-            inner.error("thread_by_date", "threading.thread_by_date must be either 'none' or 'daily'");
-        }
-    }
-    inner.finish();
-    match (enabled, by.as_str()) {
-        (false, _) => EmailThreading::Off,
-        (true, "daily") => EmailThreading::Daily,
-        (true, _) => EmailThreading::ByGroup,
-    }
-}
-
 pub(super) fn webhook_url(fields: &mut MappingReader<'_>) -> Option<Source> {
     let url = fields.secret_url("webhook_url", "webhook_url_file");
     if url.is_none() {
@@ -466,7 +367,13 @@ pub(super) fn webhook_url(fields: &mut MappingReader<'_>) -> Option<Source> {
     url
 }
 
-fn teams(fields: &mut MappingReader<'_>, _: &GlobalDefaults, _: &mut IntegrationOptions) -> Option<Service> {
+fn teams(
+    fields: &mut MappingReader<'_>,
+    global: &GlobalDefaults,
+    common: &mut IntegrationOptions,
+) -> Option<Service> {
+    // Unlike all other integrations, this one adds the global proxy to its own `http_config`.
+    common.http.inherit_proxy(&global.http);
     let keys = [
         ("title", r#"{{ template "msteamsv2.default.title" . }}"#),
         ("text", r#"{{ template "msteamsv2.default.text" . }}"#),
@@ -494,20 +401,14 @@ fn discord(
 fn telegram(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
-    _: &mut IntegrationOptions,
+    common: &mut IntegrationOptions,
 ) -> Option<Service> {
+    common.timeout = fields.timeout("timeout");
     let token = fields.source("bot_token", "bot_token_file").or(global.telegram_token.clone());
     if token.is_none() {
         fields.error("bot_token", "missing bot_token or bot_token_file on telegram_config");
     }
-    let chat = fields.source("chat_id", "chat_id_file");
-    match &chat {
-        None => fields.error("chat_id", "missing chat_id or chat_id_file on telegram_config"),
-        Some(Source::Inline(id)) if id.expose().parse::<i64>().is_err() => {
-            fields.error("chat_id", "chat_id must be an integer");
-        }
-        Some(_) => {}
-    }
+    let chat = chat_id(fields);
     let parse_mode = fields.text("parse_mode").unwrap_or_else(|| "HTML".into());
     if !matches!(parse_mode.as_str(), "" | "Markdown" | "MarkdownV2" | "HTML") {
         let message =
@@ -525,6 +426,23 @@ fn telegram(
     }))
 }
 
+fn chat_id(fields: &mut MappingReader<'_>) -> Option<Source> {
+    let quoted = fields.get("chat_id").and_then(|node| match &node.kind {
+        Kind::Text(text) if text.is_empty() => Some(0),
+        Kind::Text(text) => text.parse().ok(),
+        _ => None,
+    });
+    match (quoted.unwrap_or_else(|| fields.int("chat_id")), fields.path("chat_id_file")) {
+        (0, Some(file)) => return Some(Source::File(file)),
+        (0, None) => fields.error("chat_id", "missing chat_id or chat_id_file on telegram_config"),
+        (id, None) => return Some(Source::Inline(Secret::new(id.to_string()))),
+        (_, Some(_)) => {
+            fields.error("chat_id_file", "at most one of chat_id & chat_id_file must be configured")
+        }
+    }
+    None
+}
+
 fn opsgenie(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
@@ -534,22 +452,23 @@ fn opsgenie(
     if key.is_none() {
         fields.error("api_key", "no global OpsGenie API Key set either inline or in a file");
     }
-    let mut url = fields.url("api_url").unwrap_or_else(|| global.opsgenie_url.clone());
+    let mut url = api_url(fields, "api_url", global.opsgenie_url.as_ref(), "OpsGenie");
     if !url.ends_with('/') {
         url.push('/');
     }
-    let details = fields.text_map("details");
-    for (name, text) in &details {
-        if let Err(error) = crate::templates::check(text) {
-            fields.error("details", format!("{name}: {error}"));
-        }
-    }
+    let details = fields.template_map("details");
     let responders = items(fields, "responders", |inner| {
         let texts = TemplateFields::read(inner, &[("id", ""), ("name", ""), ("username", ""), ("type", "")]);
         if ["id", "name", "username"].iter().all(|key| texts.get(key).is_empty()) {
             inner.error(
                 "id",
                 "opsGenieConfig responder has to have at least one of id, username or name specified",
+            );
+        }
+        if let Err(error) = crate::templates::check(texts.get("type")) {
+            inner.error(
+                "type",
+                format!("opsGenieConfig responder type contains invalid template syntax: {error}"),
             );
         }
         let kind = texts.get("type").to_lowercase();

@@ -1,91 +1,118 @@
-//! The configuration as the API shows it: as written, secrets masked.
-
-use std::fmt::Write as _;
+//! The configuration as the API shows it, with secrets masked. amtool loads this text, so each value keeps its type, and
+//! nothing that affects routing is masked.
 
 use golang::yaml::{Kind, Node};
 
-const MASK: &str = "<secret>";
-/// In the place of URLs that amtool did not take for secrets before 0.26: it checks that they are URLs.
-const MASKED_URL: &str = "http://secret.invalid/";
+use super::services::SLACK_APP_URL;
 
-/// Keys whose values are secrets. URLs of webhooks let anybody post.
+/// Alertmanager's mask, which its loader accepts in place of a secret URL.
+pub(crate) const MASK: &str = "<secret>";
+/// The mask of a `url`: amtool before 0.26 requires a valid URL there.
+const MASKED_URL: &str = "http://secret.invalid/";
+/// Sections whose keys are label names, and which hold no secrets.
+const ROUTING: [&str; 4] = ["route", "inhibit_rules", "time_intervals", "mute_time_intervals"];
+
+/// Whether everything below `key` is secret. A webhook's URL is, because it lets anybody post.
 fn is_secret(key: &str, parents: &[&str]) -> bool {
-    let inside = |name: &str| parents.contains(&name);
+    let inside = |names: &[&str]| parents.iter().any(|parent| names.contains(parent));
     match key {
-        "url" => inside("webhook_configs") || inside("incidentio_configs"),
-        "api_url" => inside("slack_configs"),
+        "url" => inside(&["webhook_configs", "incidentio_configs", "webhook_outputs"]),
+        "api_url" => inside(&["slack_configs"]),
+        "values" | "secrets" => inside(&["http_headers", "tracing"]),
         "slack_api_url" | "webhook_url" | "mattermost_webhook_url" | "proxy_url" | "token_url" => true,
-        // Headers may hold keys.
-        "values" | "secrets" => inside("http_headers"),
-        _ if inside("endpoint_params") || inside("proxy_connect_header") => true,
-        _ => {
-            let ends = ["password", "secret", "token", "_key", "credentials", "client_certificate_key"];
-            ends.iter().any(|end| key.ends_with(end))
-                || matches!(key, "key" | "token_id" | "rocketchat_token_id")
-        }
+        "endpoint_params" | "proxy_connect_header" | "key" | "token_id" | "rocketchat_token_id" => true,
+        _ => ["password", "secret", "token", "_key", "credentials"].iter().any(|end| key.ends_with(end)),
     }
 }
 
 /// `root` as YAML.
 pub(super) fn masked(root: &Node) -> String {
-    let mut out = String::new();
-    if let Kind::Map(pairs) = &root.kind {
-        push_map(&mut out, pairs, 0, &mut Vec::new());
-    }
-    model::text::without_passwords(&out).into_owned()
+    let mut writer = Writer::default();
+    writer.node(root, 0, false);
+    writer.out
 }
 
-fn push_map<'n>(out: &mut String, pairs: &'n [(Node, Node)], indent: usize, parents: &mut Vec<&'n str>) {
-    for (at, (key, value)) in pairs.iter().enumerate() {
-        // The first of a list's item stands behind its dash.
-        if at > 0 || !out.ends_with("- ") {
-            out.push_str(&" ".repeat(indent));
-        }
-        let name = key.text().unwrap_or_default();
-        // Writing into a String cannot fail.
-        let _ = write!(out, "{}:", key_text(name));
-        parents.push(name);
-        push(out, value, indent, parents);
-        parents.pop();
-    }
+#[derive(Default)]
+struct Writer<'n> {
+    out: String,
+    /// The keys that lead to the current node.
+    path: Vec<&'n str>,
 }
 
-fn push<'n>(out: &mut String, node: &'n Node, indent: usize, parents: &mut Vec<&'n str>) {
-    let secret = parents.split_last().is_some_and(|(key, above)| is_secret(key, above));
-    match &node.kind {
-        Kind::Null => out.push('\n'),
-        _ if secret && node.text() != Some("") => {
-            let mask = if parents.last() == Some(&"url") { MASKED_URL } else { MASK };
-            let _ = writeln!(out, " {mask}");
-        }
-        Kind::Map(pairs) if pairs.is_empty() => out.push_str(" {}\n"),
-        Kind::List(items) if items.is_empty() => out.push_str(" []\n"),
-        Kind::Map(pairs) => {
-            out.push('\n');
-            push_map(out, pairs, indent + 2, parents);
-        }
-        Kind::List(items) => {
-            out.push('\n');
-            for item in items {
-                out.push_str(&" ".repeat(indent));
-                match &item.kind {
-                    Kind::Map(pairs) if !pairs.is_empty() => {
-                        out.push_str("- ");
-                        push_map(out, pairs, indent + 2, parents);
-                    }
-                    _ => {
-                        let _ = writeln!(out, "- {}", item.to_flow());
+impl<'n> Writer<'n> {
+    /// Writes a node after a key's colon, after a dash and its space, or at the start.
+    fn node(&mut self, node: &'n Node, indent: usize, is_secret: bool) {
+        match &node.kind {
+            Kind::Map(pairs) if !pairs.is_empty() => {
+                for (key, value) in pairs {
+                    let name = key.text().unwrap_or_default();
+                    let is_secret = is_secret || !self.is_routing() && self::is_secret(name, &self.path);
+                    self.start_line(indent);
+                    self.out.push_str(&key_text(key));
+                    self.out.push(':');
+                    self.path.push(name);
+                    let is_list = matches!(value.kind, Kind::List(_));
+                    self.node(value, if is_list { indent } else { indent + 2 }, is_secret);
+                    self.path.pop();
+                }
+            }
+            Kind::List(items) if !items.is_empty() => {
+                for item in items {
+                    self.start_line(indent);
+                    self.out.push_str("- ");
+                    match item.kind {
+                        // amtool crashes on a null route.
+                        Kind::Null if self.path.last() == Some(&"routes") => self.out.push_str("{}\n"),
+                        _ => self.node(item, indent + 2, is_secret),
                     }
                 }
             }
+            _ => {
+                let text = self.scalar(node, is_secret);
+                let space = if self.out.ends_with(':') { " " } else { "" };
+                self.out.extend([space, text.as_str(), "\n"]);
+            }
         }
-        _ => {
-            let _ = writeln!(out, " {}", node.to_flow());
+    }
+
+    fn scalar(&self, node: &Node, is_secret: bool) -> String {
+        // The URL of Slack's API is public, and `update_message` is valid only with it.
+        let is_masked = is_secret && !matches!(node.text(), None | Some("" | SLACK_APP_URL));
+        match &node.kind {
+            _ if is_masked => if self.path.last() == Some(&"url") { MASKED_URL } else { MASK }.into(),
+            Kind::Bool(_, text) | Kind::Number(text) => text.clone(),
+            // Isobar accepts it quoted; amtool does not.
+            Kind::Text(text) if self.path.last() == Some(&"chat_id") && text.parse::<i64>().is_ok() => {
+                text.clone()
+            }
+            // Go's escapes are valid in YAML, and cover the characters that YAML forbids.
+            Kind::Text(text) if self.is_routing() => golang::quote(text),
+            Kind::Text(text) => golang::quote(&model::text::without_passwords(text)),
+            Kind::Null => "null".into(),
+            Kind::Map(_) => "{}".into(),
+            Kind::List(_) => "[]".into(),
+        }
+    }
+
+    fn is_routing(&self) -> bool {
+        self.path.first().is_some_and(|section| ROUTING.contains(section))
+    }
+
+    /// The first entry of a list item stays on the line of its dash.
+    fn start_line(&mut self, indent: usize) {
+        if self.out.ends_with(':') {
+            self.out.push('\n');
+        }
+        if self.out.ends_with('\n') {
+            self.out.extend(std::iter::repeat_n(' ', indent));
         }
     }
 }
 
-fn key_text(name: &str) -> String {
-    let plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
-    if plain { name.to_owned() } else { golang::to_json(&golang::Value::text(name)).unwrap_or_default() }
+fn key_text(key: &Node) -> String {
+    let name = key.text().unwrap_or_default();
+    let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')
+        && !name.eq_ignore_ascii_case("null");
+    if is_plain { name.to_owned() } else { golang::quote(name) }
 }

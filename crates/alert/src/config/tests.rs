@@ -63,7 +63,7 @@ receivers:
 "#;
 
 #[test]
-fn upstreams_example_is_taken_whole() {
+fn the_example_of_alertmanager_loads() {
     let config = Config::parse(EXAMPLE, Path::new("/etc/am")).unwrap();
     assert_eq!(config.templates, ["/etc/am/templates/*.tmpl"]);
     let routes = config.route.all();
@@ -95,9 +95,151 @@ fn secrets_are_never_shown() {
         config.shown.contains("slack_api_url: <secret>")
             && config.shown.contains("severity=\\\"critical\\\"")
     );
-    // What is shown is a configuration again.
-    let again = config.shown.replace("<secret>", "\"http://x/\"");
-    assert_eq!(Config::parse(&again, Path::new("/etc/am")).unwrap().route, config.route);
+    assert_eq!(Config::parse(&config.shown, Path::new("/etc/am")).unwrap().route, config.route);
+}
+
+#[test]
+fn the_shown_configuration_keeps_types_and_routes() {
+    let text = r#"
+global:
+  http_config:
+    proxy_url: http://canary
+    proxy_connect_header: {A: [canary]}
+    http_headers: {B: {values: [canary], secrets: [canary]}}
+route:
+  receiver: a
+  routes:
+  - match: {api_key: x, token: yes, version: 1.10, 'null': "\x7f<", url: 'http://u:p@h'}
+  -
+receivers:
+- name: a
+  telegram_configs: [{bot_token: canary, chat_id: '-100', message: null}]
+  webhook_configs: [{url: 'http://canary', max_alerts: 2, payload: [[{token: canary}, []]]}]
+  slack_configs: [{api_url: 'https://slack.com/api/chat.postMessage', update_message: true}]
+event_recorder: {webhook_outputs: [{url: 'http://canary'}]}
+tracing: {headers: {C: {secrets: [canary]}}}
+"#;
+    let config = Config::parse(text, Path::new("")).unwrap();
+    let shown = &config.shown;
+    for part in
+        ["chat_id: -100\n", "max_alerts: 2\n", "message: null\n", "values:\n        - <secret>\n", "- {}\n"]
+    {
+        assert!(shown.contains(part) && !shown.contains("canary"), "{part}\n{shown}");
+    }
+    let again = Config::parse(shown, Path::new("")).unwrap();
+    assert_eq!((again.route, &again.shown), (config.route, shown));
+    assert!(Config::parse(&Config::nobody().shown, Path::new("")).is_ok());
+}
+
+/// A file with these keys in `global` and in the only receiver.
+fn file(global: &str, receiver: &str) -> String {
+    format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\nglobal: {{{global}}}\n")
+}
+
+fn integration(global: &str, receiver: &str) -> Integration {
+    let config = Config::parse(&file(global, receiver), Path::new("/etc/am"));
+    config.unwrap_or_else(|error| panic!("{receiver}: {error}")).receivers["a"].integrations[0].clone()
+}
+
+fn email(global: &str, keys: &str) -> Email {
+    let global = format!("smtp_from: g@x, smtp_smarthost: 'g:25', {global}");
+    let Service::Email(email) =
+        integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]")).service
+    else {
+        panic!("{keys}")
+    };
+    *email
+}
+
+#[test]
+fn null_replaces_a_default_with_the_zero_value() {
+    assert!(!integration("", "webhook_configs: [{url: 'http://x', send_resolved: null}]").send_resolved);
+    assert_eq!(email("", "html: null").texts.get("html"), "");
+    assert!(!email("smtp_require_tls: ~", "").require_tls);
+    let telegram = integration("", "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]");
+    assert!(matches!(telegram.service, Service::Telegram(telegram) if telegram.parse_mode.is_empty()));
+    let pushover = integration("", "pushover_configs: [{user_key: u, token: t, retry: null}]");
+    assert!(matches!(pushover.service, Service::Pushover(it) if (it.retry, it.expire) == (0, 3600)));
+    let jira = "jira_configs: [{api_url: 'http://j', project: p, issue_type: t, summary: null}]";
+    assert!(matches!(integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty()));
+    let config = Config::parse(&file("resolve_timeout: null", ""), Path::new("")).unwrap();
+    assert_eq!((config.resolve_timeout, config.warnings.len()), (0, 1));
+}
+
+#[test]
+fn null_inherits_what_an_absent_key_inherits() {
+    let global = "smtp_hello: h, smtp_tls_config: {ca_file: ca.pem}, smtp_force_implicit_tls: true";
+    let keys = "from: null, hello: null, smarthost: null, require_tls: null, tls_config: null, force_implicit_tls: ~";
+    assert_eq!(email(global, keys), email(global, ""));
+    assert_eq!(email(global, "").tls.unwrap().ca, Some(http_client::Pem::File("/etc/am/ca.pem".into())));
+    let text = "route: {receiver: a, group_wait: 1s, group_by: [x], routes: [{receiver: ~, group_wait: ~, group_by: ~}]}";
+    let root = Config::parse(&format!("{text}\nreceivers: [{{name: a}}]"), Path::new("")).unwrap().route;
+    let child = &root.routes[0];
+    assert_eq!(
+        (&child.receiver, child.timers, &child.group_by),
+        (&root.receiver, root.timers, &root.group_by)
+    );
+}
+
+#[test]
+fn files_that_alertmanager_loads_are_loaded() {
+    for receiver in [
+        "webhook_configs: [{url: 'HTTP://x'}]",
+        "discord_configs: [{webhook_url: <secret>}]",
+        "webex_configs: [{room_id: r, http_config: {bearer_token: t}}]",
+        "incidentio_configs: [{url: 'http://x'}]",
+        "telegram_configs: [{bot_token: x, chat_id: 0, chat_id_file: f, timeout: 1s}]",
+        "rocketchat_configs: [{token: '', token_id: i, fields: [{title: a}], actions: [{iswebview: true}]}]",
+        "slack_configs: [{app_token: t, update_message: true, post_updates_to_thread: true, fields: [null]}]",
+    ] {
+        integration("", receiver);
+    }
+    for (smarthost, host, port) in
+        [("relay:smtp", "relay", "smtp"), ("[::1]:25", "::1", "25"), (":25", "localhost", "25")]
+    {
+        let parsed = email("", &format!("smarthost: '{smarthost}'")).smarthost;
+        assert_eq!((parsed.host(), parsed.port.as_str()), (host, port));
+    }
+    let password = email("", "from: '', auth_password: a, auth_password_file: b").password;
+    assert_eq!(password, Some(http_client::Source::File("/etc/am/b".into())));
+    assert_eq!(
+        email("", "tls_config: {ca_ref: a}").tls,
+        Err("ca_ref: secret managers are not supported".into())
+    );
+    let text =
+        "route: {receiver: b, matchers: [], match: {}, mute_time_intervals: [], group_by: ['...', '...']}
+receivers: [{name: b}, null, {name: a}]\ntime_intervals: [null, {name: t, time_intervals: [{times: [null], months: [null]}]}]\ntemplates: ['']";
+    let config = Config::parse(text, Path::new("/etc/am")).unwrap();
+    assert!(config.receiver_names == ["b", "a"] && config.templates.is_empty(), "{config:?}");
+}
+
+#[test]
+fn an_invalid_inline_template_is_a_warning() {
+    let receiver = "slack_configs: [{api_url: 'http://x', title: '{{ nope }}'}]";
+    let warnings = Config::parse(&file("", receiver), Path::new("")).unwrap().warnings;
+    assert_eq!(warnings, ["4:48: title will fail to render: template: :1: function \"nope\" not defined"]);
+}
+
+#[test]
+fn two_integrations_adjust_the_global_http_config() {
+    let global = "http_config: {proxy_url: 'http://p', bearer_token: t}";
+    let teams = integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
+    let incidentio = integration(global, "incidentio_configs: [{url: 'http://x', alert_source_token: s}]");
+    assert_eq!([teams.http.yaml(), incidentio.http.yaml()], [r#"{"proxy_url": "http://p"}"#; 2]);
+}
+
+#[test]
+fn payloads_omit_keys_that_are_not_strings() {
+    let mut root = tree(&file("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]")).unwrap();
+    let webhook = &mut list(&mut list(&mut root, "receivers")[0], "webhook_configs")[0];
+    let Kind::Map(pairs) = &mut entry(webhook, "payload").unwrap().kind else { panic!("a mapping") };
+    pairs[1].0.kind = Kind::Bool(false, "n".into());
+    let config = Config::of(&root, Path::new("")).unwrap();
+    let Service::Webhook(webhook) = &config.receivers["a"].integrations[0].service else {
+        panic!("a webhook")
+    };
+    assert_eq!(golang::to_json(&webhook.payload.as_ref().unwrap().0).unwrap(), r#"{"a":1}"#);
+    assert_eq!(config.warnings, ["4:55: payload: the key !!bool `n` is omitted unless it is quoted"]);
 }
 
 #[test]
@@ -113,8 +255,8 @@ fn alerts_find_their_receivers() {
 }
 
 #[test]
-fn findings_have_amtools_words_and_a_place() {
-    let with = |receiver: &str| format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
+fn errors_have_the_text_of_amtool_and_a_position() {
+    let with = |receiver: &str| file("", receiver);
     for (text, expected) in [
         ("", "1:1: no route provided in config"),
         ("route: {receiver: a}", "1:19: undefined receiver \"a\" used in route"),
@@ -133,10 +275,19 @@ fn findings_have_amtools_words_and_a_place() {
             &with("telegram_configs: [{bot_token: x, chat_id: 1, parse_mode: RTF}]"),
             "4:61: unknown parse_mode on telegram_config, must be Markdown, MarkdownV2, HTML or empty string",
         ),
+        (&with("webhook_configs: [{url: 'http://x/{{ end }}'}]"), "4:27: invalid template syntax"),
+        (&with("webhook_configs: [null]"), "4:21: missing webhook config"),
         (
-            &with("slack_configs: [{api_url: 'http://x', title: '{{ nope }}'}]"),
-            "4:48: title: template: :1: function \"nope\" not defined",
+            &file("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
+            "4:23: no global PagerDuty URL set",
         ),
+        (&file("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
+        (&file("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
+        (
+            &with("email_configs: [{tls_config: {insecure: true}}]"),
+            "yaml: unmarshal errors:\n  line 4: field insecure not found in type config.plain",
+        ),
+        ("route: {receiver: ''}", "1:19: root route must specify a default receiver"),
         (
             "route: {receiver: a, group_wait: 1.5s}\nreceivers: [{name: a}]",
             "1:34: unknown unit \".\" in duration \"1.5s\"",
@@ -171,9 +322,9 @@ fn findings_have_amtools_words_and_a_place() {
 }
 
 #[test]
-fn parts_of_others_are_added() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("am.yml");
+fn parts_from_the_operator_are_added() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("am.yml");
     let text = "global: {resolve_timeout: 1m}\nroute: {receiver: a, routes: [{receiver: a, matchers: [x=y]}]}\nreceivers: [{name: a}]\n";
     std::fs::write(&file, text).unwrap();
     let part = |name: &str| {
@@ -182,14 +333,14 @@ fn parts_of_others_are_added() {
              inhibit_rules: [{{source_matchers: [s=t], target_matchers: [u=v]}}], time_intervals: []}}"
         )
     };
-    let told = |config: &Config| -> Vec<String> {
+    let receivers = |config: &Config| -> Vec<String> {
         config.route.routes.iter().map(|route| route.receiver.clone()).collect()
     };
     let config = Config::load_with(Some(&file), &[part("b"), part("c")]).unwrap();
-    assert_eq!(told(&config), ["b", "c", "a"], "those of others come first");
+    assert_eq!(receivers(&config), ["b", "c", "a"], "added routes come first");
     assert_eq!((config.receivers.len(), config.inhibit_rules.len(), config.resolve_timeout), (3, 2, 60_000));
     let alone = Config::load_with(None, &[part("b")]).unwrap();
-    assert_eq!((told(&alone), alone.receivers.len()), (vec!["b".to_owned()], 2));
+    assert_eq!((receivers(&alone), alone.receivers.len()), (vec!["b".to_owned()], 2));
     assert!(Config::load_with(None, &[]).unwrap().receivers.is_empty());
     let wrong = Config::load_with(Some(&file), &[part("b").replace("{name: b}", "{name: x}")]).unwrap_err();
     assert!(wrong.to_string().contains("undefined receiver \"b\""), "{wrong}");

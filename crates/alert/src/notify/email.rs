@@ -11,14 +11,18 @@ use super::MessageContext;
 use crate::address::{EmailAddress, parse_addresses};
 use crate::config::{Email, EmailThreading};
 
-/// A mail, ready to be sent.
+/// An email, ready to be sent.
 #[derive(Clone, Debug)]
-pub struct Mail(pub(crate) Message);
+pub struct Mail {
+    pub(crate) message: Message,
+    /// The errors of the headers and parts that were left out. Alertmanager too sends an email when these fail.
+    pub(crate) errors: Vec<String>,
+}
 
 impl Mail {
     /// The message as it goes over the wire.
     pub fn formatted(&self) -> Vec<u8> {
-        self.0.formatted()
+        self.message.formatted()
     }
 }
 
@@ -59,44 +63,41 @@ pub(super) fn build(email: &Email, ask: &MessageContext<'_>) -> Result<Mail, Str
         let root = format!("<alert-{}-{day}@isobar>", &ask.key[..16]);
         builder = builder.references(root.clone()).in_reply_to(root);
     }
-    let subject =
-        email.headers.get("Subject").map_or(r#"{{ template "email.default.subject" . }}"#, String::as_str);
-    let one_line = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let header = |name: &str, template: &str| {
-        ask.texts
-            .text(template)
-            .map(one_line)
-            .map_err(|error| format!("execute {} header template: {error}", golang::quote(name)))
+    let mut errors = Vec::new();
+    let mut rendered = |what: &str, text: Result<String, String>| {
+        text.map_err(|error| errors.push(format!("execute {what} template: {error}"))).ok()
     };
-    builder = builder.subject(header("Subject", subject)?);
-    for (name, template) in
-        email.headers.iter().filter(|(name, _)| !matches!(name.as_str(), "Subject" | "From"))
-    {
-        let value = header(name, template)?;
-        let name = HeaderName::new_from_ascii(name.clone())
-            .map_err(|_| format!("{} is not a valid header name", golang::quote(name)))?;
-        builder = builder.raw_header(HeaderValue::new(name, value));
+    let mut headers = email.headers.clone();
+    headers.entry("Subject".into()).or_insert_with(|| r#"{{ template "email.default.subject" . }}"#.into());
+    let mut shown_from = None;
+    for (name, template) in headers {
+        let quoted = golang::quote(&name);
+        let Some(value) = rendered(&format!("{quoted} header"), ask.texts.text(&template)) else { continue };
+        let is_from = name == "From";
+        let name =
+            HeaderName::new_from_ascii(name).map_err(|_| format!("{quoted} is not a valid header name"))?;
+        let header = HeaderValue::new(name, value.split_whitespace().collect::<Vec<_>>().join(" "));
+        if is_from {
+            shown_from = Some(header);
+        } else {
+            builder = builder.raw_header(header);
+        }
     }
     let mut parts = MultiPart::alternative().boundary(&ask.idempotency_key[..32]).build();
-    let plain = text("text")?;
-    if !plain.is_empty() {
-        parts = parts.singlepart(SinglePart::plain(plain));
+    let mut part = |key: &str, text| rendered(key, text).filter(|text| !text.is_empty());
+    if let Some(text) = part("text", ask.texts.text(email.texts.get("text"))) {
+        parts = parts.singlepart(SinglePart::plain(text));
     }
-    // What readers prefer comes last.
-    let page =
-        ask.texts.html(email.texts.get("html")).map_err(|error| format!("execute html template: {error}"))?;
-    if !page.is_empty() {
-        parts = parts.singlepart(SinglePart::html(page));
+    // The preferred alternative comes last.
+    if let Some(html) = part("html", ask.texts.html(email.texts.get("html"))) {
+        parts = parts.singlepart(SinglePart::html(html));
     }
     let mut message = builder.multipart(parts).map_err(|error| error.to_string())?;
-    match email.headers.get("From") {
-        Some(template) => {
-            let name = HeaderName::new_from_ascii_str("From");
-            message.headers_mut().insert_raw(HeaderValue::new(name, header("From", template)?));
-        }
+    match shown_from {
+        Some(header) => message.headers_mut().insert_raw(header),
         None => message.headers_mut().set(header::From::from(Mailboxes::from(from.clone()))),
     }
-    Ok(Mail(message))
+    Ok(Mail { message, errors })
 }
 
 fn mailbox(EmailAddress { name, local, domain }: EmailAddress) -> Mailbox {

@@ -107,7 +107,7 @@ pub const MAX_REPLY: usize = 1 << 20;
 pub enum RetryDecision {
     /// It was taken.
     Done,
-    /// The status is 2xx, and the body neither confirms nor rejects it. Sending it again could duplicate it.
+    /// It was accepted, but the response does not confirm it or a part is missing. Sending it again could duplicate it.
     Unconfirmed(String),
     /// Try again, after so many ms if the service says so.
     Again(Option<i64>, String),
@@ -159,7 +159,13 @@ pub fn build(
     let news: String = news.collect();
     let idempotency_key =
         hash(format!("{group_key} {} {} {} {news}", told.receiver, integration.name, told.since));
-    let renderer = texts.renderer(told.value(Vec::new()), told.now);
+    // A webhook's `max_alerts` applies to its templates too.
+    let limit = match &integration.service {
+        Service::Webhook(webhook) if webhook.max_alerts > 0 => webhook.max_alerts.min(told.alerts.len()),
+        _ => told.alerts.len(),
+    };
+    let data = TemplateData { alerts: &told.alerts[..limit], ..told.clone() };
+    let renderer = texts.renderer(data.value(Vec::new()), told.now);
     let ask =
         MessageContext { told, texts: &renderer, key: &key, group_key, idempotency_key: &idempotency_key };
     let one = |request: Result<Request, String>| request.map(|request| Message::Http(vec![request]));

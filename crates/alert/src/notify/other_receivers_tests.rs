@@ -18,25 +18,25 @@ fn value<'p>(pairs: &'p [(String, String)], name: &str) -> &'p str {
     pairs.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
 }
 
-/// Has a conversation with `service`; gives what it was asked.
+/// Sends all requests to `service`. Returns the outcome and the requests.
 fn talk(
     receiver: &str,
     alerts: &[Alert],
     service: impl Fn(&Request) -> ServiceResponse,
 ) -> (RetryDecision, Vec<String>) {
     let (kind, message) = message_of(receiver, alerts);
-    let (mut message, mut answer, mut asked) = (message.unwrap(), None, Vec::new());
+    let (mut message, mut response, mut requests) = (message.unwrap(), None, Vec::new());
     loop {
-        let request = match message.next(answer.as_ref(), NOW) {
+        let request = match message.next(response.as_ref(), NOW) {
             Ok(Some(request)) => request,
-            Ok(None) => return (RetryDecision::Done, asked),
-            Err(verdict) => return (verdict, asked),
+            Ok(None) => return (RetryDecision::Done, requests),
+            Err(verdict) => return (verdict, requests),
         };
-        asked.push(format!("{} {} {}", request.method, request.url.expose(), request.body));
+        requests.push(format!("{} {} {}", request.method, request.url.expose(), request.body));
         let reply = service(&request);
         match judge(&kind, &reply) {
-            RetryDecision::Done => answer = Some(reply),
-            other => return (other, asked),
+            RetryDecision::Done => response = Some(reply),
+            other => return (other, requests),
         }
     }
 }
@@ -48,7 +48,7 @@ fn pushover_gets_a_form_within_its_limits() {
         let (_, message) = message_of(receiver, &alerts);
         let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
         assert_eq!(requests[0].content_type, "application/x-www-form-urlencoded");
-        assert!(!requests[0].url.expose().contains('?'), "secrets stand in no URL");
+        assert!(!requests[0].url.expose().contains('?'), "no URL contains a secret");
         let pairs = pairs(&requests[0]);
         let count = |name: &str| value(&pairs, name).chars().count();
         assert!((1..=1024).contains(&count("message")) && count("title") <= 250 && count("url") <= 512);
@@ -63,7 +63,7 @@ fn pushover_gets_a_form_within_its_limits() {
     }
 }
 
-/// What Pushover's messages API answers, as long as the month's messages last.
+/// The response of Pushover's messages API within the monthly quota.
 fn pushover(request: &Request) -> ServiceResponse {
     let pairs = pairs(request);
     let count = |name: &str| value(&pairs, name).chars().count();
@@ -98,7 +98,7 @@ fn pushover(request: &Request) -> ServiceResponse {
 }
 
 #[test]
-fn pushover_takes_every_message() {
+fn pushover_accepts_every_message() {
     let keys = format!("user_key: {}, token: {}", "u".repeat(30), "T1".repeat(15));
     let long_text = format!("'{}'", "ü<".repeat(2000));
     let more = format!("title: {long_text}, url: {long_text}, url_title: {long_text}");
@@ -117,26 +117,26 @@ fn pushover_takes_every_message() {
         }
     }
     let emergency = |alerts: &[Alert]| {
-        let (_, asked) = talk(&format!("pushover_configs: [{{{keys}}}]"), alerts, pushover);
-        asked[0].contains("priority=2")
+        let (_, requests) = talk(&format!("pushover_configs: [{{{keys}}}]"), alerts, pushover);
+        requests[0].contains("priority=2")
     };
     assert!(emergency(&[alert("a", i64::MAX)]) && !emergency(&[alert("a", NOW - 1)]), "only while it fires");
-    let refused = |receiver: &str, service: &dyn Fn(&Request) -> ServiceResponse| {
+    let rejected = |receiver: &str, service: &dyn Fn(&Request) -> ServiceResponse| {
         talk(receiver, &[alert("a", i64::MAX)], service).0
     };
-    let wrong = refused("pushover_configs: [{user_key: u, token: t, priority: high}]", &pushover);
+    let wrong = rejected("pushover_configs: [{user_key: u, token: t, priority: high}]", &pushover);
     let error = "unexpected status code 400: application token is invalid, user identifier is not a valid user, group, or subscribed user key, priority is invalid";
     assert_eq!(wrong, RetryDecision::Failed(error.into()));
-    // A month's messages are used up; an error of the service, after which it wants a pause.
+    // The monthly quota is exhausted; a server error requires a backoff.
     let receiver = format!("pushover_configs: [{{{keys}}}]");
     let used_up = r#"{"status":0,"errors":["application has reached its limit"]}"#;
     let again =
         |after, error: &str| RetryDecision::Again(Some(after), format!("unexpected status code {error}"));
     assert_eq!(
-        refused(&receiver, &|_| reply(429, used_up)),
+        rejected(&receiver, &|_| reply(429, used_up)),
         again(60_000, "429: application has reached its limit")
     );
-    assert_eq!(refused(&receiver, &|_| reply(502, "<html>")), again(5_000, "502"));
+    assert_eq!(rejected(&receiver, &|_| reply(502, "<html>")), again(5_000, "502"));
 }
 
 #[test]
@@ -170,36 +170,36 @@ fn chats_and_pagers_get_their_json() {
     assert_eq!(request.headers, [("x-auth-token", Secret::new("t")), ("x-user-id", Secret::new("u"))]);
     assert_eq!((&json["channel"], &json["attachments"][0]["color"]), (&json!("#x"), &json!("red")));
     assert_eq!(judge(&service, &reply(200, r#"{"success":true}"#)), RetryDecision::Done);
-    let refused = judge(&service, &reply(200, r#"{"success":false,"error":"error-not-allowed"}"#));
-    assert_eq!(refused, RetryDecision::Failed("error response from Rocketchat: error-not-allowed".into()));
+    let rejected = judge(&service, &reply(200, r#"{"success":false,"error":"error-not-allowed"}"#));
+    assert_eq!(rejected, RetryDecision::Failed("error response from Rocketchat: error-not-allowed".into()));
 }
 
 #[test]
-fn incidentio_gets_one_alert_where_all_are_too_much() {
+fn incidentio_gets_one_alert_if_all_exceed_the_limit() {
     let receiver = "incidentio_configs: [{url: 'http://i', alert_source_token: t}]";
     let many: Vec<Alert> = (0..200).flat_map(|_| long().into_iter().take(1)).collect();
     let (service, request, json) = one(receiver, &many);
     assert!(request.body.len() <= 512 << 10);
     assert_eq!((json["alerts"].as_array().map(Vec::len), &json["truncatedAlerts"]), (Some(1), &json!(199)));
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer t"))]);
-    let refused = judge(&service, &reply(401, r#"{"message":"no","errors":["a","b"]}"#));
-    assert_eq!(refused, RetryDecision::Failed("unexpected status code 401: no: a, b".into()));
+    let rejected = judge(&service, &reply(401, r#"{"message":"no","errors":["a","b"]}"#));
+    assert_eq!(rejected, RetryDecision::Failed("unexpected status code 401: no: a, b".into()));
 }
 
 #[test]
-fn wechat_is_asked_for_a_token_first() {
+fn wechat_requests_a_token_first() {
     let receiver =
         "wechat_configs: [{api_secret: s, corp_id: c, to_user: '@all', agent_id: '1', api_url: 'http://w/'}]";
     let service = |request: &Request| match request.method {
         "GET" => reply(200, r#"{"errcode":0,"errmsg":"ok","access_token":"T+"}"#),
         _ => reply(200, r#"{"errcode":0,"errmsg":"ok"}"#),
     };
-    let (verdict, asked) = talk(receiver, &long(), service);
+    let (verdict, requests) = talk(receiver, &long(), service);
     assert_eq!(
-        (verdict, asked[0].as_str()),
+        (verdict, requests[0].as_str()),
         (RetryDecision::Done, "GET http://w/gettoken?corpid=c&corpsecret=s ")
     );
-    let (url, body) = asked[1].split_once(" {").unwrap();
+    let (url, body) = requests[1].split_once(" {").unwrap();
     assert_eq!(url, "POST http://w/message/send?access_token=T%2B");
     let json: Json = serde_json::from_str(&format!("{{{body}")).unwrap();
     assert!(json["text"]["content"].as_str().unwrap().len() <= 2048 && json["touser"] == "@all");
@@ -222,24 +222,25 @@ fn jira_has_one_issue_for_a_group() {
         }
     };
     let (firing, resolved) = ([alert("a", i64::MAX)], [alert("a", NOW - 1)]);
-    let (verdict, asked) = talk(receiver, &firing, service(r#"{"issues":[]}"#));
-    assert_eq!((verdict, asked.len()), (RetryDecision::Done, 2));
+    let (verdict, requests) = talk(receiver, &firing, service(r#"{"issues":[]}"#));
+    assert_eq!((verdict, requests.len()), (RetryDecision::Done, 2));
     assert!(
-        asked[0].contains(r"resolutiondate \u003e= -60m")
-            && asked[1].starts_with("POST http://j/rest/api/2/issue {")
+        requests[0].contains(r"resolutiondate \u003e= -60m")
+            && requests[1].starts_with("POST http://j/rest/api/2/issue {")
     );
     assert!(
-        asked[1].contains(r#""customfield_1":{"value":"firing"}"#) && asked[1].contains("ALERT{"),
+        requests[1].contains(r#""customfield_1":{"value":"firing"}"#) && requests[1].contains("ALERT{"),
         "{}",
-        asked[1]
+        requests[1]
     );
     let open = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"new"}}}}]}"#;
-    let (verdict, asked) = talk(receiver, &resolved, service(open));
+    let (verdict, requests) = talk(receiver, &resolved, service(open));
     assert_eq!(verdict, RetryDecision::Done);
     assert!(
-        asked[1].starts_with("PUT http://j/rest/api/2/issue/OPS-1 {") && !asked[1].contains("\"summary\"")
+        requests[1].starts_with("PUT http://j/rest/api/2/issue/OPS-1 {")
+            && !requests[1].contains("\"summary\"")
     );
-    assert_eq!(asked[3], r#"POST http://j/rest/api/2/issue/OPS-1/transitions {"transition":{"id":"5"}}"#);
+    assert_eq!(requests[3], r#"POST http://j/rest/api/2/issue/OPS-1/transitions {"transition":{"id":"5"}}"#);
     let closed = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"done"}}}}]}"#;
     assert!(talk(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
     assert_eq!(talk(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);

@@ -45,13 +45,14 @@ pub(super) fn build(pagerduty: &PagerDuty, ask: &MessageContext<'_>) -> Result<R
     };
     let event = |details: Value| -> Result<Value, String> {
         if pagerduty.is_v1 {
+            let client = |key: &str| if action == "trigger" { text(key) } else { Ok(String::new()) };
             return Ok(object([
                 ("service_key", key.as_str().into()),
                 ("event_type", action.into()),
                 ("incident_key", ask.key.into()),
                 ("description", summary.as_str().into()),
-                ("client", text("client")?.into()),
-                ("client_url", text("client_url")?.into()),
+                ("client", client("client")?.into()),
+                ("client_url", client("client_url")?.into()),
                 ("details", details),
             ]));
         }

@@ -42,6 +42,7 @@ pub(super) fn build(rocketchat: &RocketChat, ask: &MessageContext<'_>) -> Result
     ]);
     let body = object([
         ("channel", text("channel")?),
+        ("text", text("message_text")?),
         ("emoji", text("emoji")?),
         ("avatar", text("icon_url")?),
         ("attachments", Value::any_list(vec![attachment])),

@@ -30,7 +30,7 @@ pub(crate) fn alert(summary: &str, ends_at: i64) -> Alert {
     }
 }
 
-/// What a receiver gets of alerts.
+/// The message that a receiver gets for these alerts.
 pub(super) fn message_of(receiver: &str, alerts: &[Alert]) -> (Service, Result<Message, String>) {
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
     let config = Config::parse(&text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
@@ -38,14 +38,14 @@ pub(super) fn message_of(receiver: &str, alerts: &[Alert]) -> (Service, Result<M
     (integration.service.clone(), built(integration, alerts))
 }
 
-/// What an integration gets of alerts.
+/// The message that an integration gets for these alerts.
 pub(crate) fn built(integration: &Integration, alerts: &[Alert]) -> Result<Message, String> {
     built_after(integration, alerts, "")
 }
 
 /// The same where the service knows the message before by that name.
 fn built_after(integration: &Integration, alerts: &[Alert], message: &str) -> Result<Message, String> {
-    let told = TemplateData {
+    let data = TemplateData {
         receiver: "a",
         group_labels: &Labels::from_pairs([("alertname", "HighLoad")]).unwrap(),
         route_labels: &BTreeMap::new(),
@@ -56,7 +56,7 @@ fn built_after(integration: &Integration, alerts: &[Alert], message: &str) -> Re
         since: NOW,
         message,
     };
-    build(integration, &told, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
+    build(integration, &data, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
 }
 
 fn requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
@@ -96,7 +96,7 @@ pub(super) fn long() -> Vec<Alert> {
 }
 
 #[test]
-fn webhook_gets_upstreams_json() {
+fn webhook_gets_the_json_of_alertmanager() {
     let alerts = [alert("a", i64::MAX), alert("b", NOW - 1000)];
     let (service, request, json) =
         one("webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]", &alerts);
@@ -123,10 +123,10 @@ fn webhook_gets_upstreams_json() {
     let slow = ServiceResponse { retry_after: "7".into(), ..reply(429, "") };
     assert!(matches!(judge(&service, &slow), RetryDecision::Again(Some(7000), _)));
     let (.., json) = one(
-        "webhook_configs: [{url: 'http://w', payload: {s: '{{ .Status }}', n: '{{ len .Alerts }}'}}]",
+        "webhook_configs: [{url: 'http://w', max_alerts: 1, payload: {s: '{{ .Status }}', count: '{{ len .Alerts }}'}}]",
         &alerts,
     );
-    assert_eq!(json, json!({"s": "firing", "n": 2}));
+    assert_eq!(json, json!({"s": "firing", "count": 1}));
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn slack_changes_the_message_that_it_knows() {
     assert_eq!((&json["channel"], &json["ts"]), (&json!("C1"), &json!("17.5")));
 }
 
-/// What the Events API v2 answers.
+/// The response of the Events API v2.
 fn pagerduty(request: &Request, event: &Json) -> ServiceResponse {
     let mut errors = Vec::new();
     let payload = &event["payload"];
@@ -218,7 +218,7 @@ fn pagerduty(request: &Request, event: &Json) -> ServiceResponse {
 }
 
 #[test]
-fn pagerduty_takes_every_event() {
+fn pagerduty_accepts_every_event() {
     let receiver = "pagerduty_configs: [{routing_key: 0123456789abcdef0123456789abcdef, severity: '{{ .CommonLabels.severity }}', links: [{href: 'http://x', text: y}, {text: none}]}]";
     let (service, request, first) = one(receiver, &[alert("a", i64::MAX)]);
     assert_eq!(judge(&service, &pagerduty(&request, &first)), RetryDecision::Done);
@@ -241,6 +241,30 @@ fn pagerduty_takes_every_event() {
         request.url.expose().ends_with("create_event.json") && event["incident_key"] == first["dedup_key"]
     );
     assert!(matches!(judge(&service, &reply(403, "")), RetryDecision::Again(..)));
+}
+
+#[test]
+fn a_failing_template_stops_only_what_it_stops_in_alertmanager() {
+    let (firing, resolved) = ([alert("a", i64::MAX)], [alert("a", NOW - 1)]);
+    let pagerduty = "pagerduty_configs: [{service_key: k, client: '{{ nope }}'}]";
+    assert!(message_of(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
+    assert_eq!(one(pagerduty, &resolved).2["event_type"], "resolve");
+    let (.., webex) =
+        one("webex_configs: [{room_id: '{{ nope }}', http_config: {bearer_token: t}}]", &firing);
+    assert!(webex.get("roomId").is_none() && length(&webex["markdown"]) > 0);
+    assert!(
+        message_of("discord_configs: [{webhook_url: 'http://d', content: '{{ nope }}'}]", &firing).1.is_err()
+    );
+}
+
+#[test]
+fn incidentio_metadata_and_rocketchat_message_text_are_rendered() {
+    let alerts = [alert("a", i64::MAX)];
+    let (.., json) = one("incidentio_configs: [{url: 'http://i', metadata: {s: '{{ .Status }}'}}]", &alerts);
+    assert_eq!(json["metadata"], json!({"s": "firing"}));
+    let (.., json) =
+        one("rocketchat_configs: [{token: t, token_id: i, message_text: '{{ .Status }}'}]", &alerts);
+    assert_eq!(json["text"], "firing");
 }
 
 #[test]
@@ -320,7 +344,7 @@ fn opsgenie_alerts_fit() {
 }
 
 #[test]
-fn mails_are_whole() {
+fn emails_have_all_headers_and_parts() {
     let receiver = "email_configs: [{to: 'a@x.org, Ops <b@x.org>', from: c@x.org, smarthost: 'm:25', text: '{{ .Status }}', headers: {x-team: 'ö', subject: \"a\\nb {{ .Status }}\"}, threading: {enabled: true, thread_by_date: daily}}]";
     let (_, message) = message_of(receiver, &[alert("ü<b>", i64::MAX)]);
     let Ok(Message::Mail(mail)) = message else { panic!("{message:?}") };

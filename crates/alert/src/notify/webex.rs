@@ -13,5 +13,10 @@ pub(super) fn build(webex: &Webex, ask: &MessageContext<'_>) -> Result<Request, 
         message.truncate(message.floor_char_boundary(MAX_MESSAGE - "…".len()));
         message.push('…');
     }
-    ask.post(webex.url.as_str(), &object([("markdown", message.into()), ("roomId", text("room_id")?.into())]))
+    // Alertmanager too sends the message without a room.
+    let room = text("room_id").unwrap_or_else(|error| {
+        tracing::error!(receiver = %ask.told.receiver, %error, "failed to render a field; it is left out");
+        String::new()
+    });
+    ask.post(webex.url.as_str(), &object([("markdown", message.into()), ("roomId", room.into())]))
 }

@@ -112,7 +112,7 @@ impl State {
         };
         let told = group.alerts.iter().filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
         let mut alerts: Vec<Alert> = told.map(|(_, alert)| alert.clone()).collect();
-        alerts.sort_by(|a, b| order(&a.labels).cmp(&order(&b.labels)));
+        alerts.sort_by(|a, b| crate::order::of_alerts(&a.labels, &b.labels));
         let due = Due { id, route, key: group_key(route, &id.1), alerts, now };
         let mut notifications = Vec::new();
         if let Some(receiver) = config.receivers.get(&route.receiver).filter(|_| !due.alerts.is_empty()) {
@@ -160,8 +160,9 @@ impl State {
         let since = known.map_or_else(first, |known| known.at);
         let message = known.filter(|_| reason != NotifyReason::First).map(|known| known.message.clone());
         let message = message.unwrap_or_default();
-        let entry =
-            LogEntry { firing, resolved, at: now, expires_at: now + 2 * repeat, message: message.clone() };
+        // The entry must outlive the next flush, which would otherwise not report resolved alerts.
+        let expires_at = now + 2 * repeat.max(route.timers.interval);
+        let entry = LogEntry { firing, resolved, at: now, expires_at, message: message.clone() };
         if !integration.send_resolved && entry.firing.is_empty() {
             // It does not want to know, but it counts as told.
             self.log.insert(key, entry);
@@ -192,6 +193,14 @@ impl State {
             && let Some(known) = self.log.get_mut(&notification.key)
         {
             known.message.clear();
+        }
+    }
+
+    /// Starts `repeat_interval` at the delivery instead of the flush, as Alertmanager does. Call it before [`State::finish`].
+    pub(crate) fn delivered_at(&mut self, notification: &Notification, now: i64) {
+        if let Some(NotificationIntent { entry, .. }) = self.intents.get_mut(&notification.key) {
+            entry.expires_at += now - entry.at;
+            entry.at = now;
         }
     }
 
@@ -242,11 +251,4 @@ fn muted_by(config: &Config, route: &Route, now: i64) -> Vec<String> {
         return route.active.clone();
     }
     route.muted.iter().filter(within).cloned().collect()
-}
-
-/// Alerts are shown by job, instance, then all labels.
-fn order(labels: &Labels) -> (bool, Option<&str>, bool, Option<&str>, &Labels) {
-    let (job, instance) = (labels.get("job"), labels.get("instance"));
-    // Those without come last.
-    (job.is_none(), job, instance.is_none(), instance, labels)
 }

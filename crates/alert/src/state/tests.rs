@@ -15,7 +15,7 @@ pub(super) const START: i64 = 1_766_080_500_000;
 struct Bench {
     config: Config,
     state: State,
-    /// What is under way.
+    /// The notifications in flight.
     sent: Vec<Notification>,
 }
 
@@ -76,7 +76,7 @@ impl Bench {
         self.state.take(&self.config, vec![alert], START + minute * MINUTE);
     }
 
-    /// What is sent in a minute: receiver, how many fire and have ended, and why.
+    /// The notifications of a minute: receiver, firing and resolved alerts, and reason.
     fn flush(&mut self, minute: i64) -> Vec<String> {
         let now = START + minute * MINUTE;
         let sent = self.state.flush(&self.config, now);
@@ -116,7 +116,7 @@ fn many_alerts_are_one_notification() {
 }
 
 #[test]
-fn receivers_learn_the_end_if_they_want_to() {
+fn resolved_alerts_are_notified_with_send_resolved() {
     let mut bench = bench();
     bench.fire(0, &["alertname=A severity=critical"]);
     assert_eq!(bench.flush(1), ["pager 1+0 first notification"]);
@@ -126,7 +126,7 @@ fn receivers_learn_the_end_if_they_want_to() {
     assert_eq!(bench.state.groups.len(), 1, "until it is delivered");
     bench.outcome(true);
     assert!(bench.state.groups.is_empty());
-    // Slack is not told, but counts as told.
+    // Slack gets no resolved notification, but the log records one.
     bench.fire(10, &["alertname=B"]);
     bench.flush(11);
     bench.outcome(true);
@@ -138,7 +138,7 @@ fn receivers_learn_the_end_if_they_want_to() {
 }
 
 #[test]
-fn what_failed_is_tried_with_the_next_flush() {
+fn a_failed_notification_is_retried_at_the_next_flush() {
     let mut bench = bench();
     bench.fire(0, &["alertname=A severity=critical"]);
     bench.flush(1);
@@ -148,20 +148,20 @@ fn what_failed_is_tried_with_the_next_flush() {
     bench.resolve(7, "alertname=A severity=critical", 0);
     assert_eq!(bench.flush(11).len(), 1);
     bench.outcome(false);
-    assert_eq!(bench.flush(16), ["pager 0+1 all alerts resolved"], "the end is not forgotten");
+    assert_eq!(bench.flush(16), ["pager 0+1 all alerts resolved"], "the resolved alert is kept");
 }
 
 #[test]
-fn nobody_is_told_twice_while_an_outcome_is_open() {
+fn a_notification_in_flight_is_not_duplicated() {
     let mut bench = bench();
     bench.fire(0, &["alertname=A"]);
     assert_eq!(bench.flush(1).len(), 1);
-    // As after a takeover or a reload: the groups are made anew, the intent is known.
+    // As after a takeover or a reload: the groups are rebuilt, and the intent is restored.
     bench.state.reroute(&bench.config, START + 2 * MINUTE);
     assert_eq!(bench.flush(2), Vec::<String>::new());
     bench.outcome(true);
     assert_eq!(bench.flush(7), Vec::<String>::new());
-    // Without an outcome it is tried again once nobody can be trying any more.
+    // Without an outcome, it is retried after its deadline.
     let mut lost = self::bench();
     lost.fire(0, &["alertname=A"]);
     lost.flush(1);
@@ -169,7 +169,7 @@ fn nobody_is_told_twice_while_an_outcome_is_open() {
     assert_eq!(lost.flush(6), ["slack 1+0 first notification"]);
 }
 
-/// A state with what `bench` has written down so far, as another node has it.
+/// The state that another node would restore from the records of `bench`.
 fn successor(bench: &mut Bench, records: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> State {
     for (key, value) in bench.state.changes() {
         match value {
@@ -183,7 +183,7 @@ fn successor(bench: &mut Bench, records: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Sta
 }
 
 #[test]
-fn everything_is_remembered() {
+fn the_whole_state_is_persisted() {
     let (mut bench, mut records) = (bench(), BTreeMap::new());
     bench.fire(0, &["alertname=A i=1", "alertname=A i=2", "alertname=B severity=critical ü=\"\n"]);
     assert_eq!(bench.flush(1).len(), 2);
@@ -212,37 +212,37 @@ fn everything_is_remembered() {
     next.groups.clone_from(&bench.state.groups);
     next.changes();
     assert_eq!(next, bench.state);
-    // What is forgotten is forgotten there too.
+    // Deletions are persisted too.
     bench.state.clean(START + 9000 * MINUTE);
     bench.resolve(3, "alertname=A i=1", 0);
     assert_eq!(successor(&mut bench, &mut records).silences.len(), 0);
 }
 
 #[test]
-fn who_takes_over_tells_nobody_again_and_forgets_nobody() {
+fn a_takeover_neither_repeats_nor_loses_notifications() {
     let (mut bench, mut records) = (bench(), BTreeMap::new());
     bench.fire(0, &["alertname=A severity=critical", "alertname=B severity=critical", "alertname=C"]);
     bench.flush(1);
     // The outcome of one is known, that of the others is not.
     let pager = bench.sent.iter().position(|sent| sent.key.receiver == "pager").unwrap();
-    let told = bench.sent.remove(pager);
-    bench.state.finish(&told, true);
+    let sent = bench.sent.remove(pager);
+    bench.state.finish(&sent, true);
     let since = bench.sent[0].since;
     let extras = Extras { no_duplicate: BTreeSet::from(["slack".to_owned()]), ..Extras::default() };
     bench.config = bench.config.clone().with(extras).unwrap();
     bench.state = successor(&mut bench, &mut records);
     bench.sent.clear();
     bench.state.take_over(&bench.config, START + 2 * MINUTE);
-    // At once, and the receiver can tell that it is the same.
+    // It is resent at once, with the same idempotency key.
     assert_eq!(bench.flush(2), ["pager 1+0 first notification"]);
     assert_eq!(bench.sent[0].since, since);
     bench.outcome(true);
     assert_eq!(bench.flush(7), Vec::<String>::new());
-    assert_eq!(bench.state.log.len(), 3, "who must not be told twice counts as told");
+    assert_eq!(bench.state.log.len(), 3, "a no_duplicate receiver counts as notified");
 }
 
 #[test]
-fn alerts_outlast_a_time_in_which_nobody_was_there() {
+fn alerts_survive_a_period_without_a_lease_holder() {
     let (mut bench, mut records) = (bench(), BTreeMap::new());
     let alerts = vec![
         // Renewed every minute, valid for four.
@@ -258,11 +258,11 @@ fn alerts_outlast_a_time_in_which_nobody_was_there() {
 }
 
 #[test]
-fn alerts_that_end_before_anybody_knows() {
+fn alerts_that_resolve_before_their_first_notification() {
     let mut bench = bench();
     bench.fire(0, &["alertname=A severity=critical i=1", "alertname=A severity=critical i=2"]);
     bench.resolve(1, "alertname=A severity=critical i=1", 0);
-    assert_eq!(bench.flush(1), ["pager 1+1 first notification"], "it is told with the others");
+    assert_eq!(bench.flush(1), ["pager 1+1 first notification"], "it is notified with the others");
     let mut alone = self::bench();
     alone.fire(0, &["alertname=A severity=critical"]);
     alone.resolve(1, "alertname=A severity=critical", 0);
@@ -270,7 +270,7 @@ fn alerts_that_end_before_anybody_knows() {
 }
 
 #[test]
-fn old_alerts_do_not_wait() {
+fn old_alerts_skip_group_wait() {
     let mut bench = bench();
     let old = alert("alertname=A", -10, 1000);
     bench.state.take(&bench.config, vec![old], START);
@@ -314,7 +314,7 @@ fn silences_mute_and_leave_no_trace() {
 }
 
 #[test]
-fn silences_that_come_again() {
+fn silences_recur() {
     let mut bench = bench();
     // START is at 17:55.
     let evening = r#"[{"times": [{"start_time": "18:00", "end_time": "19:00"}]}]"#;
@@ -328,7 +328,7 @@ fn silences_that_come_again() {
         let by = bench.state.suppressed(&bench.config, &labels, START + minute * MINUTE).silenced_by;
         assert_eq!(!by.is_empty(), muted, "{minute}");
     }
-    // Who changes it without knowing of schedules keeps the schedule.
+    // An update without a schedule keeps the existing one.
     let longer = Silence { id: id.clone(), schedule: None, ends_at: START + 9999 * MINUTE, ..silence };
     assert_eq!(bench.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
     assert!(bench.state.silences[&id].schedule.is_some());
@@ -337,7 +337,7 @@ fn silences_that_come_again() {
 }
 
 #[test]
-fn an_outage_holds_back_what_follows_from_it() {
+fn a_source_alert_inhibits_its_targets() {
     let mut bench = bench();
     bench.fire(
         0,
@@ -363,7 +363,7 @@ fn time_intervals_mute_routes() {
 }
 
 #[test]
-fn long_annotations_are_cut_and_old_things_forgotten() {
+fn long_annotations_are_truncated_and_old_state_expires() {
     let mut bench = bench();
     let annotations = Labels::from_pairs([("a", "é".repeat(500_000))]).unwrap();
     let long = Alert { annotations, ..alert("alertname=A", 0, 5) };
@@ -390,17 +390,17 @@ fn long_annotations_are_cut_and_old_things_forgotten() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_holds_nothing_up() {
+fn a_clock_that_was_ahead_delays_nothing() {
     let mut bench = bench();
     let ahead = 40 * 24 * 60;
-    // Known before, told of while the clock was ahead, and what began only then.
+    // One alert is older, one was notified while the clock was ahead, and one started then.
     bench.fire(0, &["alertname=A"]);
     bench.fire(ahead, &["alertname=A", "alertname=B"]);
     assert_eq!(bench.flush(ahead), ["slack 1+0 first notification"]);
     bench.outcome(true);
     assert_eq!(bench.flush(ahead + 1), ["slack 1+0 first notification"]);
 
-    // Right again, with one notification under way; and the same after a restart.
+    // The clock is corrected with one notification in flight, with and without a restart.
     let mut restarted = Bench { state: bench.state.clone(), ..self::bench() };
     restarted.state.take_over(&restarted.config, START + 3 * MINUTE);
     bench.state.turn_back(&bench.config, START + 3 * MINUTE);
@@ -408,8 +408,8 @@ fn a_clock_that_was_ahead_holds_nothing_up() {
         bench.outcome(true);
         bench.resolve(4, "alertname=A", 0);
         bench.fire(4, &["alertname=B", "alertname=C"]);
-        let told = [bench.flush(4), bench.flush(9)].concat();
-        assert!(told.contains(&"slack 1+0 first notification".to_owned()), "C is told of: {told:?}");
+        let sent = [bench.flush(4), bench.flush(9)].concat();
+        assert!(sent.contains(&"slack 1+0 first notification".to_owned()), "C is notified: {sent:?}");
         let alert =
             |name: &str| bench.state.alerts.values().find(|a| a.labels.get("alertname") == Some(name));
         assert!(alert("A").is_none_or(|alert| alert.is_resolved(START + 5 * MINUTE)), "A has ended");
@@ -518,7 +518,7 @@ fn records_without_expiry_are_judged_by_their_end() {
 }
 
 #[test]
-fn resolved_alerts_give_way_and_small_tenants_keep_room() {
+fn resolved_alerts_are_evicted_and_small_tenants_have_a_reserve() {
     let mut bench = bench();
     bench.fire(0, &["alertname=Known severity=critical"]);
     bench.flush(1);
@@ -532,7 +532,11 @@ fn resolved_alerts_give_way_and_small_tenants_keep_room() {
         (names.collect::<Vec<_>>().join(" "), overflow.left_out.len())
     };
     let most = intake::MAX_ALERTS;
-    assert_eq!(take("a", 0..most - 1), ("Unknown".into(), 0), "first the one whose end nobody waits for");
+    assert_eq!(
+        take("a", 0..most - 1),
+        ("Unknown".into(), 0),
+        "first the one that needs no resolved notification"
+    );
     assert_eq!(take("a", most - 2..most + 3), ("Known".into(), 3));
     assert_eq!(take("b", 0..intake::FEW + 2), (String::new(), 2));
     assert_eq!(

@@ -42,9 +42,7 @@ pub(super) async fn run(routes: Routes, client: &Client, out: &mut String) -> Re
         None => {
             let status = client.get("/api/v2/status").await?;
             let text = status["config"]["original"].as_str().unwrap_or_default();
-            // Secrets are masked, and most are URLs.
-            let text = text.replace("<secret>", "http://secret.invalid/");
-            Config::parse(&text, Path::new("")).map_err(|error| error.to_string())?
+            Config::parse(text, Path::new("")).map_err(|error| error.to_string())?
         }
     };
     match routes.what.unwrap_or(What::Show) {
@@ -149,6 +147,9 @@ pub(super) fn check(files: &[PathBuf], out: &mut String) -> Result<(), String> {
                 ));
                 for what in &config.not_active {
                     out.push_str(&format!("  NOTE: {what} is accepted but has no effect yet\n"));
+                }
+                for warning in &config.warnings {
+                    out.push_str(&format!("  WARNING: {warning}\n"));
                 }
                 if !config.templates.is_empty() {
                     out.push_str("  SUCCESS\n");

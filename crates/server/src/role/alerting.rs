@@ -108,6 +108,9 @@ impl Alerting {
         for what in &config.not_active {
             tracing::warn!(setting = %what, "setting in the Alertmanager configuration is not active yet");
         }
+        for warning in &config.warnings {
+            tracing::warn!(%warning, "mistake in the Alertmanager configuration");
+        }
         let callers = self.senders.read(&config)?;
         let digest = super::agreement::alertmanager_digest(loaded, &config.templates);
         let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();

@@ -4,8 +4,8 @@ use md5::{Digest as _, Md5};
 
 const BLOCK: usize = 64;
 
-/// The code of `text` with `key`, in hexadecimal digits.
-pub(crate) fn hmac_md5(key: &[u8], text: &[u8]) -> String {
+/// The HMAC of `text` with `key`, in hexadecimal.
+pub(super) fn hmac_md5(key: &[u8], text: &[u8]) -> String {
     let mut block = [0; BLOCK];
     if key.len() > BLOCK {
         block[..16].copy_from_slice(&Md5::digest(key));
@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_the_examples_of_the_standards() {
+    fn the_examples_of_the_rfcs_match() {
         // RFC 2195.
         let challenge = b"<1896.697170952@postoffice.reston.mci.net>";
         assert_eq!(hmac_md5(b"tanstaaftanstaaf", challenge), "b913a602c7eda7a495b4e6e7334d3890");

@@ -1,0 +1,53 @@
+//! Free-form values with templates: a webhook's `payload`, PagerDuty's `details` and Jira's `fields`.
+
+use std::collections::BTreeMap;
+
+use golang::Value;
+use golang::yaml::{Kind, Node};
+
+use crate::fields::MappingReader;
+
+/// A YAML value in which every string is a template.
+#[derive(Clone, Debug)]
+pub struct Payload(pub Value);
+
+impl PartialEq for Payload {
+    fn eq(&self, other: &Self) -> bool {
+        golang::to_json(&self.0) == golang::to_json(&other.0)
+    }
+}
+
+impl Payload {
+    /// Reads `node`, which is at or below `key`.
+    pub(super) fn read(fields: &MappingReader<'_>, key: &str, node: &Node) -> Self {
+        let read = |node: &Node| Self::read(fields, key, node).0;
+        Self(match &node.kind {
+            Kind::List(items) => Value::any_list(items.iter().map(read).collect()),
+            Kind::Map(pairs) => {
+                let mut entries = BTreeMap::new();
+                for (name, value) in pairs {
+                    if let Kind::Text(name) = &name.kind {
+                        entries.insert(name.clone(), read(value));
+                    } else {
+                        let message =
+                            format!("{key}: the key {} is omitted unless it is quoted", name.described());
+                        fields.reader.warn(name, message);
+                    }
+                }
+                Value::any_map(entries)
+            }
+            _ => {
+                fields.check_template(key, key, node.text().unwrap_or_default());
+                node.to_value()
+            }
+        })
+    }
+
+    /// Reads a mapping whose own keys are strings however they are written.
+    pub(super) fn read_map(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
+        let pairs = fields.pairs(key).iter();
+        pairs
+            .map(|(name, value)| (name.text().unwrap_or_default().to_owned(), Self::read(fields, key, value)))
+            .collect()
+    }
+}

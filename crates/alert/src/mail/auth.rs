@@ -1,0 +1,68 @@
+//! SMTP authentication (RFC 4954) with `CRAM-MD5`, `PLAIN` or `LOGIN`.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use http_client::Source;
+
+use super::cram_md5::hmac_md5;
+use super::smtp::{Session, SmtpError};
+use crate::config::Email;
+
+/// No mechanism needs more challenges.
+const MAX_CHALLENGES: usize = 2;
+
+/// Uses the first advertised mechanism that has a secret. Does nothing without a user name, or if the server lacks `AUTH`.
+pub(super) async fn authenticate(email: &Email, session: &mut Session) -> Result<(), SmtpError> {
+    let user = email.username.as_str();
+    let Some(offered) = session.extension("AUTH").filter(|_| !user.is_empty()) else { return Ok(()) };
+    let (mechanism, secret) = select(email, offered)?;
+    let plain = format!("{}\0{user}\0{secret}", email.identity);
+    let mut command = format!("AUTH {mechanism}");
+    if mechanism == "PLAIN" {
+        if !session.is_encrypted && !["localhost", "127.0.0.1", "::1"].contains(&email.smarthost.host()) {
+            return Err(SmtpError::Permanent("PLAIN auth: unencrypted connection".into()));
+        }
+        command = format!("{command} {}", BASE64.encode(&plain));
+    }
+    let mut reply = session.command(&command).await?;
+    for step in 0..MAX_CHALLENGES {
+        if reply.code != 334 {
+            break;
+        }
+        let challenge = BASE64.decode(reply.lines.concat().trim());
+        let response = match (mechanism.as_str(), challenge) {
+            ("PLAIN", _) => plain.clone(),
+            // Prompts vary, and some servers begin with the password.
+            ("LOGIN", prompt) => {
+                let prompt = prompt.unwrap_or_default().to_ascii_lowercase();
+                let wants_user = prompt.starts_with(b"user") || step == 0 && !prompt.starts_with(b"pass");
+                if wants_user { user.to_owned() } else { secret.clone() }
+            }
+            (_, Ok(challenge)) => format!("{user} {}", hmac_md5(secret.as_bytes(), &challenge)),
+            (_, Err(_)) => return Err(SmtpError::Permanent("CRAM-MD5 auth: malformed challenge".into())),
+        };
+        reply = session.command(&BASE64.encode(response)).await?;
+    }
+    reply.expect(2, &format!("{mechanism} auth")).map(drop)
+}
+
+/// The mechanism and its secret.
+fn select(email: &Email, offered: &str) -> Result<(String, String), SmtpError> {
+    let mut errors = Vec::new();
+    for mechanism in offered.split_whitespace() {
+        let (source, what) = match mechanism {
+            "CRAM-MD5" => (&email.secret, "secret"),
+            "PLAIN" | "LOGIN" => (&email.password, "password"),
+            _ => {
+                errors.push(format!("unknown auth mechanism: {mechanism}"));
+                continue;
+            }
+        };
+        match source.as_ref().map(Source::load).transpose() {
+            Ok(Some(secret)) if !secret.is_empty() => return Ok((mechanism.to_owned(), secret)),
+            Ok(_) => errors.push(format!("missing {what} for {mechanism} auth mechanism")),
+            Err(error) => errors.push(format!("could not read {error}")),
+        }
+    }
+    Err(SmtpError::Permanent(format!("find auth mechanism: {}", errors.join("; "))))
+}

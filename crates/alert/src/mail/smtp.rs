@@ -1,0 +1,244 @@
+//! The client side of SMTP (RFC 5321): commands, replies and the transfer of a message.
+
+use std::collections::BTreeMap;
+
+use http_client::TlsClient;
+use tokio::io::{
+    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
+    BufReader,
+};
+
+/// The size limit of a reply, in bytes.
+const MAX_REPLY: u64 = 256 << 10;
+
+/// Why a message was not delivered.
+#[derive(Debug, PartialEq)]
+pub(super) enum SmtpError {
+    /// The connection failed and cannot be used any more.
+    Io(String),
+    /// A retry may succeed.
+    Temporary(String),
+    /// The server rejected the message, or the configuration cannot work.
+    Permanent(String),
+}
+
+impl From<std::io::Error> for SmtpError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Io(error.to_string())
+    }
+}
+
+/// A server's reply.
+#[derive(Debug, PartialEq)]
+pub(super) struct Reply {
+    pub(super) code: u16,
+    pub(super) lines: Vec<String>,
+}
+
+impl Reply {
+    /// Like Go, accepts bare line feeds, and lines without a code inside a multiline reply.
+    async fn read(from: impl AsyncBufRead + Unpin) -> Result<Self, SmtpError> {
+        let (mut from, mut first, mut lines) = (from.take(MAX_REPLY), None, Vec::new());
+        loop {
+            let mut line = Vec::new();
+            from.read_until(b'\n', &mut line).await?;
+            if !line.ends_with(b"\n") {
+                return Err(SmtpError::Io(match from.limit() {
+                    0 => format!("the reply exceeds {MAX_REPLY} bytes"),
+                    _ => "the server closed the connection".into(),
+                }));
+            }
+            let line = String::from_utf8_lossy(line.trim_ascii_end());
+            match (status(&line), first) {
+                (Some((code, is_last, text)), _) if first.is_none_or(|first| first == code) => {
+                    first = Some(code);
+                    lines.push(text.to_owned());
+                    if is_last {
+                        return Ok(Self { code, lines });
+                    }
+                }
+                (_, Some(_)) => lines.push(line.to_string()),
+                (_, None) => return Err(SmtpError::Io(format!("not an SMTP reply: {line}"))),
+            }
+        }
+    }
+
+    /// Fails unless the code's first digit is `class`. `step` names the command in the error.
+    pub(super) fn expect(self, class: u16, step: &str) -> Result<Self, SmtpError> {
+        let error = || format!("{step}: {} {}", self.code, self.lines.join(" "));
+        match self.code / 100 {
+            found if found == class => Ok(self),
+            5 => Err(SmtpError::Permanent(error())),
+            _ => Err(SmtpError::Temporary(error())),
+        }
+    }
+}
+
+/// The code of a line, whether the line ends the reply, and its text.
+fn status(line: &str) -> Option<(u16, bool, &str)> {
+    let (code, rest) = line.split_at_checked(3)?;
+    let code = code.parse().ok().filter(|code| *code >= 100)?;
+    match rest.split_at_checked(1) {
+        Some((separator @ (" " | "-"), text)) => Some((code, separator == " ", text)),
+        _ => rest.is_empty().then_some((code, true, "")),
+    }
+}
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+/// A connection to a server.
+pub(super) struct Session {
+    stream: BufReader<Box<dyn Stream>>,
+    /// The parameters of each advertised extension, in upper case.
+    extensions: BTreeMap<String, String>,
+    pub(super) is_encrypted: bool,
+    has_sent_message: bool,
+}
+
+impl Session {
+    pub(super) fn new(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Self {
+        Self {
+            stream: BufReader::new(Box::new(stream)),
+            extensions: BTreeMap::new(),
+            is_encrypted: false,
+            has_sent_message: false,
+        }
+    }
+
+    /// Starts TLS. Buffered input and the extensions are discarded, because they were not protected.
+    pub(super) async fn encrypt(self, tls: &TlsClient) -> Result<Self, SmtpError> {
+        let stream = tls.connect(self.stream.into_inner()).await;
+        let stream = stream.map_err(|error| SmtpError::Io(format!("TLS handshake: {error}")))?;
+        Ok(Self { is_encrypted: true, ..Self::new(stream) })
+    }
+
+    pub(super) fn extension(&self, name: &str) -> Option<&str> {
+        self.extensions.get(name).map(String::as_str)
+    }
+
+    /// Whether the server may have received a complete message.
+    pub(super) fn has_sent_message(&self) -> bool {
+        self.has_sent_message
+    }
+
+    pub(super) async fn command(&mut self, line: &str) -> Result<Reply, SmtpError> {
+        if line.contains(['\r', '\n']) {
+            return Err(SmtpError::Permanent("smtp: A line must not contain CR or LF".into()));
+        }
+        self.exchange(format!("{line}\r\n").as_bytes()).await
+    }
+
+    async fn exchange(&mut self, bytes: &[u8]) -> Result<Reply, SmtpError> {
+        self.stream.write_all(bytes).await?;
+        self.stream.flush().await?;
+        Reply::read(&mut self.stream).await
+    }
+
+    /// Waits for the server's greeting, then introduces the client.
+    pub(super) async fn greet(&mut self, name: &str) -> Result<(), SmtpError> {
+        Reply::read(&mut self.stream).await?.expect(2, "greeting")?;
+        self.hello(name).await
+    }
+
+    /// Sends `EHLO`, or `HELO` to a server that rejects it.
+    pub(super) async fn hello(&mut self, name: &str) -> Result<(), SmtpError> {
+        let reply = match self.command(&format!("EHLO {name}")).await?.expect(2, "send EHLO command") {
+            Ok(reply) => reply,
+            Err(rejection) => {
+                return match self.command(&format!("HELO {name}")).await {
+                    Ok(reply) => reply.expect(2, "send HELO command").map(drop),
+                    // The rejection explains why the server closed the connection.
+                    Err(_) => Err(rejection),
+                };
+            }
+        };
+        for line in reply.lines.iter().skip(1).map(|line| line.to_ascii_uppercase()) {
+            let (name, parameters) = line.split_once(' ').unwrap_or((&line, ""));
+            self.extensions.insert(name.to_owned(), parameters.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Submits a message.
+    pub(super) async fn send(&mut self, from: &str, to: &[&str], message: &[u8]) -> Result<(), SmtpError> {
+        let mut mail = format!("MAIL FROM:<{from}>");
+        // Only where they are needed: a relay bounces a message whose next hop lacks the extension.
+        let is_ascii = message.is_ascii() && from.is_ascii() && to.iter().all(|to| to.is_ascii());
+        for (extension, parameter) in [("8BITMIME", " BODY=8BITMIME"), ("SMTPUTF8", " SMTPUTF8")] {
+            if !is_ascii && self.extension(extension).is_some() {
+                mail.push_str(parameter);
+            }
+        }
+        self.command(&mail).await?.expect(2, "send MAIL command")?;
+        for to in to {
+            self.command(&format!("RCPT TO:<{to}>")).await?.expect(2, "send RCPT command")?;
+        }
+        self.command("DATA").await?.expect(3, "send DATA command")?;
+        self.has_sent_message = true;
+        self.exchange(&data(message)).await?.expect(2, "delivery failure").map(drop)
+    }
+}
+
+/// `message` with CRLF after each line, leading dots doubled, and the terminating dot.
+fn data(message: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(message.len() + 8);
+    for line in message.split_inclusive(|byte| *byte == b'\n') {
+        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        // Some servers take a bare CR for the end of a line, so it becomes one.
+        for line in line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r') {
+            out.extend(line.first().filter(|byte| **byte == b'.'));
+            out.extend_from_slice(line);
+            out.extend_from_slice(b"\r\n");
+        }
+    }
+    out.extend_from_slice(b".\r\n");
+    out
+}
+
+/// Parses `bytes` as a reply and encodes them as a message. Panics on a bug.
+#[doc(hidden)]
+pub fn fuzz(bytes: &[u8]) {
+    use futures::FutureExt as _;
+    if let Some(Ok(reply)) = Reply::read(bytes).now_or_never() {
+        assert!((100..1000).contains(&reply.code) && !reply.lines.is_empty(), "{reply:?}");
+    }
+    let data = data(bytes);
+    let lines = data.split(|byte| matches!(byte, b'\r' | b'\n'));
+    assert_eq!(lines.filter(|line| *line == b".").count(), 1, "only the terminator ends the message");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn replies_are_parsed_leniently() {
+        for (text, code, lines) in [
+            ("250 ok\r\n", 250, &["ok"][..]),
+            ("250\n", 250, &[""]),
+            (
+                "220-a\r\n no code\r\n554 other\r\n220 b\r\n250 next\r\n",
+                220,
+                &["a", " no code", "554 other", "b"],
+            ),
+        ] {
+            let reply = Reply::read(text.as_bytes()).await.unwrap();
+            assert_eq!((reply.code, reply.lines), (code, lines.iter().map(|&line| line.into()).collect()));
+        }
+        for (text, error) in [
+            ("250-a\r\n", "the server closed the connection"),
+            ("SSH-2.0\r\n", "not an SMTP reply: SSH-2.0"),
+            ("250é\r\n", "not an SMTP reply: 250é"),
+            (&"250-a\r\n".repeat(50_000), "the reply exceeds 262144 bytes"),
+        ] {
+            assert_eq!(Reply::read(text.as_bytes()).await, Err(SmtpError::Io(error.into())));
+        }
+    }
+
+    #[test]
+    fn no_line_of_a_message_ends_it() {
+        assert_eq!(data(b".\r\na\n.b\r.\r\n\r\nc"), b"..\r\na\r\n..b\r\n..\r\n\r\nc\r\n.\r\n");
+    }
+}
