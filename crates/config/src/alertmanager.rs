@@ -1,5 +1,7 @@
 //! Loads an Alertmanager configuration with its templates and HTTP client settings.
 
+mod patterns;
+
 use std::path::Path;
 
 use alert::{Config, NotificationTemplates};
@@ -8,6 +10,7 @@ use alert::{Config, NotificationTemplates};
 /// there.
 pub fn read(file: Option<&Path>, parts: &[String]) -> Result<(Config, NotificationTemplates), String> {
     let config = Config::load_with(file, parts).map_err(|error| error.to_string())?;
+    config.templates.iter().try_for_each(|pattern| patterns::check(pattern))?;
     check(&config)?;
     let texts = texts(&config.templates)?;
     Ok((config, texts))

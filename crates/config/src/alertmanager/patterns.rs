@@ -1,0 +1,73 @@
+//! The syntax of the file patterns under `templates`, as Go's `filepath.Glob` checks it.
+
+use std::iter::Peekable;
+use std::str::CharIndices;
+
+/// Rejects a malformed pattern. Go finds an error after a `*` only if a file matches up to there, so only then is it one.
+pub(super) fn check(pattern: &str) -> Result<(), String> {
+    let Some(at) = first_error(pattern) else { return Ok(()) };
+    let valid = &pattern[..at];
+    if valid.contains('*') {
+        let reached = &valid[..valid.rfind(['*', '/']).map_or(0, |at| at + 1)];
+        if discovery::glob::glob(&format!("{reached}*")).is_ok_and(|paths| paths.is_empty()) {
+            return Ok(());
+        }
+    }
+    Err(format!("templates: {pattern}: syntax error in pattern"))
+}
+
+/// The start of the first malformed class or escape.
+fn first_error(pattern: &str) -> Option<usize> {
+    let mut chars = pattern.char_indices().peekable();
+    while let Some((at, c)) = chars.next() {
+        let is_valid = match c {
+            '\\' => chars.next().is_some(),
+            '[' => class(&mut chars).is_some(),
+            _ => true,
+        };
+        if !is_valid {
+            return Some(at);
+        }
+    }
+    None
+}
+
+/// Skips a class after its opening bracket.
+fn class(chars: &mut Peekable<CharIndices<'_>>) -> Option<()> {
+    let bound = |chars: &mut Peekable<CharIndices<'_>>| match chars.next()?.1 {
+        '-' | ']' => None,
+        '\\' => chars.next().map(drop),
+        _ => Some(()),
+    };
+    chars.next_if(|(_, c)| *c == '^');
+    loop {
+        bound(chars)?;
+        if chars.next_if(|(_, c)| *c == '-').is_some() {
+            bound(chars)?;
+        }
+        if chars.next_if(|(_, c)| *c == ']').is_some() {
+            return Some(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_patterns_are_rejected_as_by_go() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("a.tmpl"), "").unwrap();
+        let check = |pattern: &str| check(&format!("{}/{pattern}", directory.path().display()));
+        for pattern in ["*.tmpl", r"[^a-c\]x].?", r"\[", "a]", "missing/*.[", "b*["] {
+            assert_eq!(check(pattern), Ok(()), "{pattern}");
+        }
+        for pattern in ["[", "[]", "[^]", "[a-]", "[-a]", "[a", "a\\", "*.[tmpl", "missing/[.tmpl"] {
+            assert!(
+                check(pattern).is_err_and(|error| error.ends_with("syntax error in pattern")),
+                "{pattern}"
+            );
+        }
+    }
+}
