@@ -1,6 +1,8 @@
 //! Entry points for the fuzz targets (`fuzz/targets`) into decoders and encoders that are otherwise private to this crate.
 
 use crate::encode::push_string;
+use crate::handlers::alertmanager::go_json::{self, Object};
+use crate::handlers::alertmanager::post_alerts::PostedAlert;
 use crate::http::form::decode_form;
 use crate::params::{parse_duration_ns, parse_time};
 
@@ -24,4 +26,15 @@ pub fn json(text: &str) {
     let mut out = String::new();
     push_string(&mut out, text);
     assert_eq!(serde_json::from_str::<String>(&out).ok().as_deref(), Some(text), "{out}");
+}
+
+/// Decodes a body of posted alerts, and checks that leniency does not change valid JSON. Panics on a bug.
+pub fn posted_alerts(data: &[u8]) {
+    let lenient = go_json::decode::<serde_json::Value>(data).ok();
+    if let Ok(strict) = serde_json::from_slice(data) {
+        assert_eq!(lenient, Some(strict));
+    }
+    if go_json::decode::<Vec<Object<PostedAlert>>>(data).is_ok() {
+        assert!(data.trim_ascii_start().starts_with(b"["));
+    }
 }

@@ -84,6 +84,8 @@ const WHOLE: &[Target] = &[
     large("config", product::config),
     large("web_config", product::web_config),
     target("email_addresses", product::email_addresses),
+    target("smtp", alert::fuzz_smtp),
+    target("posted_alerts", api::fuzz::posted_alerts),
     target("page", stored::page),
     target("index", stored::index),
     target("entry", stored::entry),

@@ -1,14 +1,16 @@
 //! Alertmanager's API v2: alerts, their groups, silences, receivers. Requests from amtool, Grafana's
 //! Alertmanager data source, Prometheus and vmalert work unchanged, with upstream's error messages.
 
+pub(crate) mod conventions;
 pub(crate) mod forward;
 pub(crate) mod forwarded;
-mod post_alerts;
+pub(crate) mod go_json;
+pub(crate) mod post_alerts;
 pub(crate) mod silences;
 
 use std::collections::BTreeMap;
 
-use alert::{AlertStatus, Alerting, GroupStatus};
+use alert::{AlertStatus, Alerting, GroupStatus, matches_value};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, get};
@@ -20,7 +22,7 @@ use model::{Code, Failure, Labels, Matcher, time};
 use serde::de::DeserializeOwned;
 
 use self::forward::at_holder;
-use crate::encode::{push_labels, push_list, push_string, push_strings};
+use crate::encode::{push_labels, push_list, push_pairs, push_string, push_strings};
 use crate::endpoints::{GET, Parameter, READ, ResponseMedia, RouteTable, in_path, optional};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
@@ -205,9 +207,13 @@ fn matchers(params: &Params, name: &str) -> Result<Vec<Matcher>, String> {
     params.all(name).map(alert::parse_matcher).collect()
 }
 
-fn match_all(matchers: &[Matcher], label: impl Fn(&str) -> Option<String>) -> bool {
-    matchers.iter().all(|matcher| matcher.matches(&label(matcher.name()).unwrap_or_default()))
+/// Whether all match. A missing label counts as empty.
+fn match_all<'l>(matchers: &[Matcher], label: impl Fn(&str) -> Option<&'l str>) -> bool {
+    matchers.iter().all(|matcher| matches_value(matcher, label(matcher.name()).unwrap_or_default()))
 }
+
+/// The labels of each receiver.
+type Receivers = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Which alerts are asked for.
 struct Wanted {
@@ -238,11 +244,14 @@ impl Wanted {
         })
     }
 
-    /// Whether a receiver is one of those asked for.
-    fn tells(&self, name: &str, labels: &BTreeMap<String, BTreeMap<String, String>>) -> bool {
-        let labels = |label: &str| labels.get(name)?.get(label).cloned();
-        self.receiver.as_ref().is_none_or(|regex| regex.is_match(name))
-            && match_all(&self.receiver_labels, labels)
+    /// Whether one of the receivers `names` has a requested name, and one has the requested labels.
+    fn has_receiver(&self, names: &[impl AsRef<str>], receivers: &Receivers) -> bool {
+        let mut names = names.iter().map(AsRef::as_ref);
+        let has_labels = |name: &str| {
+            match_all(&self.receiver_labels, |label| receivers.get(name)?.get(label).map(String::as_str))
+        };
+        self.receiver.as_ref().is_none_or(|regex| names.clone().any(|name| regex.is_match(name)))
+            && (self.receiver_labels.is_empty() || names.any(has_labels))
     }
 
     fn takes(&self, found: &AlertStatus) -> bool {
@@ -254,8 +263,13 @@ impl Wanted {
     }
 
     fn matches(&self, labels: &Labels) -> bool {
-        self.filter.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
+        match_all(&self.filter, |name| labels.get(name))
     }
+}
+
+/// Appends an object that, unlike a label set, keeps its empty values.
+fn push_map(out: &mut String, map: &BTreeMap<String, String>) {
+    push_pairs(out, map.iter().map(|(name, value)| (name.as_str(), value.as_str())));
 }
 
 fn push_name(out: &mut String, name: &str) {
@@ -310,13 +324,9 @@ pub(crate) async fn alerts(State(state): SharedState, params: Params) -> Result<
     let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
     let snapshot = alerting.snapshot().await;
     let text = compute(move || {
-        let receivers = alerting.receivers();
+        let receivers = Receivers::from_iter(alerting.receivers());
         let mut found = snapshot.alerts(|labels| wanted.matches(labels));
-        found.retain(|found| {
-            let nobody = found.receivers.is_empty() && wanted.tells("", &receivers);
-            wanted.takes(found)
-                && (nobody || found.receivers.iter().any(|name| wanted.tells(name, &receivers)))
-        });
+        found.retain(|found| wanted.takes(found) && wanted.has_receiver(&found.receivers, &receivers));
         let mut out = String::new();
         push_list(&mut out, &found, |out, found| push_alert(out, found, &[]));
         out
@@ -332,7 +342,7 @@ fn push_group(out: &mut String, group: &GroupStatus) {
     out.push_str(r#","receiver":"#);
     push_name(out, &group.receiver);
     out.push_str(r#","routeLabels":"#);
-    push_labels(out, &Labels::from_pairs(&group.route_labels).unwrap_or_default());
+    push_map(out, &group.route_labels);
     out.push('}');
 }
 
@@ -342,13 +352,12 @@ pub(crate) async fn groups(State(state): SharedState, params: Params) -> Result<
     let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
     let snapshot = alerting.snapshot().await;
     let text = compute(move || {
-        let receivers = alerting.receivers();
-        let mut groups = snapshot.groups(|labels| wanted.matches(labels));
+        let receivers = Receivers::from_iter(alerting.receivers());
+        let mut groups =
+            snapshot.groups(|labels| wanted.matches(labels), |name| wanted.has_receiver(&[name], &receivers));
         groups.retain_mut(|group| {
             group.alerts.retain(|found| wanted.takes(found));
-            !group.alerts.is_empty()
-                && (muted || group.muted_by.is_empty())
-                && wanted.tells(&group.receiver, &receivers)
+            !group.alerts.is_empty() && (muted || group.muted_by.is_empty())
         });
         let mut out = String::new();
         push_list(&mut out, &groups, push_group);
@@ -364,11 +373,11 @@ pub(crate) async fn receivers(
     let wrong = |why| RequestRejection::bad(format!("failed to parse receiver_matchers param: {why}"));
     let wanted = matchers(&params, "receiver_matchers").map_err(wrong)?;
     let mut all = alerting(&state, &params).map(Alerting::receivers).unwrap_or_default();
-    all.retain(|_, labels| match_all(&wanted, |name| labels.get(name).cloned()));
+    all.retain(|(_, labels)| match_all(&wanted, |name| labels.get(name).map(String::as_str)));
     let mut out = String::new();
     push_list(&mut out, &all, |out, (name, labels)| {
         out.push_str(r#"{"labels":"#);
-        push_labels(out, &Labels::from_pairs(labels).unwrap_or_default());
+        push_map(out, labels);
         push_field(out, "name", name);
         out.push('}');
     });
@@ -422,21 +431,18 @@ async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, Request
 }
 
 fn parsed<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, RequestRejection> {
-    if body.is_empty() {
+    if body.trim_ascii().is_empty() {
         return Err(RequestRejection::required(what));
     }
     let wrong =
         |why| RequestRejection::Schema(400, format!("parsing {what} body from \"\" failed, because {why}"));
-    serde_json::from_slice(body).map_err(wrong)
+    go_json::decode(body).map_err(wrong)
 }
 
-/// A time as Go's clients write it, ms; none and Go's zero time are 0.
+/// A posted time in ms. An absent or empty one and Go's zero time are 0.
 fn moment_of(text: Option<&str>, what: &str) -> Result<i64, RequestRejection> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(0) };
-    // Without a zone it is UTC; a blank may stand for the `T`.
-    let found = time::parse_rfc3339(text)
-        .or_else(|| time::parse_rfc3339(&format!("{}Z", text.replacen(' ', "T", 1))));
-    let Some(ms) = found else {
+    let Some(ms) = alert::parse_date_time(text) else {
         let shown = shortened(text);
         let why = format!("parsing time {shown:?}: not in RFC 3339 format");
         return Err(RequestRejection::Schema(

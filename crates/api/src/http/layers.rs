@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use super::body::gzipped;
 use super::offload::computed_aside;
 use crate::error::{ApiError, ErrorKind};
+use crate::handlers::alertmanager::conventions::ApiV2Request;
 use crate::handlers::management::unready;
 use crate::metrics::{HandlerLabel, RequestLabels};
 use crate::params::accepted;
@@ -44,6 +45,7 @@ pub(crate) async fn headers(State(state): State<Arc<ApiState>>, request: Request
     let wants_gzip =
         accepted(request.headers(), header::ACCEPT_ENCODING).iter().any(|(m, _)| m == "gzip" || m == "*");
     let allowed = allowed_origin(request.headers(), &state);
+    let api_v2 = ApiV2Request::of(&request, &state.settings.route_prefix);
     let mut response = next.run(request).await;
     if wants_gzip && response.status() == StatusCode::OK {
         response = gzipped(response);
@@ -63,7 +65,10 @@ pub(crate) async fn headers(State(state): State<Arc<ApiState>>, request: Request
     }
     // Also where no origin is allowed: a cache may not give that answer to a page that is.
     headers.append(header::VARY, HeaderValue::from_static("Origin"));
-    response
+    match api_v2 {
+        Some(request) => request.finish(response),
+        None => response,
+    }
 }
 
 fn allowed_origin(headers: &HeaderMap, state: &ApiState) -> Option<HeaderValue> {

@@ -9,9 +9,10 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use model::text::shortened;
 use model::{Failure, Labels};
-use serde::Deserialize;
+use serde::de::MapAccess;
 
 use super::forward::FromRules;
+use super::go_json::{Fields, Object, skip, strings};
 use super::{RequestRejection, changed, json_bytes, moment_of, parsed};
 use crate::http::offload::compute;
 use crate::state::SharedState;
@@ -19,17 +20,35 @@ use crate::state::SharedState;
 /// When a sender may try again that found the table of alerts full.
 const RETRY_FULL: Duration = Duration::from_secs(30);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PostedAlert {
+#[derive(Default)]
+pub(crate) struct PostedAlert {
     labels: Option<BTreeMap<String, String>>,
     annotations: Option<BTreeMap<String, String>>,
     starts_at: Option<String>,
     ends_at: Option<String>,
     /// Only our own nodes say so.
     updated_at: Option<String>,
-    #[serde(rename = "generatorURL")]
     generator_url: Option<String>,
+}
+
+impl Fields for PostedAlert {
+    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        let field = match name {
+            "labels" => return strings(&mut self.labels, map),
+            "annotations" => return strings(&mut self.annotations, map),
+            "startsat" => &mut self.starts_at,
+            "endsat" => &mut self.ends_at,
+            "generatorurl" => &mut self.generator_url,
+            // Alertmanager does not know this key, so a client may send anything in it.
+            "updatedat" => {
+                self.updated_at = map.next_value::<serde_json::Value>()?.as_str().map(str::to_owned);
+                return Ok(());
+            }
+            _ => return skip(map),
+        };
+        *field = map.next_value::<Option<String>>()?.or(field.take());
+        Ok(())
+    }
 }
 
 /// Whether a text is an address of something: a path, or with a scheme.
@@ -43,7 +62,7 @@ fn is_uri(text: &str) -> bool {
 
 impl PostedAlert {
     /// The alert at the position `at` of its request.
-    fn read(&self, at: usize, from_rules: bool) -> Result<Alert, RequestRejection> {
+    fn alert(&self, at: usize, from_rules: bool) -> Result<Alert, RequestRejection> {
         let generator_url = self.generator_url.clone().unwrap_or_default();
         // The link of a rule is as good as its node's external URL: no reason to lose a page.
         if !from_rules && !is_uri(&generator_url) {
@@ -57,11 +76,15 @@ impl PostedAlert {
             self.labels.as_ref().ok_or_else(|| RequestRejection::required(&format!("{at}.labels")))?;
         let moment = |text: &Option<String>| moment_of(text.as_deref(), "alerts");
         let (starts_at, ends_at) = (moment(&self.starts_at)?, moment(&self.ends_at)?);
-        let updated_at = moment(&self.updated_at)?;
+        let updated_at = moment(&self.updated_at).unwrap_or(0);
         let unnamed = |what: &str| RequestRejection::bad(format!("invalid {what}: invalid name \"\""));
         Ok(Alert {
-            labels: Labels::from_pairs(labels).map_err(|_| unnamed("label set"))?,
-            annotations: Labels::from_pairs(self.annotations.iter().flatten())
+            labels: Labels::from_pairs(labels.iter().filter(|(_, value)| !value.is_empty()))
+                .map_err(|_| unnamed("label set"))?,
+            annotations: self
+                .annotations
+                .as_ref()
+                .map_or(Ok(Labels::empty()), alert::annotations)
                 .map_err(|_| unnamed("annotations"))?,
             starts_at,
             ends_at,
@@ -84,10 +107,10 @@ fn read(
     from_rules: bool,
     alerting: &Alerting,
 ) -> Result<(Vec<Alert>, Vec<RequestRejection>), RequestRejection> {
-    let posted: Vec<PostedAlert> = parsed(body, "alerts")?;
+    let posted = parsed::<Option<Vec<Object<PostedAlert>>>>(body, "alerts")?.unwrap_or_default();
     let (mut alerts, mut errors) = (Vec::with_capacity(posted.len()), Vec::new());
-    for (at, posted) in posted.iter().enumerate() {
-        match posted.read(at, from_rules) {
+    for (at, Object(posted)) in posted.iter().enumerate() {
+        match posted.alert(at, from_rules) {
             Ok(alert) => alerts.push(alert),
             Err(error) => {
                 if let RequestRejection::Said(_, text) | RequestRejection::Schema(_, text) = &error {
@@ -106,7 +129,7 @@ pub(super) async fn take(State(state): SharedState, request: Request) -> Result<
     let (parts, body) = request.into_parts();
     let (alerting, from_rules) = (changed(&state, &parts)?, parts.extensions.get::<FromRules>().is_some());
     let (body, counter) = (json_bytes(&state, Request::from_parts(parts, body)).await?, alerting.clone());
-    let (alerts, refused) = compute(move || read(&body, from_rules, &counter)).await??;
+    let (alerts, rejected) = compute(move || read(&body, from_rules, &counter)).await??;
     let IntakeReport { invalid, left_out } = alerting.take(alerts).await?;
     let mut errors = Vec::new();
     if left_out > 0 {
@@ -117,7 +140,7 @@ pub(super) async fn take(State(state): SharedState, request: Request) -> Result<
         }
         errors.push(message);
     }
-    for error in refused {
+    for error in rejected {
         match error {
             RequestRejection::Said(_, text) => errors.push(text),
             of_schema => return Err(of_schema),
@@ -128,5 +151,47 @@ pub(super) async fn take(State(state): SharedState, request: Request) -> Result<
         Ok(StatusCode::OK.into_response())
     } else {
         Err(RequestRejection::bad(errors.join("\n")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn alert(json: &str) -> Result<Alert, RequestRejection> {
+        parsed::<Object<PostedAlert>>(json.as_bytes(), "alerts")?.0.alert(0, false)
+    }
+
+    #[test]
+    fn alerts_are_decoded_as_by_go() {
+        let alert = alert(
+            r#"{"Labels": {"a": "0", "a": "1", "b": null, "": ""}, "LABELS": {"C": "2"}, "annotations": {"log": null},
+                "StartsAt": "1970-01-02", "startsAt": null, "endsAt": null, "generatorUrl": "http://x",
+                "updatedAt": 5, "unknown": [1e999, {}]} trailing"#,
+        );
+        let alert = alert.unwrap();
+        assert_eq!(alert.labels.iter().collect::<Vec<_>>(), [("C", "2"), ("a", "1")]);
+        assert_eq!(alert.annotations.iter().collect::<Vec<_>>(), [("log", "")]);
+        assert_eq!(
+            (alert.starts_at, alert.ends_at, alert.generator_url.as_str()),
+            (86_400_000, 0, "http://x")
+        );
+    }
+
+    #[test]
+    fn what_go_rejects_is_rejected() {
+        for (json, expected) in [
+            (" \n", 602),
+            ("null", 602),
+            (r#"{"labels": {"a": "b"}, "labels": null}"#, 602),
+            (r#"{"labels": {"a": 1}}"#, 400),
+            (r#"{"labels": {"a": "b"}, "endsAt": "tomorrow"}"#, 400),
+            (r#"[{"a": "b"}]"#, 400),
+        ] {
+            assert!(
+                matches!(alert(json), Err(RequestRejection::Schema(code, _)) if code == expected),
+                "{json}"
+            );
+        }
     }
 }

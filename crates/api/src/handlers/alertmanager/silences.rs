@@ -8,11 +8,14 @@ use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use model::text::shortened;
-use model::{Labels, MatchOp, Matcher};
-use serde::Deserialize;
+use model::{MatchOp, Matcher};
+use serde::de::MapAccess;
 
-use super::{RequestRejection, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field};
-use crate::encode::{push_labels, push_list, push_string};
+use super::go_json::{Fields, Object, skip, strings};
+use super::{
+    RequestRejection, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field, push_map,
+};
+use crate::encode::{push_list, push_string};
 use crate::http::body::json_text;
 use crate::http::offload::compute;
 use crate::params::Params;
@@ -26,7 +29,7 @@ fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push('}');
     push_field(out, "updatedAt", &moment(silence.updated_at));
     out.push_str(r#","annotations":"#);
-    push_labels(out, &Labels::from_pairs(&silence.annotations).unwrap_or_default());
+    push_map(out, &silence.annotations);
     push_field(out, "comment", &silence.comment);
     push_field(out, "createdBy", &silence.created_by);
     push_field(out, "endsAt", &moment(silence.ends_at));
@@ -120,11 +123,10 @@ pub(crate) async fn expire(
     Ok(if found { StatusCode::OK } else { StatusCode::NOT_FOUND }.into_response())
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default)]
 struct PostedSilence {
     id: Option<String>,
-    matchers: Option<Vec<PostedMatcher>>,
+    matchers: Option<Vec<Object<PostedMatcher>>>,
     starts_at: Option<String>,
     ends_at: Option<String>,
     created_by: Option<String>,
@@ -134,8 +136,7 @@ struct PostedSilence {
     time_intervals: Option<serde_json::Value>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default)]
 struct PostedMatcher {
     name: Option<String>,
     value: Option<String>,
@@ -143,8 +144,38 @@ struct PostedMatcher {
     is_equal: Option<bool>,
 }
 
+impl Fields for PostedSilence {
+    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        match name {
+            "id" => self.id = map.next_value()?,
+            "matchers" => self.matchers = map.next_value()?,
+            "startsat" => self.starts_at = map.next_value()?,
+            "endsat" => self.ends_at = map.next_value()?,
+            "createdby" => self.created_by = map.next_value()?,
+            "comment" => self.comment = map.next_value()?,
+            "annotations" => strings(&mut self.annotations, map)?,
+            "timeintervals" => self.time_intervals = map.next_value()?,
+            _ => skip(map)?,
+        }
+        Ok(())
+    }
+}
+
+impl Fields for PostedMatcher {
+    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        match name {
+            "name" => self.name = map.next_value()?,
+            "value" => self.value = map.next_value()?,
+            "isregex" => self.is_regex = map.next_value()?,
+            "isequal" => self.is_equal = map.next_value()?,
+            _ => skip(map)?,
+        }
+        Ok(())
+    }
+}
+
 impl PostedMatcher {
-    fn read(self, at: usize) -> Result<Matcher, RequestRejection> {
+    fn matcher(self, at: usize) -> Result<Matcher, RequestRejection> {
         let missing = |field: &str| RequestRejection::required(&format!("matchers.{at}.{field}"));
         let is_regex = self.is_regex.ok_or_else(|| missing("isRegex"))?;
         let (name, value) =
@@ -168,7 +199,8 @@ impl PostedMatcher {
 pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
     let alerting = changed(&state, &parts)?.clone();
-    let posted: PostedSilence = json_body(&state, Request::from_parts(parts, body), "silence").await?;
+    let Object::<PostedSilence>(posted) =
+        json_body(&state, Request::from_parts(parts, body), "silence").await?;
     let comment = posted.comment.ok_or_else(|| RequestRejection::required("comment"))?;
     let created_by = posted.created_by.ok_or_else(|| RequestRejection::required("createdBy"))?;
     let ends_at = posted.ends_at.ok_or_else(|| RequestRejection::required("endsAt"))?;
@@ -178,7 +210,7 @@ pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<R
     }
     let starts_at = posted.starts_at.ok_or_else(|| RequestRejection::required("startsAt"))?;
     let matchers: Result<Vec<Matcher>, RequestRejection> =
-        given.into_iter().enumerate().map(|(at, matcher)| matcher.read(at)).collect();
+        given.into_iter().enumerate().map(|(at, Object(posted))| posted.matcher(at)).collect();
     let silence = Silence {
         id: posted.id.unwrap_or_default(),
         matchers: matchers?,

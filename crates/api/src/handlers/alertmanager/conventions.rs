@@ -1,0 +1,76 @@
+//! What all responses below `/api/v2/` have in common, including those for unknown paths and methods.
+
+use axum::extract::{MatchedPath, Request};
+use axum::response::{IntoResponse, Response};
+use http::{HeaderValue, Method, StatusCode, header};
+use model::text::shortened;
+
+use super::RequestRejection;
+
+/// A request to Alertmanager's API.
+pub(crate) struct ApiV2Request {
+    method: Method,
+    /// The path, if it has no route.
+    unknown_path: Option<String>,
+}
+
+impl ApiV2Request {
+    /// `None` for other requests.
+    pub(crate) fn of(request: &Request, route_prefix: &str) -> Option<Self> {
+        let path = request.uri().path();
+        resource(path.strip_prefix(route_prefix)?)?;
+        let is_unknown = request.extensions().get::<MatchedPath>().is_none();
+        Some(Self {
+            method: request.method().clone(),
+            unknown_path: is_unknown.then(|| shortened(path).to_string()),
+        })
+    }
+
+    /// Gives `response` Alertmanager's headers and error format.
+    pub(crate) fn finish(self, mut response: Response) -> Response {
+        let message = match (response.status(), self.unknown_path) {
+            (StatusCode::NOT_FOUND, Some(path)) => Some(format!("path {path} was not found")),
+            (StatusCode::METHOD_NOT_ALLOWED, _) => {
+                let allowed = response.headers().get(header::ALLOW).and_then(|value| value.to_str().ok());
+                let allowed = allowed.unwrap_or_default().replace(", HEAD", "").replace(' ', "");
+                Some(format!("method {} is not allowed, but [{allowed}] are", self.method))
+            }
+            _ => None,
+        };
+        if let Some(message) = message {
+            let (error, body) =
+                RequestRejection::Schema(response.status().as_u16(), message).into_response().into_parts();
+            *response.body_mut() = body;
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+            response.headers_mut().extend(error.headers);
+        }
+        let headers = response.headers_mut();
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        // A dashboard on an allowed origin expires silences from the browser.
+        if let Some(methods) = headers.get_mut(header::ACCESS_CONTROL_ALLOW_METHODS) {
+            *methods = HeaderValue::from_static("GET, POST, DELETE, OPTIONS");
+        }
+        response
+    }
+}
+
+/// What follows `/api/v2/` in a path without the route prefix.
+fn resource(path: &str) -> Option<&str> {
+    path.strip_prefix("/alertmanager").unwrap_or(path).strip_prefix("/api/v2/")
+}
+
+/// Whether a dashboard's proxy, such as karma's, forwards a change of a silence with the dashboard's `Origin`.
+///
+/// Over plain HTTP, browsers send no `Sec-Fetch-Site`, so it looks like a cross-site request. But a page of another site can send
+/// `DELETE` or JSON only after a CORS preflight, which succeeds only for the allowed origins.
+pub(crate) fn is_proxied_silence(request: &Request) -> bool {
+    let headers = request.headers();
+    let needs_preflight = match resource(request.uri().path()) {
+        Some("silences") => {
+            headers.get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json")
+        }
+        Some(path) => path.starts_with("silence/") && request.method() == Method::DELETE,
+        None => false,
+    };
+    needs_preflight && headers.contains_key("x-forwarded-for") && !headers.contains_key("sec-fetch-site")
+}

@@ -1,0 +1,125 @@
+//! Decodes request bodies as Go's `encoding/json` does. Scripts rely on its leniency: keys match in any case and may repeat,
+//! `null` is accepted for every value, invalid Unicode becomes U+FFFD, and whatever follows the first value is ignored.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+
+use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny, MapAccess, Visitor};
+
+/// The first JSON value of `body`.
+pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
+    let text = valid_utf8(body);
+    T::deserialize(&mut serde_json::Deserializer::from_str(&without_lone_surrogates(&text)))
+}
+
+/// Replaces each invalid byte; the standard library would replace several at once.
+fn valid_utf8(bytes: &[u8]) -> Cow<'_, str> {
+    if let Ok(text) = std::str::from_utf8(bytes) {
+        return text.into();
+    }
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
+    }
+    text.into()
+}
+
+fn without_lone_surrogates(json: &str) -> Cow<'_, str> {
+    const ESCAPE: usize = r"\ufffd".len();
+    let unit = |at: usize| u16::from_str_radix(json.get(at..at + ESCAPE)?.strip_prefix(r"\u")?, 16).ok();
+    let (mut out, mut next) = (Cow::Borrowed(json), 0);
+    for (at, _) in json.match_indices('\\') {
+        if at < next {
+            continue;
+        }
+        // The escaped character may be another backslash.
+        next = at + 2;
+        match unit(at) {
+            Some(0xd800..0xdc00) if matches!(unit(at + ESCAPE), Some(0xdc00..0xe000)) => next += ESCAPE,
+            Some(0xd800..0xe000) => out.to_mut().replace_range(at..at + ESCAPE, r"\ufffd"),
+            _ => {}
+        }
+    }
+    out
+}
+
+/// A type that is decoded like a Go struct, through [`Object`].
+pub(crate) trait Fields: Default {
+    /// Reads the value of the key `name`, which is in lower case, from `map`.
+    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
+}
+
+/// A JSON object, or `null` for an empty one.
+pub(crate) struct Object<T>(pub(crate) T);
+
+impl<'de, T: Fields> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ObjectVisitor(PhantomData)).map(Self)
+    }
+}
+
+struct ObjectVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Fields> Visitor<'de> for ObjectVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_unit<E>(self) -> Result<T, E> {
+        Ok(T::default())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<T, A::Error> {
+        let mut object = T::default();
+        while let Some(name) = map.next_key::<String>()? {
+            object.read(&name.to_lowercase(), &mut map)?;
+        }
+        Ok(object)
+    }
+}
+
+/// Skips the value of an unknown key.
+pub(super) fn skip<'de, A: MapAccess<'de>>(map: &mut A) -> Result<(), A::Error> {
+    map.next_value::<IgnoredAny>().map(drop)
+}
+
+/// Reads a map of strings, in which `null` is the empty string. A repeated key adds to the map.
+pub(super) fn strings<'de, A: MapAccess<'de>>(
+    into: &mut Option<BTreeMap<String, String>>,
+    map: &mut A,
+) -> Result<(), A::Error> {
+    match map.next_value::<Option<BTreeMap<String, Option<String>>>>()? {
+        Some(pairs) => {
+            into.get_or_insert_default()
+                .extend(pairs.into_iter().map(|(name, value)| (name, value.unwrap_or_default())));
+        }
+        None => *into = None,
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_unicode_is_replaced_as_by_go() {
+        for (json, expected) in [
+            (&b"\"St\xf6rung\""[..], "St\u{fffd}rung"),
+            (b"\"\xf0\x9f\x98\" trailing \xff", "\u{fffd}\u{fffd}\u{fffd}"),
+            (br#""\ud83d""#, "\u{fffd}"),
+            (br#""\uDE00\ud83d\ud83d\ude00\ud83d\n""#, "\u{fffd}\u{fffd}\u{1f600}\u{fffd}\n"),
+            (br#""\\ud83d \\\ud83d\u0041""#, "\\ud83d \\\u{fffd}A"),
+        ] {
+            assert_eq!(decode::<String>(json).unwrap(), expected);
+        }
+        for json in ["\"\\ud83\"", "\"\\uéé\"", "\"a\nb\"", "\"\\"] {
+            assert!(decode::<String>(json.as_bytes()).is_err(), "{json}");
+        }
+    }
+}
