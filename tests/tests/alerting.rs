@@ -147,6 +147,17 @@ receivers:
     )
 }
 
+/// Receivers without a route, whose numbers, lists and secrets amtool must load from the API.
+const UNUSED_RECEIVERS: &str = "\
+- name: unused
+  webhook_configs: [{url: 'http://127.0.0.1:1/', max_alerts: 5, send_resolved: no}]
+  telegram_configs: [{api_url: 'http://127.0.0.1:1/', bot_token: t, chat_id: -100, parse_mode: null}]
+  email_configs: [{to: a@x, from: b@x, smarthost: '127.0.0.1:smtp', html: '{{ 1 | default }}', auth_password: p}]
+  slack_configs:
+  - api_url: HTTP://127.0.0.1:1/
+    http_config: {proxy_url: 'http://u:p@127.0.0.1:1', proxy_connect_header: {A: [b]}}
+";
+
 const NO_RULES: &str = "groups: []";
 
 /// Sends JSON; the answer must be 200.
@@ -272,7 +283,7 @@ fn amtool_works_unchanged() -> Result<()> {
     let program = found.map_err(anyhow::Error::msg)?;
     let receivers = Receivers::start()?;
     let folder = tempfile::tempdir()?;
-    let mut node = node(folder.path(), NO_RULES, &two_webhooks(&receivers.address))?;
+    let mut node = node(folder.path(), NO_RULES, &(two_webhooks(&receivers.address) + UNUSED_RECEIVERS))?;
     for prefix in ["", "/alertmanager"] {
         let address = format!("{}{prefix}", node.address);
         works(|args| run(Command::new(&program), &address, args))?;
@@ -365,6 +376,55 @@ fn what_isobar_alerts_about_itself_is_explained() -> Result<()> {
 
 /// Groups that begin in each round of the test below.
 const GROUPS: usize = 20;
+
+/// Sends the requests of karma and of its proxy, and checks the fields that it reads.
+#[test]
+fn karma_works_through_a_node_without_the_lease() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let alertmanager = "route: {receiver: z, group_by: [alertname]}\nreceivers: [{name: z}, {name: a}]";
+    write_files(directory.path(), NO_RULES, alertmanager)?;
+    let config = format!("--config.file={}", directory.path().join("prometheus.yml").display());
+    let (nodes, _) = three::start(directory.path(), &[&config])?;
+    let node = &nodes[(until("a node holds the lease", || holder(&nodes))? + 1) % nodes.len()];
+    let get = |path: &str| -> Result<Value> { Ok(serde_json::from_slice(&node.client().get(path)?)?) };
+    let change = |method: &str, path: &str, body: &Value| -> Result<Value> {
+        let headers = [
+            ("content-type", "application/json"),
+            ("origin", "http://karma.example"),
+            ("x-forwarded-for", "192.0.2.1"),
+        ];
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let (status, response) = node.client().request(method, path, &headers, body.as_bytes())?;
+        ensure!(status == 200, "{method} {path}: {status} {}", String::from_utf8_lossy(&response));
+        Ok(serde_json::from_slice(&response).unwrap_or_default())
+    };
+    // It requires 0.22.0 or later.
+    ensure!(node.get("/metrics")?.1.contains("\nalertmanager_build_info{version=\"0.35.0\"} 1\n"));
+    ensure!(get("/api/v2/receivers")?[0]["name"] == "z", "receivers are in the order of the file");
+    post(node, "/api/v2/alerts", &json!([{"Labels": {"alertname": "A"}, "annotations": {"log": null}}]))?;
+    let mut silence = json!({
+        "matchers": [{"name": "alertname", "value": "(A|B)", "isRegex": true, "isEqual": true}],
+        "startsAt": "2020-01-01T00:00:00.000Z", "endsAt": "2100-01-01T00:00:00.000Z", "createdBy": "me", "comment": "ACK!",
+    });
+    let id = until("a silence is created", || change("POST", "/api/v2/silences", &silence).map(Some))?["silenceID"].clone();
+    let group = &get("/api/v2/alerts/groups")?[0];
+    let alert = &group["alerts"][0];
+    ensure!(group["receiver"]["name"] == "z" && group["labels"] == json!({"alertname": "A"}), "{group}");
+    ensure!(alert["annotations"] == json!({"log": ""}) && alert["fingerprint"].is_string(), "{alert}");
+    ensure!(
+        alert["status"]
+            == json!({"state": "suppressed", "silencedBy": [id], "inhibitedBy": [], "mutedBy": []})
+    );
+    let listed = &get("/api/v2/silences")?[0];
+    ensure!(listed["id"] == id && listed["matchers"] == silence["matchers"], "{listed}");
+    (silence["id"], silence["startsAt"], silence["comment"]) =
+        (id.clone(), listed["startsAt"].clone(), "edited".into());
+    ensure!(change("POST", "/api/v2/silences", &silence)?["silenceID"] == id, "an edit keeps the ID");
+    change("DELETE", &format!("/api/v2/silence/{}", id.as_str().context("an ID")?), &Value::Null)?;
+    until("the alert is active", || {
+        Ok((get("/api/v2/alerts/groups")?[0]["alerts"][0]["status"]["state"] == "active").then_some(()))
+    })
+}
 
 /// Ten alerts in each group of a round.
 fn burst(round: usize) -> Value {

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 
 use super::bucket::Bucket;
 use crate::error::{ApiError, ErrorKind};
+use crate::handlers::alertmanager::conventions::is_proxied_silence;
 use crate::state::ApiState;
 
 /// Characters of a request's parameters that a line of the log shows.
@@ -188,7 +189,7 @@ pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) 
     if reach == AccessScope::Answers || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return next.run(request).await;
     }
-    if let Some(page) = &caller.foreign {
+    if let Some(page) = caller.foreign.as_ref().filter(|_| !is_proxied_silence(&request)) {
         let told = format!(
             "rejected a cross-site request for a change from another site ({page}); --web.cors.origin sets the allowed origins"
         );

@@ -1,0 +1,64 @@
+//! The error format, headers and cross-origin rules of Alertmanager's API.
+
+use api::Settings;
+use axum::body::Body;
+use http::Request;
+use model::regex::Regex;
+use serde_json::json;
+
+use crate::support::{Answer, Server, server, server_with};
+
+async fn send(server: &Server, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
+    let request = Request::builder().method(method).uri(path);
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    server.send(request.body(Body::empty()).unwrap()).await
+}
+
+#[tokio::test]
+async fn unknown_paths_and_methods_get_a_code_and_a_message() {
+    for (route_prefix, prefix) in [("", ""), ("", "/alertmanager"), ("/p", "/p")] {
+        let settings = Settings { route_prefix: route_prefix.into(), ..Settings::default() };
+        let server = server_with(settings, Default::default());
+        let path = format!("{prefix}/api/v2/nothing");
+        let response = server.get(&path).await;
+        assert_eq!(response.json(), json!({"code": 404, "message": format!("path {path} was not found")}));
+        assert_eq!((response.status.as_u16(), response.header("content-type")), (404, "application/json"));
+        let response = server.call("PUT", &format!("{prefix}/api/v2/alerts")).await;
+        assert_eq!(
+            response.json(),
+            json!({"code": 405, "message": "method PUT is not allowed, but [GET,POST] are"})
+        );
+        assert_eq!((response.status.as_u16(), response.header("cache-control")), (405, "no-store"));
+        let response =
+            server.get(&format!("{prefix}/api/v2/silence/00000000-0000-4000-8000-000000000000")).await;
+        assert_eq!((response.status.as_u16(), response.text()), (404, ""));
+    }
+}
+
+#[tokio::test]
+async fn a_dashboard_changes_silences_through_its_proxy_or_from_an_allowed_origin() {
+    const SILENCE: &str = "/api/v2/silence/00000000-0000-4000-8000-000000000000";
+    let (origin, proxy) = (("origin", "http://karma.example"), ("x-forwarded-for", "192.0.2.1"));
+    let json = ("content-type", "application/json");
+    let server = server();
+    for (method, path, headers, is_allowed) in [
+        ("POST", "/api/v2/silences", &[origin, proxy, json][..], true),
+        ("DELETE", SILENCE, &[origin, proxy], true),
+        ("POST", "/api/v2/silences", &[origin, json], false),
+        ("POST", "/api/v2/silences", &[origin, proxy], false),
+        ("POST", "/api/v2/silences", &[origin, proxy, ("content-type", "text/plain")], false),
+        ("DELETE", SILENCE, &[origin, proxy, ("sec-fetch-site", "cross-site")], false),
+        ("POST", "/api/v2/alerts", &[origin, proxy, json], false),
+    ] {
+        assert_eq!(
+            send(&server, method, path, headers).await.status != 403,
+            is_allowed,
+            "{method} {headers:?}"
+        );
+    }
+    assert_eq!(send(&server, "OPTIONS", SILENCE, &[origin]).await.header("access-control-allow-origin"), "");
+    let cors_origin = Some(Regex::anchored("http://karma.example").unwrap());
+    let server = server_with(Settings { cors_origin, ..Settings::default() }, Default::default());
+    let preflight = send(&server, "OPTIONS", SILENCE, &[origin]).await;
+    assert!(preflight.header("access-control-allow-methods").contains("DELETE"));
+}
