@@ -15,6 +15,7 @@ mod objects;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use futures::FutureExt as _;
 use futures::future::select_all;
 use http_client::api::ApiError;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::TargetGroup;
@@ -29,7 +31,7 @@ use crate::context::Context;
 use crate::{Sender, SourceHealth};
 pub use access::Access;
 pub(crate) use cache::Clusters;
-use cache::{AnyWatch, Cluster, WatchedObjects};
+use cache::{AnyWatch, Cluster, ListState, WatchedObjects};
 use client::Resource;
 pub use custom::{Custom, Kind as CustomKind, Watch};
 use labels::{View, Views};
@@ -111,7 +113,7 @@ pub struct Kubernetes {
     pub access: Access,
     /// What becomes a target.
     pub role: Role,
-    /// Only in these namespaces; none = in all.
+    /// Only in these namespaces; none or an empty name = in all.
     pub namespaces: Vec<String>,
     /// Also in the namespace that this node's pod is in.
     pub own_namespace: bool,
@@ -128,19 +130,20 @@ pub(crate) struct KubernetesSource {
     pub(crate) condition: SourceHealth,
 }
 
-/// The objects of a kind, namespace by namespace; none where the role does not need the kind.
-struct Cache<T>(Vec<Arc<WatchedObjects<T>>>);
+/// The objects of a kind, by namespace (`None` = not restricted to one). Empty if the role does not need the kind.
+struct Cache<T>(Vec<(Option<String>, Arc<WatchedObjects<T>>)>);
 
-impl<T> Cache<T> {
-    fn view(&self) -> View<T> {
-        View(self.0.iter().map(|followed| followed.objects()).collect())
+/// A watch of any kind, with its namespace.
+type NamespacedWatch<'a> = (&'a Option<String>, &'a dyn AnyWatch);
+
+impl<T: Object> Cache<T> {
+    fn view(&self, skipped: &BTreeSet<Option<String>>) -> View<T> {
+        let used = self.0.iter().filter(|(namespace, _)| !skipped.contains(namespace));
+        View(used.map(|(_, watch)| watch.objects()).collect())
     }
 
-    fn add_to(&self, all: &mut Vec<Arc<dyn AnyWatch>>)
-    where
-        T: Object,
-    {
-        all.extend(self.0.iter().map(|followed| Arc::clone(followed) as Arc<dyn AnyWatch>));
+    fn add_to<'a>(&'a self, all: &mut Vec<NamespacedWatch<'a>>) {
+        all.extend(self.0.iter().map(|(namespace, watch)| (namespace, &**watch as &dyn AnyWatch)));
     }
 }
 
@@ -164,38 +167,37 @@ impl KubernetesSource {
         Self { config: config.clone(), context: context.clone(), condition: SourceHealth::default() }
     }
 
-    /// Sends the targets as soon as all objects are known, and then after changes; never ends.
+    /// Sends the targets once the objects are listed, and then after changes. Never returns.
     pub(crate) async fn run(self, sender: &Sender) {
         let cluster = self.connect().await;
         let caches = Arc::new(Caches::open(&cluster, &self.config));
-        self.condition.depend_on(caches.all().iter().map(|one| one.condition()).collect());
-        let mut versions = caches.versions();
-        for version in &mut versions {
+        self.condition.depend_on(caches.conditions(&BTreeSet::new()));
+        let mut states: Vec<_> = caches.all().iter().map(|(_, watch)| watch.state()).collect();
+        for state in &mut states {
             // The sender lives as long as the cache.
-            let _ = version.wait_for(|version| *version > 0).await;
+            let _ = state.wait_for(ListState::is_settled).await;
         }
         let mut last = None;
         loop {
-            versions.iter_mut().for_each(|version| {
-                version.borrow_and_update();
-            });
-            let begin = Instant::now();
-            let of_now = Arc::clone(&caches);
-            let made = tokio::task::spawn_blocking(move || of_now.targets()).await;
-            let Ok(groups) = made else {
-                tracing::error!("failed to build Kubernetes targets");
-                return;
-            };
-            let rest = (begin.elapsed() * REST).clamp(SETTLE.0, SETTLE.1);
-            let hash = hash_of(&groups);
-            if last != Some(hash) {
-                last = Some(hash);
-                sender.send(groups).await;
+            states.iter_mut().for_each(watch::Receiver::mark_unchanged);
+            if let Some(skipped) = caches.unlisted_namespaces() {
+                // Other nodes would not get further with a namespace that this one cannot list.
+                self.condition.depend_on(caches.conditions(&skipped));
+                let (begin, current) = (Instant::now(), Arc::clone(&caches));
+                let Ok(groups) = tokio::task::spawn_blocking(move || current.targets(&skipped)).await else {
+                    tracing::error!("failed to build Kubernetes targets");
+                    return;
+                };
+                let rest = (begin.elapsed() * REST).clamp(SETTLE.0, SETTLE.1);
+                let hash = hash_of(&groups);
+                if last != Some(hash) {
+                    last = Some(hash);
+                    sender.send(groups).await;
+                }
+                // Changes accumulate meanwhile.
+                tokio::time::sleep(rest).await;
             }
-            // What changes meanwhile is collected.
-            tokio::time::sleep(rest).await;
-            let (changed, ..) =
-                select_all(versions.iter_mut().map(|version| version.changed().boxed())).await;
+            let (changed, ..) = select_all(states.iter_mut().map(|state| state.changed().boxed())).await;
             // The caches live as long as this.
             debug_assert!(changed.is_ok());
         }
@@ -252,7 +254,7 @@ impl Opener<'_> {
                 label_selector: selector.map(|selector| selector.label.clone()).unwrap_or_default(),
                 field_selector: selector.map(|selector| selector.field.clone()).unwrap_or_default(),
             };
-            self.cluster.follow(resource, name)
+            (namespace.clone(), self.cluster.follow(resource, name))
         };
         Cache(namespaces.iter().filter(|_| wanted).map(follow).collect())
     }
@@ -260,15 +262,8 @@ impl Opener<'_> {
 
 impl Caches {
     fn open(cluster: &Cluster, config: &Kubernetes) -> Self {
-        let mut within: Vec<Option<String>> = config.namespaces.iter().cloned().map(Some).collect();
-        if config.own_namespace {
-            within.push(cluster.own_namespace().map(str::to_owned));
-        }
-        if within.is_empty() {
-            within.push(None);
-        }
-        within.sort();
-        within.dedup();
+        let own = cluster.own_namespace().filter(|_| config.own_namespace);
+        let within = client::namespaces(config.namespaces.iter().map(String::as_str).chain(own));
         let (role, attach, everywhere) = (config.role, config.attach, [None]);
         let is_slice = role == Role::EndpointSlice;
         let behind_services = is_slice || role == Role::Endpoints;
@@ -303,13 +298,24 @@ impl Caches {
         }
     }
 
-    fn versions(&self) -> Vec<tokio::sync::watch::Receiver<u64>> {
-        self.all().into_iter().map(|one| one.version()).collect()
+    /// The namespaces whose objects are not all listed, and which have no targets therefore. `None` if that leaves nothing.
+    fn unlisted_namespaces(&self) -> Option<BTreeSet<Option<String>>> {
+        let all = self.all();
+        let unlisted = all.iter().filter(|(_, watch)| !watch.is_listed());
+        let unlisted: BTreeSet<_> = unlisted.map(|(namespace, _)| (*namespace).clone()).collect();
+        let is_usable =
+            |(namespace, _): &NamespacedWatch<'_>| namespace.is_some() && !unlisted.contains(*namespace);
+        let has_targets = unlisted.is_empty() || (!unlisted.contains(&None) && all.iter().any(is_usable));
+        has_targets.then_some(unlisted)
     }
 
-    /// Whatever is followed.
-    fn all(&self) -> Vec<Arc<dyn AnyWatch>> {
-        let mut all: Vec<Arc<dyn AnyWatch>> = Vec::new();
+    fn conditions(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
+        let used = self.all().into_iter().filter(|(namespace, _)| !skipped.contains(*namespace));
+        used.map(|(_, watch)| watch.condition()).collect()
+    }
+
+    fn all(&self) -> Vec<NamespacedWatch<'_>> {
+        let mut all = Vec::new();
         self.pods.add_to(&mut all);
         self.services.add_to(&mut all);
         self.ingresses.add_to(&mut all);
@@ -322,17 +328,17 @@ impl Caches {
         all
     }
 
-    fn targets(&self) -> Vec<TargetGroup> {
+    fn targets(&self, skipped: &BTreeSet<Option<String>>) -> Vec<TargetGroup> {
         let views = Views {
-            pods: self.pods.view(),
-            services: self.services.view(),
-            ingresses: self.ingresses.view(),
-            endpoints: self.endpoints.view(),
-            slices: self.slices.view(),
-            nodes: self.nodes.view(),
-            namespaces: self.namespaces.view(),
-            replica_sets: self.replica_sets.view(),
-            jobs: self.jobs.view(),
+            pods: self.pods.view(skipped),
+            services: self.services.view(skipped),
+            ingresses: self.ingresses.view(skipped),
+            endpoints: self.endpoints.view(skipped),
+            slices: self.slices.view(skipped),
+            nodes: self.nodes.view(skipped),
+            namespaces: self.namespaces.view(skipped),
+            replica_sets: self.replica_sets.view(skipped),
+            jobs: self.jobs.view(skipped),
             attach: self.attach,
             names: Arc::default(),
         };

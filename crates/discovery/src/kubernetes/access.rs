@@ -1,5 +1,6 @@
 //! How a cluster's API is reached: as configured, from inside the cluster, or as a kubeconfig file says.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -129,6 +130,11 @@ struct User {
     token_file: Option<String>,
     username: Option<String>,
     password: Option<String>,
+    #[serde(rename = "as")]
+    as_user: Option<String>,
+    as_uid: Option<String>,
+    as_groups: Option<Vec<String>>,
+    as_user_extra: Option<BTreeMap<String, Vec<String>>>,
     exec: Option<serde_json::Value>,
     auth_provider: Option<serde_json::Value>,
 }
@@ -186,16 +192,29 @@ fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
         }
         (None, None) => Auth::None,
     };
+    let impersonated = [
+        ("User".to_owned(), Vec::from_iter(user.as_user)),
+        ("Uid".to_owned(), Vec::from_iter(user.as_uid)),
+        ("Group".to_owned(), user.as_groups.unwrap_or_default()),
+    ];
+    let extra = user.as_user_extra.into_iter().flatten();
+    let extra = extra.map(|(key, values)| (format!("Extra-{}", http_client::api::escape(&key)), values));
+    let headers = impersonated
+        .into_iter()
+        .chain(extra)
+        .filter(|(_, values)| values.iter().any(|value| !value.is_empty()))
+        .map(|(name, values)| (format!("Impersonate-{name}"), values.into_iter().map(inline).collect()))
+        .collect();
     let proxy = cluster.proxy_url.map(Secret::new).map(|url| ProxyConfig {
         http: Some(url.clone()),
         https: Some(url),
         no_proxy: String::new(),
         of_environment: false,
-        connect_headers: std::collections::BTreeMap::new(),
+        connect_headers: BTreeMap::new(),
     });
     Ok(Server {
         url: cluster.server.trim_end_matches('/').to_owned(),
-        http: HttpConfig { auth, tls, proxy, ..HttpConfig::default() },
+        http: HttpConfig { auth, tls, proxy, headers, ..HttpConfig::default() },
         namespace: None,
     })
 }
@@ -255,6 +274,18 @@ users:
         assert_eq!(server_name, "api");
         let credentials = Source::Inline(Secret::new("CANARY"));
         assert_eq!(server.http.auth, Auth::Header { kind: "Bearer".into(), credentials });
+    }
+
+    #[test]
+    fn a_kubeconfig_user_can_impersonate_another() {
+        let text =
+            CONFIG.replace("token: CANARY", "as: reader, as-groups: [a, b], as-user-extra: {x/y: [z]}");
+        let headers = kubeconfig(&text, Path::new("")).unwrap().http.headers;
+        let counts: Vec<_> = headers.iter().map(|(name, values)| (name.as_str(), values.len())).collect();
+        assert_eq!(
+            counts,
+            [("Impersonate-Extra-x%2Fy", 1), ("Impersonate-Group", 2), ("Impersonate-User", 1)]
+        );
     }
 
     #[test]

@@ -46,9 +46,35 @@ pub(super) struct WatchedObjects<T> {
 
 struct ObjectCache<T> {
     objects: RwLock<Arc<Objects<T>>>,
-    /// Counts changes; 0 = nothing has been listed yet.
-    version: watch::Sender<u64>,
+    /// Notified of every change.
+    state: watch::Sender<ListState>,
     condition: SourceHealth,
+}
+
+/// How far the first list has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ListState {
+    /// In progress, after this many failures.
+    Pending(u8),
+    /// Forbidden, or failed repeatedly. It is still retried, but nothing waits for it.
+    Failing,
+    /// The objects are known.
+    Listed,
+}
+
+impl ListState {
+    pub(super) fn is_settled(&self) -> bool {
+        !matches!(self, Self::Pending(_))
+    }
+
+    /// A single failure is no reason to go on without the objects: the node that discovered them before may have had them.
+    fn after(self, error: &ApiError) -> Self {
+        match self {
+            Self::Pending(failures @ ..2) if error.status() != Some(403) => Self::Pending(failures + 1),
+            Self::Pending(_) | Self::Failing => Self::Failing,
+            Self::Listed => Self::Listed,
+        }
+    }
 }
 
 impl Clusters {
@@ -106,7 +132,7 @@ impl Cluster {
         }
         let known = Arc::new(ObjectCache {
             objects: RwLock::default(),
-            version: watch::Sender::new(0),
+            state: watch::Sender::new(ListState::Pending(0)),
             condition: SourceHealth::default(),
         });
         let mut task = JoinSet::new();
@@ -117,7 +143,12 @@ impl Cluster {
             let failed = |error: &ApiError| {
                 changed.condition.bad();
                 metrics.kubernetes_failures.inc();
-                tracing::error!(%error, "failed to watch a Kubernetes resource; keeping its last known state");
+                changed.state.send_if_modified(|state| {
+                    let next = state.after(error);
+                    std::mem::replace(state, next) != next
+                });
+                let (resource, namespace) = (asked.plural, asked.namespace.as_deref());
+                tracing::error!(resource, namespace, %error, "failed to watch a Kubernetes resource; keeping its last known state");
             };
             follow(&api, &url, &asked, |change| changed.take_in(change, count), failed).await;
         });
@@ -153,7 +184,7 @@ impl<T: Object> ObjectCache<T> {
                 let same = new.len() == objects.len()
                     && new.iter().zip(objects.iter()).all(|(new, old)| Arc::ptr_eq(new.1, old.1));
                 *objects = Arc::new(new);
-                !same || *self.version.borrow() == 0
+                !same || *self.state.borrow() != ListState::Listed
             }
             Change::Put(object) => {
                 let key = key_of(&object);
@@ -172,7 +203,7 @@ impl<T: Object> ObjectCache<T> {
         };
         drop(objects);
         if changed {
-            self.version.send_modify(|version| *version += 1);
+            self.state.send_replace(ListState::Listed);
         }
     }
 }
@@ -189,8 +220,12 @@ pub(super) trait AnyWatch: Send + Sync {
     /// Whether the server answers.
     fn condition(&self) -> SourceHealth;
 
-    /// Counts changes; 0 = nothing has been listed yet.
-    fn version(&self) -> watch::Receiver<u64>;
+    /// Notified of every change.
+    fn state(&self) -> watch::Receiver<ListState>;
+
+    fn is_listed(&self) -> bool {
+        *self.state().borrow() == ListState::Listed
+    }
 }
 
 impl<T: Send + Sync> AnyWatch for WatchedObjects<T> {
@@ -198,8 +233,8 @@ impl<T: Send + Sync> AnyWatch for WatchedObjects<T> {
         self.known.condition.clone()
     }
 
-    fn version(&self) -> watch::Receiver<u64> {
-        self.known.version.subscribe()
+    fn state(&self) -> watch::Receiver<ListState> {
+        self.known.state.subscribe()
     }
 }
 

@@ -3,11 +3,14 @@
 //! It knows no kind of object: whatever has `metadata` can be followed, in the form that the caller gives it. Source: the
 //! API's documentation, "Efficient detection of changes", "Retrieving large results sets in chunks".
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
+use http::StatusCode;
 use http_body_util::BodyExt as _;
 use http_client::api::{Api, ApiError, Request, escape, parse};
+use http_client::redact_url;
 use hyper::body::Incoming;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -21,6 +24,8 @@ const WATCH: u64 = 240;
 const MAX_EVENT: usize = 32 << 20;
 /// A watch that was open for so long was a good one.
 const LASTING: Duration = Duration::from_secs(10);
+/// A watch that ends sooner without an event may be stuck at its version.
+const VERY_SHORT: Duration = Duration::from_secs(1);
 /// Waits after failures: the first, and the longest.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
@@ -37,6 +42,15 @@ pub(crate) struct Resource {
     pub(crate) label_selector: String,
     /// Only those with these fields; empty = all.
     pub(crate) field_selector: String,
+}
+
+/// The namespaces to watch for `names`; `None` is all of them. An empty list or an empty name means all.
+pub(super) fn namespaces<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<Option<String>> {
+    let names: BTreeSet<&str> = names.into_iter().collect();
+    if names.is_empty() || names.contains("") {
+        return vec![None];
+    }
+    names.into_iter().map(|name| Some(name.to_owned())).collect()
 }
 
 /// What has changed.
@@ -116,12 +130,16 @@ struct Event<T> {
 enum Ended {
     /// The server closed it, as it does from time to time.
     Closed,
-    /// What happened since is not known any more: all must be listed again.
-    Expired,
+    /// The connection broke.
+    Broken(ApiError),
+    /// The server rejected it, or sent an error or an event that cannot be decoded.
+    Failed(ApiError),
 }
 
-/// Tells `on` of all objects of `resource` and then of each change, for ever. Failures are told to `failed`, and what was
-/// known stays: it goes on where it was, or lists anew when the server has forgotten that place.
+/// Passes all objects of `resource` and then each change to `on`, and each failure to `failed`. Never returns.
+///
+/// As in client-go's reflector, a watch resumes from its last version after a disconnect or a 429. After any other error the
+/// objects are listed again, because the error may recur at that version.
 pub(crate) async fn follow<T: DeserializeOwned>(
     api: &Api,
     server: &str,
@@ -145,19 +163,37 @@ pub(crate) async fn follow<T: DeserializeOwned>(
         };
         loop {
             let since = Instant::now();
-            match watch(api, &path, &mut version, &mut on).await {
-                Ok(Ended::Closed) if since.elapsed() > LASTING => pause = Pause::default(),
-                // A server that closes at once must not be asked all the time.
-                Ok(Ended::Closed) => pause.after(None).await,
-                Ok(Ended::Expired) => break,
-                Err(error) if error.status() == Some(410) => break,
-                Err(error) => {
-                    failed(&error);
-                    pause.after(Some(&error)).await;
-                }
+            let before = version.clone();
+            let ended = watch(api, &path, &mut version, &mut on).await;
+            let is_stuck = since.elapsed() < VERY_SHORT && version == before;
+            let (can_resume, error) = match ended {
+                Ended::Closed => (!is_stuck, None),
+                Ended::Broken(error) => (!is_stuck, Some(error)),
+                // An expired version is routine.
+                Ended::Failed(error) if error.status() == Some(410) => (false, None),
+                Ended::Failed(error) => (is_retriable(&error), Some(error)),
+            };
+            if let Some(error) = &error {
+                failed(error);
+            }
+            let was_lasting = since.elapsed() > LASTING;
+            if was_lasting {
+                pause = Pause::default();
+            }
+            if !was_lasting || error.is_some() {
+                pause.after(error.as_ref()).await;
+            }
+            if !can_resume {
+                break;
             }
         }
     }
+}
+
+/// Whether the server is overloaded or restarting: a list would only add to that.
+fn is_retriable(error: &ApiError) -> bool {
+    matches!(error, ApiError::Failed { reason, .. } if reason.contains("Connection refused"))
+        || error.status() == Some(429)
 }
 
 /// All objects, page by page, and the version of the whole.
@@ -191,18 +227,28 @@ async fn watch<T: DeserializeOwned>(
     path: &str,
     version: &mut String,
     on: &mut impl FnMut(Change<T>),
-) -> Result<Ended, ApiError> {
+) -> Ended {
     let url = format!(
         "{path}watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH}&resourceVersion={}",
         escape(version)
     );
-    let failed = |reason: String| ApiError::other(format!("{path}watch=true: {reason}"));
-    let response = api.open(Request::get(&url)).await?;
+    let shown = redact_url(&format!("{path}watch=true"));
+    let failed = |reason: String| ApiError::other(format!("{shown}: {reason}"));
+    let response = match api.open(Request::get(&url)).await {
+        Ok(response) => response,
+        Err(error) => return Ended::Failed(error),
+    };
     on(Change::Nothing);
     let mut lines = Lines { body: response.into_body(), rest: Vec::new(), searched: 0 };
     let silence = Duration::from_secs(WATCH + 30);
     let ended = async {
-        while let Some(line) = lines.next().await.map_err(failed)? {
+        loop {
+            let line = match lines.next().await {
+                Ok(Some(line)) => line,
+                Ok(None) => return Ok(Ended::Closed),
+                Err(reason) if lines.searched > MAX_EVENT => return Err(failed(reason)),
+                Err(reason) => return Ok(Ended::Broken(failed(reason))),
+            };
             let Head { kind, object } = parse(path, &line)?;
             match kind.as_str() {
                 "ADDED" | "MODIFIED" => on(Change::Put(parse::<Event<T>>(path, &line)?.object)),
@@ -210,8 +256,9 @@ async fn watch<T: DeserializeOwned>(
                 "BOOKMARK" => {}
                 "ERROR" => {
                     let Status { code, message } = parse::<Event<Status>>(path, &line)?.object;
-                    // Too old a version.
-                    return if code == 410 { Ok(Ended::Expired) } else { Err(failed(message)) };
+                    let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+                    let (url, text) = (shown.clone(), format!(": {message}"));
+                    return Err(ApiError::Status { url, status, retry_after: None, text });
                 }
                 other => return Err(failed(format!("unknown event {other:?}"))),
             }
@@ -219,9 +266,8 @@ async fn watch<T: DeserializeOwned>(
                 *version = seen;
             }
         }
-        Ok(Ended::Closed)
     };
-    timeout(silence, ended).await.unwrap_or(Ok(Ended::Closed))
+    timeout(silence, ended).await.unwrap_or(Ok(Ended::Closed)).unwrap_or_else(Ended::Failed)
 }
 
 /// The lines of a body that goes on.

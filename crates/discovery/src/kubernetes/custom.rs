@@ -14,8 +14,8 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use super::access::Access;
-use super::cache::{AnyWatch, Cluster, WatchedObjects};
-use super::client::Resource;
+use super::cache::{AnyWatch, Cluster, ListState, WatchedObjects};
+use super::client::{self, Resource};
 use super::objects::{Metadata, Object};
 use crate::context::Context;
 
@@ -67,12 +67,12 @@ impl<'de> Deserialize<'de> for Whole {
 pub struct Watch {
     cluster: Arc<Cluster>,
     kinds: Vec<(Kind, Vec<Arc<WatchedObjects<Whole>>>)>,
-    versions: Vec<watch::Receiver<u64>>,
+    states: Vec<watch::Receiver<ListState>>,
 }
 
 impl Watch {
     /// Follows those of `kinds` that the cluster has, in `namespaces` (none = in all), with the labels of `selector`. Returns when
-    /// they are known.
+    /// they are known, except for those that cannot be listed.
     ///
     /// # Errors
     /// The cluster cannot be asked.
@@ -96,10 +96,7 @@ impl Watch {
                 kinds.iter().filter(|(of, plural)| *of == group && known.iter().any(|one| one == plural)),
             );
         }
-        let within: Vec<Option<String>> = match namespaces {
-            [] => vec![None],
-            names => names.iter().cloned().map(Some).collect(),
-        };
+        let within = client::namespaces(namespaces.iter().map(String::as_str));
         let follow = |(version, plural): &Kind| {
             let resources = within.iter().map(|namespace| Resource {
                 version,
@@ -115,20 +112,18 @@ impl Watch {
         };
         let kinds: Vec<_> = there.into_iter().map(follow).collect();
         let all = kinds.iter().flat_map(|(_, followed)| followed);
-        let mut versions: Vec<_> = all.map(|followed| followed.version()).collect();
+        let mut states: Vec<_> = all.map(|followed| followed.state()).collect();
         let listed = async {
-            for version in &mut versions {
+            for state in &mut states {
                 // The sender lives as long as what is followed.
-                let _ = version.wait_for(|version| *version > 0).await;
+                let _ = state.wait_for(ListState::is_settled).await;
             }
         };
         if tokio::time::timeout(PATIENCE, listed).await.is_err() {
             tracing::warn!("some kinds of objects are not listed yet; the others are used without them");
         }
-        versions.iter_mut().for_each(|version| {
-            version.mark_unchanged();
-        });
-        Ok(Self { cluster, kinds, versions })
+        states.iter_mut().for_each(watch::Receiver::mark_unchanged);
+        Ok(Self { cluster, kinds, states })
     }
 
     /// The kinds that the cluster has.
@@ -138,11 +133,11 @@ impl Watch {
 
     /// Waits until something may have changed; never ends where there is nothing to follow.
     pub async fn changed(&mut self) {
-        if self.versions.is_empty() {
+        if self.states.is_empty() {
             return std::future::pending().await;
         }
         // The senders live as long as what is followed.
-        let _ = select_all(self.versions.iter_mut().map(|version| version.changed().boxed())).await;
+        let _ = select_all(self.states.iter_mut().map(|state| state.changed().boxed())).await;
     }
 
     /// All objects as they are now.

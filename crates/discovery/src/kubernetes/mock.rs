@@ -37,6 +37,10 @@ struct State {
     page: usize,
     /// What requests are refused with.
     refuse: Option<u16>,
+    /// Requests whose URI contains the text get the status.
+    rejected: Option<(String, u16)>,
+    /// Watches from this version get only this body.
+    stuck: Option<(u64, &'static str)>,
 }
 
 impl Mock {
@@ -96,6 +100,16 @@ impl Mock {
         self.change(|state| state.refuse = status);
     }
 
+    /// Rejects requests whose URI contains a text with a status, or none again.
+    pub(super) fn reject(&self, rule: Option<(&str, u16)>) {
+        self.change(|state| state.rejected = rule.map(|(text, status)| (text.to_owned(), status)));
+    }
+
+    /// Makes watches from the current version get only `body`.
+    pub(super) fn block_version(&self, body: &'static str) {
+        self.change(|state| state.stuck = Some((state.version, body)));
+    }
+
     /// Gives at most so many objects at a time.
     pub(super) fn page(&self, page: usize) {
         self.change(|state| state.page = page);
@@ -140,8 +154,17 @@ fn respond(state: &Arc<Mutex<State>>, events: &watch::Sender<u64>, asked: &Recor
     if let Some(status) = known.refuse {
         return refusal(status, "TooManyRequests");
     }
+    if let Some((_, status)) = known.rejected.as_ref().filter(|(text, _)| asked.uri.contains(text)) {
+        return refusal(*status, "Rejected");
+    }
+    if path == "/apis/example.com/v1" {
+        return answer("application/json", r#"{"resources": [{"name": "things"}]}"#);
+    }
     if query.contains_key("watch") {
         let from: u64 = query["resourceVersion"].parse().unwrap();
+        if let Some((_, body)) = known.stuck.filter(|(version, _)| *version == from) {
+            return answer("application/json", body);
+        }
         let closed = known.closed;
         if from < known.oldest {
             return refusal(410, "Expired");

@@ -123,6 +123,9 @@ async fn targets_stay_while_the_server_fails_and_the_watch_goes_on_where_it_was(
     mock.put(PODS, pod("a", "one", "10.0.0.1"));
     let mut running = Running::start(config(&mock, Role::Pod), &Context::for_tests());
     running.has("10.0.0.1:80").await;
+    // A watch that ends before its first event is followed by a list.
+    mock.put(PODS, pod("a", "one", "10.0.0.9"));
+    running.has("10.0.0.9:80").await;
     mock.server.take();
     mock.refuse(Some(429));
     mock.close();
@@ -133,7 +136,7 @@ async fn targets_stay_while_the_server_fails_and_the_watch_goes_on_where_it_was(
     assert!(running.updates.try_recv().is_err(), "nothing is sent");
     mock.refuse(None);
     mock.put(PODS, pod("a", "two", "10.0.0.2"));
-    running.has("10.0.0.1:80 10.0.0.2:80").await;
+    running.has("10.0.0.9:80 10.0.0.2:80").await;
     assert!(
         mock.server.take().iter().all(|asked| asked.uri.contains("watch=true")),
         "nothing is listed anew"
@@ -198,5 +201,83 @@ async fn labels_of_nodes_and_namespaces_follow_them() {
         if &found[0].labels["__meta_kubernetes_node_label_zone"] == "south" {
             break;
         }
+    }
+}
+
+#[tokio::test]
+async fn a_failed_watch_is_followed_by_a_list() {
+    let case = async |body: Option<&'static str>| {
+        let mock = Mock::start().await;
+        mock.put(PODS, pod("a", "one", "10.0.0.1"));
+        match body {
+            Some(body) => mock.block_version(body),
+            None => mock.reject(Some(("watch=true", 500))),
+        }
+        let mut running = Running::start(config(&mock, Role::Pod), &Context::for_tests());
+        running.has("10.0.0.1:80").await;
+        mock.put(PODS, pod("a", "one", "10.0.0.2"));
+        running.has("10.0.0.2:80").await;
+    };
+    let error = "{\"type\": \"ERROR\", \"object\": {\"code\": 500, \"message\": \"m\"}}\n";
+    futures::future::join_all([Some(error), Some("not JSON\n"), Some(""), None].map(case)).await;
+}
+
+#[tokio::test]
+async fn a_forbidden_namespace_does_not_hide_the_others() {
+    let mock = Mock::start().await;
+    for (namespace, ip) in [("closed", "10.0.0.1"), ("open", "10.0.0.2")] {
+        let subsets = json!([{"addresses": [{"ip": ip}], "ports": [{"port": 80}]}]);
+        mock.put(
+            "/api/v1/endpoints",
+            json!({"metadata": {"namespace": namespace, "name": "web"}, "subsets": subsets}),
+        );
+    }
+    // Without their services, the endpoints would lack the labels that relabelling selects by.
+    mock.reject(Some(("/namespaces/closed/services", 403)));
+    let config =
+        Kubernetes { namespaces: vec!["open".into(), "closed".into()], ..config(&mock, Role::Endpoints) };
+    let mut running = Running::start(config, &Context::for_tests());
+    running.has("10.0.0.2:80").await;
+    assert!(running.context.metrics.kubernetes_failures.get() > 0);
+    mock.reject(None);
+    running.has("10.0.0.1:80 10.0.0.2:80").await;
+}
+
+#[tokio::test]
+async fn no_empty_list_is_sent_while_nothing_can_be_listed() {
+    let mock = Mock::start().await;
+    mock.put(PODS, pod("a", "one", "10.0.0.1"));
+    mock.reject(Some(("/pods", 403)));
+    let config = Kubernetes { namespaces: vec!["a".into()], ..config(&mock, Role::Pod) };
+    let mut running = Running::start(config, &Context::for_tests());
+    while running.context.metrics.kubernetes_failures.get() < 2 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    mock.reject(None);
+    assert_eq!(running.updates.recv().await.unwrap().groups.len(), 1);
+}
+
+#[tokio::test]
+async fn an_empty_name_means_all_namespaces() {
+    let mock = Mock::start().await;
+    mock.put(PODS, pod("a", "one", "10.0.0.1"));
+    mock.put(PODS, pod("b", "two", "10.0.0.2"));
+    let config = Kubernetes { namespaces: vec!["a".into(), String::new()], ..config(&mock, Role::Pod) };
+    Running::start(config, &Context::for_tests()).has("10.0.0.1:80 10.0.0.2:80").await;
+}
+
+#[tokio::test]
+async fn custom_objects_follow_the_same_namespace_rules() {
+    let mock = Mock::start().await;
+    for namespace in ["closed", "open"] {
+        mock.put("/apis/example.com/v1/things", json!({"metadata": {"namespace": namespace, "name": "x"}}));
+    }
+    mock.reject(Some(("/namespaces/closed/", 403)));
+    let (context, access) = (Context::for_tests(), config(&mock, Role::Pod).access);
+    for (names, expected) in [(["open", "closed", "open"], "open"), (["open", "", "open"], "closed open")] {
+        let kinds = [("example.com/v1", "things")];
+        let watch = Watch::begin(&context, &access, &kinds, &names.map(String::from), "").await.unwrap();
+        let found: Vec<String> = watch.objects().into_iter().map(|(_, object)| object.namespace).collect();
+        assert_eq!(found.join(" "), expected);
     }
 }
