@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use crate::secrets::{Secrets, Store};
 
 /// Keys that are called something else.
-const OTHER_NAMES: [(&str, &str); 10] = [
+const OTHER_NAMES: [(&str, &str); 12] = [
     ("bearer_token_secret", "bearer_token"),
     ("digital_ocean_sd_configs", "digitalocean_sd_configs"),
     ("docker_swarm_sd_configs", "dockerswarm_sd_configs"),
@@ -16,12 +16,15 @@ const OTHER_NAMES: [(&str, &str); 10] = [
     ("puppet_dbsd_configs", "puppetdb_sd_configs"),
     ("scrape_classic_histograms", "always_scrape_classic_histograms"),
     ("token_ref", "token"),
+    ("use_awshttp_client", "use_aws_http_client"),
+    ("use_fipssts_endpoint", "use_fips_sts_endpoint"),
 ];
 /// Keys whose maps have names that users give.
 const OF_USERS: [&str; 6] =
     ["attributes", "endpoint_params", "labels", "node_meta", "params", "proxy_connect_header"];
-/// Keys whose values are written small, however the object has them.
-const SMALL: [&str; 4] = ["action", "metric_name_validation_scheme", "role", "scheme"];
+/// Keys whose values are converted to lower case.
+const LOWER_CASE: [&str; 6] =
+    ["action", "availability", "thread_by_date", "metric_name_validation_scheme", "role", "scheme"];
 
 /// Converts what is in an object of a namespace.
 pub(crate) struct Converter<'a> {
@@ -52,11 +55,14 @@ impl Converter<'_> {
         let name = snake(key);
         let name =
             OTHER_NAMES.iter().find(|(known, _)| *known == name).map_or(name, |(_, other)| (*other).into());
-        if !self.files && (name.ends_with("_file") || name == "files") && !value.is_null() {
+        if !self.files && (name.ends_with("_file") || name == "files") && !is_unset(value) {
             return Err(format!("{key} refers to a file on the node, which allow_files: false forbids"));
         }
         let value = match value {
-            Value::String(text) if SMALL.contains(&name.as_str()) => Value::String(text.to_lowercase()),
+            Value::String(text) if name == "native_histogram_min_bucket_factor" => {
+                quantity(text).ok_or_else(|| format!("{key}: {text:?} is not a quantity"))?.into()
+            }
+            Value::String(text) if LOWER_CASE.contains(&name.as_str()) => Value::String(text.to_lowercase()),
             Value::String(text) if name == "service" || name == "metric_name_escaping_scheme" => {
                 // DedicatedServer of OVH, AllowUTF8 of names.
                 Value::String(match text.as_str() {
@@ -70,7 +76,7 @@ impl Converter<'_> {
             }
             value => self.value(value)?,
         };
-        Ok((!is_nothing(&value)).then_some((name, value)))
+        Ok((!is_unset(&value)).then_some((name, value)))
     }
 
     /// A value with all that is in it; references are replaced by what they refer to.
@@ -114,9 +120,31 @@ impl Converter<'_> {
     }
 }
 
-/// Go writes much that is not set: null, and objects without anything in them.
-fn is_nothing(value: &Value) -> bool {
-    value.is_null() || value.as_object().is_some_and(Map::is_empty)
+/// The operator omits empty values, so that the default applies: `weekdays: []` means every day, not none.
+pub(crate) fn is_unset(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(map) => map.is_empty(),
+        Value::Bool(_) | Value::Number(_) => false,
+    }
+}
+
+/// The value of a Kubernetes quantity, such as `1.1`, `1100m`, `11e-1` or `1Ki`.
+fn quantity(text: &str) -> Option<f64> {
+    let text = text.trim();
+    let (number, suffix) = text.split_at(text.find(|c| !"+-.0123456789".contains(c)).unwrap_or(text.len()));
+    let mut decimal = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"].into_iter().zip((-9..).step_by(3));
+    let mut binary = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"].into_iter().zip(1..);
+    let is_suffix = |(known, _): &(&str, i32)| *known == suffix;
+    let (exponent, power) = match (decimal.find(is_suffix), binary.find(is_suffix)) {
+        (Some((_, exponent)), _) => (exponent, 0),
+        (_, Some((_, power))) => (0, power),
+        _ => (suffix.strip_prefix(['e', 'E'])?.parse().ok()?, 0),
+    };
+    let value = format!("{number}e{exponent}").parse::<f64>().ok()? * 1024_f64.powi(power);
+    value.is_finite().then_some(value)
 }
 
 /// `enableHTTP2` is `enable_http2`, `roleARN` is `role_arn`, `httpSDConfigs` is `http_sd_configs`.
@@ -140,6 +168,17 @@ fn snake(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quantities_become_numbers() {
+        for text in ["1.1", "1100m", "+1100000u", "11e-1", "0.0011k", ".11E1"] {
+            assert_eq!(quantity(text), Some(1.1), "{text}");
+        }
+        assert_eq!((quantity("2Ki"), quantity("1E")), (Some(2048.0), Some(1e18)));
+        for text in ["m", "1x", "1.1.1", "1e", "1e999", "inf", "1 m"] {
+            assert_eq!(quantity(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn names_become_keys() {

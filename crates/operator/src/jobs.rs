@@ -4,7 +4,9 @@ use serde_json::{Map, Value, json};
 
 use crate::Object;
 use crate::convert::Converter;
-use crate::relabel::{copy, first, keep, label_name, only_running, own, selected, set, set_from};
+use crate::relabel::{
+    copy, first, keep, label_name, only_running, own, selected, selector_text, set, set_from,
+};
 
 /// How to connect and authenticate, wherever it is said.
 const CLIENT: [&str; 13] = [
@@ -53,7 +55,9 @@ pub(crate) fn service_monitor(object: &Object, with: &Converter<'_>) -> Result<V
         _ => ("endpoints", "__meta_kubernetes_endpoint"),
     };
     endpoints(object, with, "endpoints", role, |endpoint, rules| {
-        rules.extend(selected(&spec["selector"], "service")?);
+        if !has_role_selector(spec) {
+            rules.extend(selected(&spec["selector"], "service")?);
+        }
         if let Some(port) = text(&endpoint["port"]) {
             rules.push(keep(&format!("{prefix}_port_name"), &port));
         } else {
@@ -94,7 +98,9 @@ pub(crate) fn pod_monitor(object: &Object, with: &Converter<'_>) -> Result<Vec<V
         if endpoint["filterRunning"] != json!(false) {
             rules.push(only_running());
         }
-        rules.extend(selected(&spec["selector"], "pod")?);
+        if !has_role_selector(spec) {
+            rules.extend(selected(&spec["selector"], "pod")?);
+        }
         let number = text(&endpoint["portNumber"]).filter(|number| number != "0");
         rules.extend(match (text(&endpoint["port"]), number) {
             (Some(name), _) => Some(keep("__meta_kubernetes_pod_container_port_name", &name)),
@@ -150,7 +156,7 @@ pub(crate) fn probe(object: &Object, with: &Converter<'_>) -> Result<Value, Stri
         rules.push(set_from("__address__", "__param_target"));
     } else if ingress.is_object() {
         rules.extend(selected(&ingress["selector"], "ingress")?);
-        job.insert("kubernetes_sd_configs".into(), discovery(object, ingress, "ingress"));
+        job.insert("kubernetes_sd_configs".into(), discovery(object, ingress, "ingress")?);
         rules.push(json!({
             "source_labels": ["__meta_kubernetes_ingress_scheme", "__address__", "__meta_kubernetes_ingress_path"],
             "regex": "(.+);(.+);(.+)", "target_label": "__param_target", "replacement": "${1}://${2}${3}",
@@ -181,6 +187,11 @@ pub(crate) fn scrape_config(object: &Object, with: &Converter<'_>) -> Result<Val
             job.extend(with.entry(key, value)?);
         }
     }
+    // The schema requires `authorization` for IONOS, even with `oauth2`.
+    let ionos = job.get_mut("ionos_sd_configs").and_then(Value::as_array_mut).into_iter().flatten();
+    for config in ionos.filter_map(Value::as_object_mut).filter(|config| config.contains_key("oauth2")) {
+        config.remove("authorization");
+    }
     let mut rules = vec![first()];
     if let Some(name) = text(&spec["jobName"]) {
         rules.push(set("job", &name));
@@ -204,11 +215,10 @@ fn endpoints(
         with.take(endpoint, &CLIENT, &mut job)?;
         put(&mut job, "scrape_interval", &endpoint["interval"]);
         put(&mut job, "metrics_path", &endpoint["path"]);
-        job.insert("kubernetes_sd_configs".into(), discovery(object, &object.spec, role));
+        job.insert("kubernetes_sd_configs".into(), discovery(object, &object.spec, role)?);
         let mut rules = vec![first()];
         choose(endpoint, &mut rules)?;
-        let port =
-            text(&endpoint["port"]).or_else(|| text(&endpoint["targetPort"]).filter(|port| port != "0"));
+        let port = text(&endpoint["port"]).or_else(|| text(&endpoint["targetPort"]));
         rules.extend(port.map(|port| set("endpoint", &port)));
         rules.extend(own(&endpoint["relabelings"]));
         Ok(end(job, rules, &endpoint["metricRelabelings"]))
@@ -246,7 +256,7 @@ fn end(mut job: Job, rules: Vec<Value>, of_metrics: &Value) -> Value {
 }
 
 /// Discovery in the namespaces that `spec` selects: its own where it says nothing.
-fn discovery(object: &Object, spec: &Value, role: &str) -> Value {
+fn discovery(object: &Object, spec: &Value, role: &str) -> Result<Value, String> {
     let selector = &spec["namespaceSelector"];
     let mut config = json!({ "role": role });
     if selector["any"] != json!(true) {
@@ -257,7 +267,17 @@ fn discovery(object: &Object, spec: &Value, role: &str) -> Value {
     if spec["attachMetadata"]["node"] == json!(true) {
         config["attach_metadata"] = json!({ "node": true });
     }
-    json!([config])
+    if has_role_selector(spec) {
+        let label = selector_text(&spec["selector"])?;
+        let roles = [role].into_iter().chain((role != "pod").then_some("service"));
+        config["selectors"] = roles.map(|role| json!({ "role": role, "label": label })).collect();
+    }
+    Ok(json!([config]))
+}
+
+/// Whether the API server selects the objects, instead of relabelling.
+fn has_role_selector(spec: &Value) -> bool {
+    spec["selectorMechanism"] == "RoleSelector"
 }
 
 /// Gives targets those labels of their service or pod that `names` lists.

@@ -67,6 +67,26 @@ pub(crate) fn selected(selector: &Value, object: &str) -> Result<Vec<Value>, Str
     Ok(rules)
 }
 
+/// A label selector in the notation of the Kubernetes API.
+pub(crate) fn selector_text(selector: &Value) -> Result<String, String> {
+    let labels = selector["matchLabels"].as_object().into_iter().flatten();
+    let mut terms: Vec<_> =
+        labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
+    for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
+        let key = expression["key"].as_str().unwrap_or_default();
+        let values = expression["values"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let values = values.collect::<Vec<_>>().join(",");
+        terms.push(match expression["operator"].as_str().unwrap_or_default() {
+            "In" => format!("{key} in ({values})"),
+            "NotIn" => format!("{key} notin ({values})"),
+            "Exists" => key.to_owned(),
+            "DoesNotExist" => format!("!{key}"),
+            other => return Err(format!("the selector has the unknown operator {other:?}")),
+        });
+    }
+    Ok(terms.join(","))
+}
+
 /// The rules of an object, in the order that they have there.
 pub(crate) fn own(rules: &Value) -> Vec<Value> {
     let keys = [

@@ -12,8 +12,8 @@ fn object(kind: Kind, spec: Value) -> Object {
 
 fn secrets() -> Secrets {
     let mut secrets = Secrets::default();
-    let texts =
-        [("user", "u"), ("password", "p\"w"), ("ca", "PEM")].map(|(key, text)| (key.into(), text.into()));
+    let texts = [("user", "u"), ("password", "p\"w"), ("ca", "PEM"), ("url", " http://h/x\n"), ("empty", "")]
+        .map(|(key, text)| (key.into(), text.into()));
     secrets.insert((Store::Secret, "shop".into(), "auth".into()), Ok(BTreeMap::from(texts)));
     secrets
 }
@@ -297,4 +297,90 @@ fn files_of_the_node_can_be_forbidden() {
     assert!(error.contains("allow_files"), "{error}");
     let error = object(Kind::ScrapeConfig, json!({"scrapeClass": "x"})).make(&secrets(), true).unwrap_err();
     assert!(error.contains("scrapeClass"), "{error}");
+}
+
+#[test]
+fn integrations_are_converted_as_by_the_operator() {
+    let secret = |key: &str| json!({"name": "auth", "key": key});
+    let http = json!({"proxyURL": "http://a", "proxyUrl": "http://b", "authorization": {"type": "X", "credentials": secret("empty")}});
+    let receiver = json!({
+        "name": "r",
+        "slackConfigs": [{"apiURL": secret("url"), "title": "", "httpConfig": {}}],
+        "discordConfigs": [{"apiURL": secret("url"), "httpConfig": http}],
+        "webhookConfigs": [{"url": "http://other", "urlSecret": secret("url")}],
+        "emailConfigs": [{"html": "", "from": "", "threading": {"threadByDate": "Daily"}, "headers": [{"key": "A", "value": ""}]}],
+        "snsConfigs": [{"useAWSHTTPClient": true, "sigv4": {"useFIPSSTSEndpoint": true, "roleArn": "r", "externalId": "e"}}],
+        "telegramConfigs": [{"botToken": secret("user"), "botTokenFile": "/f", "messageThreadID": 1}],
+    });
+    assert_eq!(
+        made(Kind::AlertmanagerConfig, json!({"route": {"receiver": "r"}, "receivers": [receiver]}))["receivers"]
+            [0],
+        json!({
+            "name": "shop/cart/r",
+            "slack_configs": [{"api_url": "http://h/x", "http_config": {}}],
+            "discord_configs": [{"webhook_url": "http://h/x", "http_config": {"proxy_url": "http://a"}}],
+            "webhook_configs": [{"url": "http://h/x"}],
+            "email_configs": [{"html": "", "threading": {"enabled": true, "thread_by_date": "daily"}, "headers": {"A": ""}}],
+            "sns_configs": [{"use_aws_http_client": true, "sigv4": {"use_fips_sts_endpoint": true, "role_arn": "r", "external_id": "e"}}],
+            "telegram_configs": [{"bot_token": "u", "message_thread_id": 1}],
+        })
+    );
+}
+
+#[test]
+fn child_routes_are_decoded_as_by_the_operator() {
+    let spec = |child: Value| {
+        let intervals = json!([{"name": "m", "timeIntervals": [{"weekdays": [], "years": ["2030"]}]}]);
+        json!({"route": {"receiver": "r", "routes": [child]}, "muteTimeIntervals": intervals})
+    };
+    let child = json!({
+        "groupby": [], "GroupWait": "0s", "groupInterval": "0m0s", "repeatInterval": "0h10m",
+        "matchers": [{"Name": "a", "value": "b", "matchtype": "!~"}],
+    });
+    let made = made(Kind::AlertmanagerConfig, spec(child));
+    assert_eq!(
+        made["route"]["routes"][0],
+        json!({"group_wait": "0s", "repeat_interval": "0h10m", "matchers": ["a!~\"b\""], "routes": []})
+    );
+    assert_eq!(made["time_intervals"][0]["time_intervals"], json!([{"years": ["2030"]}]));
+    let error = object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).make(&secrets(), true);
+    assert_eq!(error.unwrap_err(), "unknown field \"match\" in a route");
+}
+
+#[test]
+fn a_role_selector_replaces_the_selecting_rules() {
+    let expressions = json!([{"key": "b", "operator": "NotIn", "values": ["x", "y"]}, {"key": "c", "operator": "DoesNotExist"}]);
+    let spec = json!({
+        "selectorMechanism": "RoleSelector", "selector": {"matchLabels": {"a": "1"}, "matchExpressions": expressions},
+        "endpoints": [{}], "podMetricsEndpoints": [{}],
+    });
+    let selector = |role: &str| json!({"role": role, "label": "a=1,b notin (x,y),!c"});
+    for (kind, expected) in [
+        (Kind::ServiceMonitor, json!([selector("endpoints"), selector("service")])),
+        (Kind::PodMonitor, json!([selector("pod")])),
+    ] {
+        let job = &made(kind, spec.clone())["scrape_configs"][0];
+        assert_eq!(job["kubernetes_sd_configs"][0]["selectors"], expected);
+        assert!(rules_of(job).iter().all(|rule| !rule.contains("labelpresent")));
+    }
+}
+
+#[test]
+fn scrape_config_values_are_normalized() {
+    let spec = json!({
+        "nativeHistogramMinBucketFactor": "1100m", "scrapeTimeout": "", "scrapeProtocols": [],
+        "openstackSDConfigs": [{"availability": "Internal"}],
+        "ionosSDConfigs": [{"authorization": {"type": "Bearer"}, "oauth2": {"tokenUrl": "http://t"}}],
+    });
+    let mut job = made(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
+    job.as_object_mut().unwrap().remove("relabel_configs");
+    assert_eq!(
+        job,
+        json!({
+            "job_name": "scrapeConfig/shop/cart", "native_histogram_min_bucket_factor": 1.1,
+            "openstack_sd_configs": [{"availability": "internal"}], "ionos_sd_configs": [{"oauth2": {"token_url": "http://t"}}],
+        })
+    );
+    let error = object(Kind::Probe, json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}));
+    assert!(error.make(&secrets(), true).unwrap_err().contains("is not a quantity"));
 }
