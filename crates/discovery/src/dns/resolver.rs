@@ -51,11 +51,15 @@ impl Resolver {
                     found.search = domains.iter().map(|domain| (*domain).to_owned()).collect();
                 }
                 ["options", options @ ..] => {
-                    let value = |name: &str| {
-                        options.iter().find_map(|option| option.strip_prefix(name)?.parse::<usize>().ok())
-                    };
-                    found.ndots = value("ndots:").unwrap_or(1).min(15);
-                    found.timeout = Duration::from_secs(value("timeout:").unwrap_or(5).clamp(1, 30) as u64);
+                    for (name, value) in options.iter().filter_map(|option| option.split_once(':')) {
+                        // As for Go's DNS library, anything but a number is 0.
+                        let value: u32 = value.parse().unwrap_or(0);
+                        match name {
+                            "ndots" => found.ndots = value.min(15) as usize,
+                            "timeout" => found.timeout = Duration::from_secs(value.clamp(1, 30).into()),
+                            _ => {}
+                        }
+                    }
                 }
                 _ => {}
             }

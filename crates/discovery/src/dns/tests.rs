@@ -160,3 +160,9 @@ fn no_answer_breaks_the_reader() {
     turning[at + 1] = at as u8;
     assert!(reply(&turning, &asked).unwrap_err().contains("later"));
 }
+
+#[test]
+fn options_accumulate_over_lines_and_the_last_one_wins() {
+    let resolver = Resolver::parse("options ndots:2 ndots:5\noptions timeout:3\noptions edns0\n");
+    assert_eq!((resolver.ndots, resolver.timeout.as_secs()), (5, 3));
+}
