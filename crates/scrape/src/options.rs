@@ -52,7 +52,7 @@ impl Default for Options {
             tenant: TenantId::anonymous(),
             offset_seed: 0,
             external_url: None,
-            user_agent: concat!("isobar/", env!("CARGO_PKG_VERSION")).into(),
+            user_agent: http_client::USER_AGENT.into(),
             type_and_unit_labels: false,
             own: None,
             forward: None,
