@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use http_client::{Auth, HttpConfig, OAuth2, Pem, ProxyConfig, Secret, Source, TlsConfig, TlsVersion};
+use http_client::{
+    Auth, HttpConfig, JWT_BEARER, JwtGrant, OAuth2, Pem, ProxyConfig, Secret, Source, TlsConfig, TlsVersion,
+};
 
 use crate::effective::EffectiveValue;
 use crate::section::Section;
@@ -43,7 +45,8 @@ pub(crate) fn client(section: &mut Section<'_>, http2_by_default: bool) -> HttpC
 }
 
 /// The ways to authenticate, of which one may be configured.
-const WAYS: [&str; 5] = ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"];
+pub(crate) const WAYS: [&str; 5] =
+    ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"];
 
 fn auth(section: &mut Section<'_>) -> Auth {
     let given: Vec<&str> = WAYS.into_iter().filter(|key| section.has(key)).collect();
@@ -117,13 +120,11 @@ fn authorization_header(section: &mut Section<'_>, mut authorization: Section<'_
     Auth::Header { kind, credentials: credentials.unwrap_or_else(|| Source::Inline(Secret::default())) }
 }
 
-/// Keys of the grant by a signed assertion, which is not there yet.
-const ASSERTION_KEYS: [&str; 9] = [
+/// Keys that only the JWT bearer grant uses.
+const JWT_KEYS: [&str; 7] = [
     "client_certificate_key_id",
     "client_certificate_key",
     "client_certificate_key_file",
-    "client_certificate_key_ref",
-    "grant_type",
     "signature_algorithm",
     "iss",
     "audience",
@@ -140,19 +141,7 @@ fn oauth2(section: &mut Section<'_>) -> Option<OAuth2> {
     }
     let client_id = oauth2.text("client_id").unwrap_or_default();
     let secret = secret_or_file(&mut oauth2, "client_secret", "client_secret_file", "oauth2 client secret");
-    for key in ASSERTION_KEYS.iter().filter(|key| **key != "grant_type") {
-        oauth2.not_active(key);
-    }
-    if oauth2.text("grant_type").is_some_and(|kind| kind != "client_credentials") {
-        oauth2.not_active("grant_type");
-    }
-    oauth2.text("client_certificate_key_id");
-    oauth2.secret("client_certificate_key");
-    oauth2.file("client_certificate_key_file", "oauth2 client certificate key");
-    for key in ["signature_algorithm", "iss", "audience"] {
-        oauth2.text(key);
-    }
-    oauth2.opaque("claims");
+    let jwt = jwt_grant(&mut oauth2);
     let scopes = oauth2.texts("scopes");
     let token_url = oauth2.url("token_url").unwrap_or_default();
     let endpoint_params = endpoint_params(&mut oauth2);
@@ -161,7 +150,39 @@ fn oauth2(section: &mut Section<'_>) -> Option<OAuth2> {
     let proxy = proxy(&mut oauth2);
     section.put("oauth2", oauth2.finish());
     let client_secret = secret.unwrap_or_else(|| Source::Inline(Secret::default()));
-    Some(OAuth2 { client_id, client_secret, scopes, token_url, endpoint_params, tls, proxy })
+    Some(OAuth2 { client_id, client_secret, scopes, token_url, endpoint_params, tls, proxy, jwt })
+}
+
+/// `None` for the client credentials grant. Keys of the other grant are inactive, as in Prometheus.
+fn jwt_grant(oauth2: &mut Section<'_>) -> Option<JwtGrant> {
+    let grant_type = oauth2.text("grant_type");
+    let key_id = oauth2.text("client_certificate_key_id").unwrap_or_default();
+    let [inline, file] = ["client_certificate_key", "client_certificate_key_file"];
+    let key = secret_or_file(oauth2, inline, file, "oauth2 client certificate key");
+    let algorithm = oauth2.text("signature_algorithm").unwrap_or_else(|| "RS256".into());
+    let [issuer, audience] = ["iss", "audience"].map(|key| oauth2.text(key).unwrap_or_default());
+    oauth2.opaque("claims");
+    if grant_type.as_deref() != Some(JWT_BEARER) {
+        JWT_KEYS.iter().for_each(|key| oauth2.not_active(key));
+        if grant_type.is_some_and(|grant_type| grant_type != "client_credentials") {
+            oauth2.not_active("grant_type");
+        }
+        return None;
+    }
+    oauth2.not_active("client_secret");
+    oauth2.not_active("client_secret_file");
+    at_most_one(oauth2, &[inline, file, "client_certificate_key_ref"]);
+    if !["RS256", "RS384", "RS512"].contains(&algorithm.as_str()) {
+        oauth2.problem("signature_algorithm", "valid signature algorithms are RS256, RS384 and RS512");
+    }
+    let claims = oauth2.get("claims").map(|claims| golang::to_json(&claims.to_value()));
+    let claims = claims.map(|json| json.ok().filter(|json| json.starts_with('{')));
+    if claims == Some(None) {
+        oauth2.problem("claims", "claims must be a mapping of JSON values");
+    }
+    let claims = Secret::new(claims.flatten().unwrap_or_default());
+    let key = key.unwrap_or_else(|| Source::Inline(Secret::default()));
+    Some(JwtGrant { key, key_id, algorithm, issuer, audience, claims })
 }
 
 fn endpoint_params(oauth2: &mut Section<'_>) -> BTreeMap<String, Secret> {
@@ -251,7 +272,8 @@ fn proxy(section: &mut Section<'_>) -> Option<ProxyConfig> {
         section.problem("no_proxy", problem);
     }
     if from_environment {
-        return proxy_of_environment(section, connect_headers);
+        return ProxyConfig::from_environment(section.reader.env)
+            .map(|proxy| ProxyConfig { connect_headers, ..proxy });
     }
     let both = |url: Secret| (Some(url.clone()), Some(url));
     url.map(both).map(|(http, https)| ProxyConfig {
@@ -261,23 +283,6 @@ fn proxy(section: &mut Section<'_>) -> Option<ProxyConfig> {
         of_environment: false,
         connect_headers,
     })
-}
-
-/// The proxies that `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` name, in upper or lower case.
-fn proxy_of_environment(
-    section: &Section<'_>,
-    connect_headers: BTreeMap<String, Vec<Secret>>,
-) -> Option<ProxyConfig> {
-    let look_up = |name: &str| {
-        let env = section.reader.env;
-        let value = env(name).filter(|value| !value.is_empty());
-        value.or_else(|| env(&name.to_ascii_lowercase())).filter(|value| !value.is_empty())
-    };
-    let url = |name: &str| look_up(name).map(Secret::new);
-    let (http, https) = (url("HTTP_PROXY"), url("HTTPS_PROXY"));
-    let any = http.is_some() || https.is_some();
-    let no_proxy = look_up("NO_PROXY").unwrap_or_default();
-    any.then_some(ProxyConfig { http, https, no_proxy, of_environment: true, connect_headers })
 }
 
 fn headers(section: &mut Section<'_>) -> BTreeMap<String, Vec<Source>> {

@@ -8,6 +8,7 @@
 
 mod alerting;
 pub mod alertmanager;
+mod cloud_auth;
 mod effective;
 mod engine;
 pub mod features;
@@ -192,14 +193,28 @@ pub fn load_str(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<Load
 
 /// Reads the keys of an HTTP client alone (`http_config` of alertmanager.yml); relative paths are relative to `dir`.
 pub fn load_client(text: &str, dir: &Path, env: Env<'_>) -> Result<HttpConfig, ConfigError> {
-    let error = |problems| ConfigError { file: "http_config".to_owned(), problems };
+    load_block(text, "http_config", dir, env, |section| http::client(section, true))
+}
+
+/// Reads a mapping that is not part of `prometheus.yml`; `name` is for messages.
+fn load_block<T>(
+    text: &str,
+    name: &str,
+    dir: &Path,
+    env: Env<'_>,
+    read: impl FnOnce(&mut Section<'_>) -> T,
+) -> Result<T, ConfigError> {
+    let error = |problems| ConfigError { file: name.to_owned(), problems };
     let tree = parse(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, env);
     let mut section = Section::new(&reader, &tree, "");
-    let client = http::client(&mut section, true);
+    let value = read(&mut section);
     section.finish();
-    let (problems, ..) = reader.finish();
-    if problems.is_empty() { Ok(client) } else { Err(error(problems)) }
+    let (problems, not_active, _) = reader.finish();
+    for key in not_active {
+        tracing::warn!(block = name, key, "this key has no effect");
+    }
+    if problems.is_empty() { Ok(value) } else { Err(error(problems)) }
 }
 
 /// Reads the keys of an HTTP client from a file of their own (`--http.config.file`).

@@ -6,10 +6,10 @@ use model::relabel::NameScheme;
 use ruler::notifier::{AlertingSection, AlertmanagerSet};
 
 use crate::effective::EffectiveValue;
-use crate::http;
 use crate::relabel::rules;
 use crate::sd_configs::{discovery, ms};
 use crate::section::Section;
+use crate::{cloud_auth, http};
 
 /// Reads all of them.
 pub(crate) fn outgoing(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
@@ -27,13 +27,8 @@ fn alerting(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
     let Some(mut alerting) = top.section("alerting") else { return outside };
     outside.relabel = rules(&mut alerting, "alert_relabel_configs", "alert relabeling rule", scheme);
     alerting.sections("alertmanagers", "empty or null section in alertmanagers", |mut item| {
-        let http = http::client(&mut item, true);
-        let is_signed = item.has("sigv4");
-        let sigv4 = sigv4(&mut item);
-        if is_signed && sigv4.is_none() {
-            // Only what the file says is known here, not the machine's role.
-            item.not_active("sigv4");
-        }
+        let mut http = http::client(&mut item, true);
+        cloud_auth::alertmanager(&mut item, &mut http);
         let url_scheme = item.text_or("scheme", "http");
         let path_prefix = item.text("path_prefix").unwrap_or_default();
         let timeout = ms(item.duration_or("timeout", 10_000));
@@ -53,7 +48,6 @@ fn alerting(top: &mut Section<'_>, scheme: NameScheme) -> AlertingSection {
         let scheme = url_scheme;
         outside.sets.push(AlertmanagerSet {
             http,
-            sigv4,
             scheme,
             path_prefix,
             timeout,
@@ -118,27 +112,6 @@ pub(crate) fn headers(item: &mut Section<'_>) -> Vec<(String, Secret)> {
     let out = headers.finish();
     item.put("headers", out);
     all
-}
-
-/// Who signs; `None` unless region and both keys stand there.
-pub(crate) fn sigv4(item: &mut Section<'_>) -> Option<http_client::Sigv4> {
-    let mut sigv4 = item.section("sigv4")?;
-    let (region, access_key) = (sigv4.text("region"), sigv4.text("access_key"));
-    let secret_key = sigv4.secret("secret_key");
-    for key in ["profile", "role_arn", "external_id"] {
-        sigv4.text(key);
-    }
-    sigv4.flag("use_fips_sts_endpoint");
-    // That of Amazon's Prometheus.
-    let service = sigv4.text("service_name").unwrap_or_else(|| "aps".into());
-    let out = sigv4.finish();
-    item.put("sigv4", out);
-    Some(http_client::Sigv4 {
-        region: region?,
-        service,
-        access_key: access_key?,
-        secret_key: Secret::new(secret_key?.expose()),
-    })
 }
 
 fn tracing(top: &mut Section<'_>) {

@@ -1,19 +1,18 @@
 //! The `remote_write` section: the endpoints that samples are forwarded to.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use http_client::{Auth, HttpConfig, OAuth2, Secret, Source, TlsConfig};
+use http_client::{HttpConfig, Secret};
 use model::Labels;
 use remote::{Settings, Version};
 
 use crate::effective::EffectiveValue;
-use crate::http;
-use crate::outgoing::{headers, sigv4, unique_name, url};
+use crate::outgoing::{headers, unique_name, url};
 use crate::relabel::rules;
 use crate::scrape_job::Global;
 use crate::sd_configs::ms;
 use crate::section::Section;
+use crate::{cloud_auth, http};
 
 /// A receiver, and how it is reached.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,14 +25,9 @@ pub struct RemoteWrite {
     pub http: HttpConfig,
     /// Further headers.
     pub headers: Vec<(String, Secret)>,
-    /// Who signs the requests, if anybody does.
-    pub sigv4: Option<http_client::Sigv4>,
     /// How long a request may take.
     pub timeout: Duration,
 }
-
-/// Ways to prove who sends, of which one may be configured beside those of every HTTP client.
-const SIGNED: [&str; 3] = ["sigv4", "azuread", "google_iam"];
 
 /// Reads the section.
 pub(crate) fn remote_write(top: &mut Section<'_>, global: &Global) -> Vec<RemoteWrite> {
@@ -61,7 +55,7 @@ pub(crate) fn remote_write(top: &mut Section<'_>, global: &Global) -> Vec<Remote
             item.put("protobuf_message", EffectiveValue::Text(Version::V1.message().into()));
         }
         let log_failed = item.flag("failed_request_logging");
-        let http = HttpConfig { any_address, ..http::client(&mut item, false) };
+        let mut http = HttpConfig { any_address, ..http::client(&mut item, false) };
         let mut settings = Settings {
             name: name.unwrap_or_default(),
             url: String::new(),
@@ -76,13 +70,13 @@ pub(crate) fn remote_write(top: &mut Section<'_>, global: &Global) -> Vec<Remote
         };
         queue(&mut item, &mut settings);
         metadata(&mut item, &mut settings);
-        let (sigv4, http, is_known) = signer(&mut item, http);
-        if let Some(url) = url.filter(|_| is_known) {
+        cloud_auth::remote_write(&mut item, &mut http);
+        if let Some(url) = url {
             settings.url = http_client::redact_url(url.expose());
             if settings.name.is_empty() {
                 settings.name = unnamed(url.expose(), &all);
             }
-            all.push(RemoteWrite { settings, url, http, headers, sigv4, timeout });
+            all.push(RemoteWrite { settings, url, http, headers, timeout });
         }
         item.finish()
     });
@@ -137,78 +131,6 @@ fn metadata(item: &mut Section<'_>, settings: &mut Settings) {
     settings.metadata = send.then(|| (interval, usize::try_from(most).unwrap_or(usize::MAX)));
     let out = metadata.finish();
     item.put("metadata_config", out);
-}
-
-/// Who signs, and the client with what Azure wants; false for a way that is not there: then nothing is sent, since no receiver
-/// would take it.
-fn signer(item: &mut Section<'_>, mut http: HttpConfig) -> (Option<http_client::Sigv4>, HttpConfig, bool) {
-    let given: Vec<&str> = SIGNED.into_iter().filter(|key| item.has(key)).collect();
-    let refuse = |item: &Section<'_>, key: &str, why: &str| {
-        let message = format!("{}: {why}; nothing is sent to this endpoint", item.path_of(key));
-        item.reader.unsupported(item.place(key), &message);
-        item.not_active(key);
-    };
-    let signer = sigv4(item);
-    if let Some(last) = given.last()
-        && (given.len() > 1 || http.auth != Auth::None)
-    {
-        item.opaque("azuread");
-        item.opaque("google_iam");
-        refuse(
-            item,
-            last,
-            "at most one of basic_auth, authorization, oauth2, sigv4, azuread and google_iam may be configured",
-        );
-        return (None, http, false);
-    }
-    if given == ["sigv4"] && signer.is_none() {
-        refuse(item, "sigv4", "only a region with access_key and secret_key is supported");
-        return (None, http, false);
-    }
-    if let Some(oauth2) = azure(item) {
-        http.auth = Auth::OAuth2(Box::new(oauth2));
-    } else if given == ["azuread"] {
-        refuse(item, "azuread", "only oauth with client_id, client_secret and tenant_id is supported");
-        return (None, http, false);
-    }
-    item.opaque("google_iam");
-    if given == ["google_iam"] {
-        refuse(item, "google_iam", "it is not supported");
-        return (None, http, false);
-    }
-    (signer, http, true)
-}
-
-/// Azure's way is OAuth 2 with addresses of its own.
-fn azure(item: &mut Section<'_>) -> Option<OAuth2> {
-    item.opaque("azuread");
-    let mut azure = item.section("azuread")?;
-    let cloud = azure.raw("cloud").filter(|cloud| !cloud.is_empty());
-    let (login, audience) = match cloud.as_deref() {
-        None | Some("AzurePublic") => ("https://login.microsoftonline.com", "https://monitor.azure.com"),
-        Some("AzureChina") => ("https://login.chinacloudapi.cn", "https://monitor.azure.cn"),
-        Some("AzureGovernment") => ("https://login.microsoftonline.us", "https://monitor.azure.us"),
-        Some(_) => {
-            azure.problem(
-                "cloud",
-                "must provide a cloud in the Azure AD config: AzurePublic, AzureChina, AzureGovernment",
-            );
-            return None;
-        }
-    };
-    let scope = azure.raw("scope").filter(|scope| !scope.is_empty());
-    let mut oauth = azure.section("oauth")?;
-    let mut text = |key| oauth.raw(key).filter(|text| !text.is_empty());
-    let (client_id, secret, tenant) = (text("client_id")?, text("client_secret")?, text("tenant_id")?);
-    Some(OAuth2 {
-        client_id,
-        client_secret: Source::Inline(Secret::new(secret)),
-        scopes: vec![scope.unwrap_or_else(|| format!("{audience}//.default"))],
-        token_url: Secret::new(format!("{login}/{tenant}/oauth2/v2.0/token")),
-        endpoint_params: BTreeMap::new(),
-        tls: TlsConfig::default(),
-        proxy: None,
-    })
 }
 
 #[cfg(test)]
@@ -290,25 +212,5 @@ remote_write:
         let before = names("remote_write: [{url: 'http://h/'}, {url: 'http://h/'}]");
         assert_ne!(before[0], before[1]);
         assert_eq!(names("remote_write: [{url: 'http://h/', send_exemplars: true}]"), before[..1]);
-    }
-
-    #[test]
-    fn a_signer_that_is_not_there_keeps_samples_from_being_refused() {
-        for (keys, is_sent) in [
-            ("google_iam: {credentials_file: x}", false),
-            ("sigv4: {region: r}", false),
-            ("sigv4: {region: r, access_key: a, secret_key: s}", true),
-            ("azuread: {managed_identity: {client_id: a}}", false),
-            ("azuread: {oauth: {client_id: a, client_secret: b, tenant_id: c}}", true),
-            ("azuread: {oauth: {client_id: a, client_secret: b, tenant_id: c}}, bearer_token: t", false),
-        ] {
-            let loaded = load(&format!("remote_write: [{{url: 'http://h/', {keys}}}]"));
-            assert_eq!(loaded.remote_write.len(), usize::from(is_sent), "{keys}");
-            assert_eq!(
-                (loaded.unsupported.len(), loaded.not_active.len()),
-                if is_sent { (0, 0) } else { (1, 1) },
-                "{keys}"
-            );
-        }
     }
 }

@@ -478,7 +478,9 @@ remote_write:
 - url: http://h/
   name: two
   sigv4: {access_key: a, secret_key: CANARY05}
-  azuread: {oauth: {client_secret: CANARY06}}
+- url: http://h/
+  name: three
+  azuread: {oauth: {client_id: c, tenant_id: t, client_secret: CANARY06}}
 remote_read:
 - url: http://h/
   bearer_token: CANARY07

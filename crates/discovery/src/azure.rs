@@ -1,23 +1,35 @@
 //! Virtual machines of Azure, those of scale sets too (`azure_sd_configs`). Source: upstream `discovery/azure/azure.go`.
 
-use std::time::Duration;
-
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, escape, text};
-use http_client::auth::azure::{Cloud, Credentials, Method};
+use http_client::api::{Api, ApiError, Request, escape, parse, text};
+use http_client::auth::azure::{AzureAd, Cloud, Credential};
 use http_client::auth::environment::Environment;
+use http_client::{Secret, Url};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
+use crate::retry;
 
 /// Machines whose network interfaces are asked for at a time.
 const AT_ONCE: usize = 16;
 const COMPUTE: &str = "api-version=2024-07-01";
 const EXPAND: &str = "$expand=IPConfigurations/PublicIPAddress";
 
-/// Where and what to ask.
+/// The `authentication_method`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// A client secret.
+    OAuth,
+    /// The host's managed identity.
+    ManagedIdentity,
+    /// A Kubernetes service account token.
+    WorkloadIdentity,
+    /// The first one that the environment configures.
+    Sdk,
+}
+
+/// One item of `azure_sd_configs`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Azure {
     /// Which cloud.
@@ -30,7 +42,7 @@ pub struct Azure {
     pub client_id: String,
     /// Its secret; may be empty.
     pub client_secret: Secret,
-    /// How to prove who asks.
+    /// How to authenticate.
     pub method: Method,
     /// Only machines of this group; may be empty.
     pub resource_group: String,
@@ -48,20 +60,8 @@ struct Machine {
 }
 
 impl Azure {
-    /// The variables that say who asks.
-    pub const VARIABLES: [&str; 8] = [
-        "AZURE_TENANT_ID",
-        "AZURE_CLIENT_ID",
-        "AZURE_CLIENT_SECRET",
-        "AZURE_FEDERATED_TOKEN_FILE",
-        "AZURE_AUTHORITY_HOST",
-        "AZURE_POD_IDENTITY_AUTHORITY_HOST",
-        "IDENTITY_ENDPOINT",
-        "IDENTITY_HEADER",
-    ];
-
     pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let token = text(&api.kept(self.token(api)).await?);
+        let token = self.identity().token(api).await?.expose().to_owned();
         let mut machines: Vec<Machine> = Vec::new();
         let within = match self.resource_group.as_str() {
             "" => String::new(),
@@ -86,7 +86,8 @@ impl Azure {
     }
 
     async fn ask(&self, api: &Api, token: &str, url: &str) -> Result<Value, ApiError> {
-        api.json(Request::get(url).header("authorization", &format!("Bearer {token}"))?).await
+        let request = Request::get(url).header("authorization", &format!("Bearer {token}"))?;
+        parse(url, &retry::send(api, request).await?.body)
     }
 
     async fn list(&self, api: &Api, token: &str, path: &str) -> Result<Vec<Value>, ApiError> {
@@ -98,8 +99,8 @@ impl Azure {
                 items.extend(more);
             }
             url = text(&page["nextLink"]);
-            // The token is for this server only.
-            if !url.is_empty() && !url.starts_with(&format!("{}/", self.cloud.manager)) {
+            // The token is for this server only. Its links sometimes spell out the port.
+            if !url.is_empty() && !Url::same_origin(&url, &self.cloud.manager) {
                 return Err(ApiError::other("the next page is on another server"));
             }
         }
@@ -173,17 +174,20 @@ impl Azure {
         labels
     }
 
-    async fn token(&self, api: &Api) -> Result<(Value, Duration), ApiError> {
-        let Self { cloud, tenant_id, client_id, client_secret, method, environment, .. } = self;
-        let credentials =
-            Credentials { cloud, tenant_id, client_id, client_secret, method: *method, environment };
-        let answer = http_client::auth::azure::token(&credentials, api).await?;
-        if answer["access_token"].as_str().is_none_or(str::is_empty) {
-            return Err(ApiError::other("the token server returned no token"));
+    fn identity(&self) -> AzureAd {
+        AzureAd {
+            login: self.cloud.login.clone(),
+            scope: format!("{}/.default", self.cloud.manager),
+            tenant_id: self.tenant_id.clone(),
+            client_id: self.client_id.clone(),
+            credential: match self.method {
+                Method::OAuth => Credential::Secret(self.client_secret.clone()),
+                Method::ManagedIdentity => Credential::ManagedIdentity,
+                Method::WorkloadIdentity => Credential::WorkloadIdentity(None),
+                Method::Sdk => Credential::Sdk,
+            },
+            environment: self.environment.clone(),
         }
-        // Some servers write it as a text.
-        let lifetime = text(&answer["expires_in"]).parse::<u64>().unwrap_or(0).saturating_sub(300);
-        Ok((answer["access_token"].clone(), Duration::from_secs(lifetime)))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use http_client::api::{Api, ApiError, Request, escape, query, text};
 use http_client::auth::environment::Environment;
+use http_client::auth::google::{self, GoogleIam};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
@@ -10,9 +11,6 @@ use crate::meta_labels::{MetaLabels, separated, texts};
 /// The service's server.
 const SERVER: &str = "https://compute.googleapis.com";
 const SCOPE: &str = "https://www.googleapis.com/auth/compute.readonly";
-/// The variables that say who asks.
-const VARIABLES: [&str; 4] =
-    ["GOOGLE_APPLICATION_CREDENTIALS", "CLOUDSDK_CONFIG", "HOME", "GCE_METADATA_HOST"];
 
 /// Where and what to ask.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,13 +38,15 @@ impl Gce {
             filter: String::new(),
             port: 80,
             tag_separator: ",".into(),
-            environment: Environment::of(&VARIABLES, look_up),
+            environment: google::environment(look_up),
             server: SERVER.into(),
         }
     }
 
     pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let token = text(&api.kept(http_client::auth::google::token(api, &self.environment, SCOPE)).await?);
+        let identity =
+            GoogleIam { credentials_file: None, scope: SCOPE, environment: self.environment.clone() };
+        let (token, quota_project) = identity.token(api).await?;
         let url = format!(
             "{}/compute/v1/projects/{}/zones/{}/instances",
             self.server,
@@ -57,8 +57,12 @@ impl Gce {
         loop {
             let options = [("filter", &*self.filter), ("pageToken", &*next)];
             let options = query(options.into_iter().filter(|(_, value)| !value.is_empty()));
-            let request = Request::get(format!("{url}?{options}"));
-            let page: Value = api.json(request.header("authorization", &format!("Bearer {token}"))?).await?;
+            let mut request = Request::get(format!("{url}?{options}"));
+            if !quota_project.is_empty() {
+                request = request.header("x-goog-user-project", &quota_project)?;
+            }
+            let request = request.header("authorization", &format!("Bearer {}", token.expose()))?;
+            let page: Value = api.json(request).await?;
             let machines = page["items"].as_array().into_iter().flatten();
             found.extend(machines.filter_map(|machine| self.target(machine)));
             next = text(&page["nextPageToken"]);

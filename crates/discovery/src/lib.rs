@@ -27,6 +27,7 @@ pub mod nomad;
 pub mod openstack;
 mod refresh;
 pub mod registries;
+mod retry;
 mod source;
 mod source_health;
 

@@ -160,7 +160,11 @@ impl RefreshedSource {
         let config = Refreshed { refresh, ..config.clone() };
         // Credentials that a kind makes itself must not go elsewhere.
         let follow_redirects = config.http.follow_redirects && !config.kind.signs();
-        let http = HttpConfig { follow_redirects, ..config.http.clone() };
+        let mut http = HttpConfig { follow_redirects, ..config.http.clone() };
+        if matches!(config.kind, Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)) {
+            // These set `Authorization` themselves. The configuration lists the client's credentials as inactive.
+            http.auth = http_client::Auth::None;
+        }
         Self {
             api: Api::new(&http, &context.client.common, refresh),
             config,

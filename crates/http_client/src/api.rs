@@ -4,7 +4,6 @@
 //! it follows no redirects, so they go nowhere else either.
 
 use std::io::Read as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,11 +12,13 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, Head
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use model::seam::Clock;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::common::{ConnectionContext, chain};
+use crate::auth::aws::Credentials;
+use crate::auth::cache::Cache;
+use crate::auth::sigv4::{SigningInput, canonical_url, sign};
+use crate::common::{ConnectionContext, chain, header_value};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
 use crate::session::{AskError, Session, SessionRequest};
@@ -31,11 +32,10 @@ const SHOWN: usize = 300;
 /// A client of one service.
 pub struct Api {
     session: Session,
-    clock: Arc<dyn Clock>,
+    common: ConnectionContext,
     /// Most time for an answer.
     timeout: Duration,
-    /// Credentials that were asked for, and until when (monotonic) they are used.
-    kept: tokio::sync::Mutex<Option<(Duration, Value)>>,
+    credentials: Cache,
 }
 
 /// A request; further headers must hold no secret unless redirects are not followed.
@@ -126,64 +126,79 @@ impl Request {
     }
 
     /// With a further header. A value that HTTP forbids is an error, which does not show it.
-    pub fn header(mut self, name: &'static str, value: &str) -> Result<Self, ApiError> {
-        let mut value = HeaderValue::from_str(value).map_err(|_| ClientError::Header(name.to_owned()))?;
-        value.set_sensitive(true);
-        self.headers.push((HeaderName::from_static(name), value));
+    pub fn header(mut self, name: &str, value: &str) -> Result<Self, ApiError> {
+        let header = HeaderName::try_from(name).map_err(|_| ClientError::Header(name.to_owned()))?;
+        self.headers.push((header, header_value(name, value)?));
         Ok(self)
+    }
+
+    /// With an AWS signature for `service`, made at `now` (ms since the epoch).
+    pub fn signed(mut self, credentials: &Credentials, service: &str, now: i64) -> Result<Self, ApiError> {
+        let url = Url::parse(&self.url).map_err(ApiError::Other)?;
+        let url = canonical_url(&url, url.uri().path())?;
+        let headers = self.headers.iter().cloned().collect();
+        let input = SigningInput { method: &self.method, url: &url, headers: &headers, body: &self.body };
+        let added = sign(&input, credentials, service, now)?;
+        self.headers.extend(added.iter().map(|(name, value)| (name.clone(), value.clone())));
+        Ok(Self { url: url.uri().to_string(), ..self })
     }
 }
 
 impl Api {
     /// A client for `http`; each answer may take `timeout`.
     pub fn new(http: &HttpConfig, common: &ConnectionContext, timeout: Duration) -> Self {
-        let (session, clock) = (Session::new(http, common), Arc::clone(&common.clock));
-        Self { session, clock, timeout, kept: tokio::sync::Mutex::default() }
+        Self {
+            session: Session::new(http, common),
+            common: common.clone(),
+            timeout,
+            credentials: Cache::default(),
+        }
+    }
+
+    /// A client for the host's own metadata service. Through a proxy, that would be the service of the proxy's host.
+    pub(crate) fn local(&self, timeout: Duration) -> Self {
+        Self::new(&HttpConfig { follow_redirects: false, ..HttpConfig::default() }, &self.common, timeout)
     }
 
     /// Milliseconds since the epoch, for signatures.
     pub fn now_ms(&self) -> i64 {
-        self.clock.now_ms()
+        self.common.clock.now_ms()
     }
 
-    /// What `make` gave, for as long as it said that it is good.
-    pub async fn kept(
+    /// The client's cached credentials. `fetch` returns new ones with their lifetime; it is polled shortly before they expire.
+    pub async fn cached<T: Clone + Send + Sync + 'static>(
         &self,
-        make: impl Future<Output = Result<(Value, Duration), ApiError>>,
-    ) -> Result<Value, ApiError> {
-        let mut kept = self.kept.lock().await;
-        let now = self.clock.monotonic();
-        if let Some((until, value)) = &*kept
-            && now < *until
-        {
-            return Ok(value.clone());
-        }
-        let (value, lifetime) = make.await?;
-        *kept = Some((now + lifetime, value.clone()));
-        Ok(value)
+        fetch: impl Future<Output = Result<(T, Duration), ApiError>>,
+    ) -> Result<T, ApiError> {
+        self.credentials.get(&*self.common.clock, fetch).await
     }
 
-    /// Has credentials be asked for anew: they may be why a request failed.
+    /// Drops the cached credentials: they may be why a request failed.
     pub async fn forget(&self) {
-        *self.kept.lock().await = None;
+        self.credentials.clear().await;
     }
 
-    /// The head of a good answer; its body may go on for long.
-    pub async fn open(&self, request: Request) -> Result<Response<Incoming>, ApiError> {
+    /// The head of a response with any status, and the URL of the request.
+    pub(crate) async fn exchange(&self, request: Request) -> Result<(Response<Incoming>, Url), ApiError> {
         let Request { method, url, mut headers, body } = request;
         let url = Url::parse(&url).map_err(ApiError::Other)?;
         if headers.iter().all(|(name, _)| name != ACCEPT) {
             headers.push((ACCEPT, HeaderValue::from_static("application/json")));
         }
         let ask = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
-        let response = match tokio::time::timeout(self.timeout, self.session.ask(ask)).await {
-            Err(_) => return Err(self.late(&url)),
-            Ok(Err(AskError::Client(error))) => return Err(error.into()),
+        match tokio::time::timeout(self.timeout, self.session.ask(ask)).await {
+            Err(_) => Err(self.late(&url)),
+            Ok(Err(AskError::Client(error))) => Err(error.into()),
             Ok(Err(AskError::Failed { url, reason })) => {
-                return Err(ApiError::Failed { url: url.redacted(), reason });
+                Err(ApiError::Failed { url: url.redacted(), reason })
             }
-            Ok(Ok(response)) => response,
-        };
+            Ok(Ok(response)) => Ok((response, url)),
+        }
+    }
+
+    /// The head of a successful response, whose body may be a stream.
+    pub async fn open(&self, request: Request) -> Result<Response<Incoming>, ApiError> {
+        let (response, url) = self.exchange(request).await?;
         if response.status().is_success() {
             return Ok(response);
         }

@@ -1,8 +1,21 @@
 //! Credentials that are obtained from a service, and request signatures.
+//!
+//! [`aws`], [`azure`] and [`google`] find credentials as each cloud's SDK does. Service discovery calls them directly; other
+//! requests use them through [`cloud`]. A source that is configured but fails or is not supported is an error: the next one in the
+//! chain could be another identity.
 
 pub mod aws;
 pub mod azure;
+pub(crate) mod cache;
+pub mod cloud;
 pub mod environment;
 pub mod google;
+pub(crate) mod jwt;
+#[cfg(test)]
+mod mock;
 pub(crate) mod oauth2;
-pub mod sigv4;
+pub(crate) mod sigv4;
+pub(crate) mod static_keys;
+mod token;
+
+pub use cache::register_metrics;

@@ -1,8 +1,10 @@
 //! Settings of an HTTP client, validated and with defaults applied. They follow Prometheus's `http_config`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 
+use crate::auth::cloud::CloudAuth;
 use crate::secret::{Secret, Source};
 
 /// How to connect to a server and authenticate there.
@@ -60,10 +62,12 @@ pub enum Auth {
     },
     /// A token that a server gives for the client's credentials.
     OAuth2(Box<OAuth2>),
+    /// `sigv4`, `azuread` or `google_iam`.
+    Cloud(Box<CloudAuth>),
 }
 
-/// Where and how tokens are asked for.
-#[derive(Clone, Debug, PartialEq)]
+/// Where and how tokens are requested.
+#[derive(Clone, PartialEq)]
 pub struct OAuth2 {
     /// The client's name.
     pub client_id: String,
@@ -79,6 +83,43 @@ pub struct OAuth2 {
     pub tls: TlsConfig,
     /// Reach the token server through this proxy.
     pub proxy: Option<ProxyConfig>,
+    /// Authenticate with a signed assertion instead of the client's secret.
+    pub jwt: Option<JwtGrant>,
+}
+
+// Nodes of different versions compare this output, so `jwt` appears only when it is set.
+impl fmt::Debug for OAuth2 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("OAuth2");
+        out.field("client_id", &self.client_id)
+            .field("client_secret", &self.client_secret)
+            .field("scopes", &self.scopes)
+            .field("token_url", &self.token_url)
+            .field("endpoint_params", &self.endpoint_params)
+            .field("tls", &self.tls)
+            .field("proxy", &self.proxy);
+        if let Some(jwt) = &self.jwt {
+            out.field("jwt", jwt);
+        }
+        out.finish()
+    }
+}
+
+/// The JWT bearer grant (RFC 7523).
+#[derive(Clone, Debug, PartialEq)]
+pub struct JwtGrant {
+    /// The RSA private key (PEM).
+    pub key: Source,
+    /// The header `kid`; may be empty.
+    pub key_id: String,
+    /// `RS256`, `RS384` or `RS512`.
+    pub algorithm: String,
+    /// The claim `iss`; empty = the client's ID.
+    pub issuer: String,
+    /// The claim `aud`; empty = the token URL.
+    pub audience: String,
+    /// Further claims as a JSON object, or empty. They replace the standard ones.
+    pub claims: Secret,
 }
 
 /// A proxy for outgoing connections.
@@ -96,6 +137,19 @@ pub struct ProxyConfig {
     pub of_environment: bool,
     /// Headers of the CONNECT request, by name.
     pub connect_headers: BTreeMap<String, Vec<Secret>>,
+}
+
+impl ProxyConfig {
+    /// The proxies that `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` name, in upper or lower case.
+    pub fn from_environment(look_up: &dyn Fn(&str) -> Option<String>) -> Option<Self> {
+        let set = |name: &str| look_up(name).filter(|value| !value.is_empty());
+        let variable = |name: &str| set(name).or_else(|| set(&name.to_ascii_lowercase()));
+        let (http, https) =
+            (variable("HTTP_PROXY").map(Secret::new), variable("HTTPS_PROXY").map(Secret::new));
+        let no_proxy = variable("NO_PROXY").unwrap_or_default();
+        let any = http.is_some() || https.is_some();
+        any.then_some(Self { http, https, no_proxy, of_environment: true, connect_headers: BTreeMap::new() })
+    }
 }
 
 /// TLS settings of a client.

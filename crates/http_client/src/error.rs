@@ -29,6 +29,9 @@ pub enum ClientError {
     /// There is no access token.
     #[error("oauth2: {0}")]
     OAuth2(String),
+    /// Cloud credentials are not available. A later attempt may succeed.
+    #[error("{0}")]
+    Credentials(String),
     /// A proxy's URL is not usable.
     #[error("proxy_url: {0}")]
     Proxy(String),

@@ -27,10 +27,11 @@ mod transport;
 mod url;
 pub mod xml;
 
-pub use auth::sigv4::Sigv4;
+pub use auth::jwt::JWT_BEARER;
+pub use auth::static_keys::Sigv4;
 pub use client::{BodyBudget, ClientContext, FetchError, FetchRequest, FetchResponse, HttpClient};
 pub use common::{ConnectionContext, chain, user_agent};
-pub use config::{Auth, HttpConfig, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
+pub use config::{Auth, HttpConfig, JwtGrant, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
 pub use error::ClientError;
 pub use redact::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,

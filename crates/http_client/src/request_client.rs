@@ -85,6 +85,11 @@ impl RequestClient {
         self.session.check()
     }
 
+    /// The regional or configured endpoint of the AWS service that this client signs for.
+    pub async fn aws_endpoint(&self) -> Result<Secret, ClientError> {
+        self.session.aws_endpoint().await.map(Secret::new)
+    }
+
     /// Sends a request and reads the answer. Redirects are followed as by Go's client: 307 and 308 send the body again, the
     /// others become a GET.
     pub async fn call(&self, call: OutboundRequest<'_>) -> Result<OutboundResponse, CallError> {

@@ -17,6 +17,7 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use parking_lot::Mutex;
 
+use crate::auth::cloud::CloudSession;
 use crate::auth::oauth2::TokenSource;
 use crate::common::{ConnectionContext, header_value, load};
 use crate::config::{Auth, HttpConfig};
@@ -38,6 +39,7 @@ pub(crate) struct Session {
 struct Ready {
     transport: Transport,
     tokens: Option<TokenSource>,
+    cloud: Option<CloudSession>,
 }
 
 /// What is asked.
@@ -102,10 +104,24 @@ impl Session {
         Ok(Arc::clone(self.ready.lock().get_or_insert(Arc::new(built))))
     }
 
+    /// The endpoint of the AWS service that requests are signed for.
+    pub(crate) async fn aws_endpoint(&self) -> Result<String, ClientError> {
+        let ready = self.ready().await?;
+        let grant = match &ready.cloud {
+            Some(cloud) => cloud.grant().await?.aws_endpoint(),
+            None => None,
+        };
+        grant.ok_or_else(|| ClientError::Credentials("sigv4 is not configured".into()))
+    }
+
     /// The head of the answer, after redirects.
     pub(crate) async fn ask(&self, ask: SessionRequest<'_>) -> Result<Response<Incoming>, AskError> {
         let ready = self.ready().await?;
         let mut private = self.private_headers(&ready, ask.url).await?;
+        let grant = match &ready.cloud {
+            Some(cloud) => Some(cloud.grant().await?),
+            None => None,
+        };
         let SessionRequest { mut method, url: origin, headers, mut body, connection } = ask;
         let mut headers = headers.to_vec();
         let mut url = origin.clone();
@@ -122,6 +138,10 @@ impl Session {
             for (name, value) in private.iter().filter(|_| trusted) {
                 all.append(name.clone(), value.clone());
             }
+            let granted = match grant.as_ref().filter(|_| trusted) {
+                Some(grant) => grant.apply(&mut request, &url, &body, self.common.clock.now_ms())?,
+                None => None,
+            };
             if let Some(carrier) = connection {
                 *carrier.lock() = Some(capture_connection(&mut request));
             }
@@ -131,6 +151,7 @@ impl Session {
             })?;
             let Some(location) = self.redirect(&response) else {
                 ready.transport.add_proxy_headers(&url, &mut private);
+                private.extend(granted);
                 response.extensions_mut().insert(Credentials(private));
                 return Ok(response);
             };
@@ -159,7 +180,7 @@ impl Session {
     async fn private_headers(&self, ready: &Ready, url: &Url) -> Result<HeaderMap, ClientError> {
         let mut headers = HeaderMap::new();
         let authorization = match &self.config.auth {
-            Auth::OAuth2(_) => None,
+            Auth::OAuth2(_) | Auth::Cloud(_) => None,
             Auth::None => url.user_info().map(|user| format!("Basic {}", STANDARD.encode(user))),
             Auth::Basic { username, password } => {
                 let pair =
@@ -197,7 +218,11 @@ impl Ready {
             Auth::OAuth2(settings) => Some(TokenSource::new(settings, common)?),
             _ => None,
         };
-        Ok(Self { transport: Transport::new(config, common)?, tokens })
+        let cloud = match &config.auth {
+            Auth::Cloud(auth) => Some(CloudSession::new(auth, common)),
+            _ => None,
+        };
+        Ok(Self { transport: Transport::new(config, common)?, tokens, cloud })
     }
 }
 

@@ -68,6 +68,12 @@ impl Url {
         format!("{}://{authority}", self.uri.scheme_str().unwrap_or("http"))
     }
 
+    /// Whether `a` and `b` are URLs with the same scheme, host and port, however these are written.
+    pub fn same_origin(a: &str, b: &str) -> bool {
+        let origin = |text| Self::parse(text).ok().map(|url| (url.is_https(), url.host(), url.port()));
+        origin(a).is_some_and(|a| Some(a) == origin(b))
+    }
+
     /// Whether it is an `https` URL.
     pub fn is_https(&self) -> bool {
         self.uri.scheme_str() == Some("https")
@@ -147,7 +153,7 @@ fn encode_forbidden(text: &str) -> String {
     out
 }
 
-fn decode_percent(text: &str) -> String {
+pub(crate) fn decode_percent(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;
@@ -189,6 +195,17 @@ mod tests {
         for bad in ["a:80", "ftp://a", "http://", "http://:80/", "http:///x", "http://a b/", "http://[::1/"] {
             assert!(Url::parse(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn an_origin_is_the_same_with_its_default_port() {
+        assert!(Url::same_origin("https://a.example", "HTTPS://A.example:443/x?y"));
+        assert!(Url::same_origin("http://a.example:80/v2", "http://a.example/"));
+        for other in ["http://a.example:443/", "https://a.example:444/", "https://a.example@b.example/", "/x"]
+        {
+            assert!(!Url::same_origin("https://a.example", other), "{other}");
+        }
+        assert!(!Url::same_origin("", ""));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use discovery::TargetGroup;
 use http::header::CONTENT_TYPE;
-use http::{HeaderName, HeaderValue, Method};
+use http::{HeaderValue, Method};
 use http_client::{OutboundRequest, RequestClient, Secret};
 use model::relabel::relabel;
 use model::seam::Clock;
@@ -351,7 +351,7 @@ impl Alertmanagers {
             let mut parts = vec![batch.as_slice()];
             while let Some(part) = parts.pop() {
                 let (started, count) = (self.clock.monotonic(), part.len() as u64);
-                let error = match post(set, receiver.url.expose(), part, self.clock.now_ms()).await {
+                let error = match post(set, receiver.url.expose(), part).await {
                     Ok(200..300) => {
                         let took = self.clock.monotonic().saturating_sub(started);
                         self.metrics.latency.get_or_create(&label).observe(took.as_secs_f64());
@@ -417,8 +417,8 @@ fn texts(labels: &Labels) -> serde_json::Value {
         .into()
 }
 
-/// Posts alerts; `now` (ms) is when. Returns the status: the body may repeat credentials, and is not shown.
-async fn post(set: &Set, url: &str, alerts: &[Alert], now: i64) -> Result<u16, String> {
+/// Posts alerts. Returns the status: the body may repeat credentials, and is not shown.
+async fn post(set: &Set, url: &str, alerts: &[Alert]) -> Result<u16, String> {
     let body: Vec<serde_json::Value> = alerts
         .iter()
         .map(|alert| {
@@ -429,19 +429,10 @@ async fn post(set: &Set, url: &str, alerts: &[Alert], now: i64) -> Result<u16, S
         })
         .collect();
     let body = serde_json::to_string(&body).map_err(|error| error.to_string())?;
-    let mut headers = vec![(CONTENT_TYPE, HeaderValue::from_static(JSON))];
-    if let Some(by) = &set.config.sigv4 {
-        let signed = by.post_headers(url, JSON, body.as_bytes(), now);
-        for (name, value) in signed {
-            let mut value = HeaderValue::from_str(value.expose()).map_err(|error| error.to_string())?;
-            value.set_sensitive(true);
-            headers.push((HeaderName::from_static(name), value));
-        }
-    }
     let call = OutboundRequest {
         method: Method::POST,
         url: &Secret::new(url),
-        headers,
+        headers: vec![(CONTENT_TYPE, HeaderValue::from_static(JSON))],
         body: body.into(),
         answer_limit: ANSWER_LIMIT,
         timeout: set.config.timeout,
@@ -472,7 +463,6 @@ mod tests {
     fn alertmanagers_are_relabelled_like_targets() {
         let config = AlertmanagerSet {
             http: http_client::HttpConfig::default(),
-            sigv4: None,
             scheme: "https".into(),
             path_prefix: "/am/../x/".into(),
             timeout: Duration::from_secs(1),

@@ -81,6 +81,7 @@ const WHOLE: &[Target] = &[
     large("promql_eval", product::promql_eval),
     target("http_params", product::http_params),
     target("json_text", product::json_text),
+    target("aws_profiles", product::aws_profiles),
     large("config", product::config),
     large("web_config", product::web_config),
     target("email_addresses", product::email_addresses),

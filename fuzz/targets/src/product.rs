@@ -110,3 +110,11 @@ pub(crate) fn email_addresses(data: &[u8]) {
         assert_eq!(alert::parse_addresses(&text), Ok(vec![bare]));
     }
 }
+
+/// The shared files of AWS. Values become parts of requests, so none spans lines.
+pub(crate) fn aws_profiles(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    for (key, value) in http_client::auth::aws::parse_ini(&text).values().flatten() {
+        assert!(!key.contains('\n') && !value.contains('\n') && text.contains(value), "{key:?} = {value:?}");
+    }
+}

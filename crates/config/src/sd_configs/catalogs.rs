@@ -12,6 +12,8 @@ use super::{filters, ms, port, refreshed, role, server};
 use crate::effective::EffectiveValue;
 use crate::section::Section;
 
+const CONSUL_TOKEN: &str = "X-Consul-Token";
+
 /// Reads the items of these kinds.
 pub(super) fn catalogs(section: &mut Section<'_>, found: &mut Vec<Discovery>) {
     dns(section, found);
@@ -55,7 +57,15 @@ fn consul(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
     if server.trim().is_empty() {
         item.problem("server", "consul SD configuration requires a server address");
     }
-    let scheme = item.text_or("scheme", "http");
+    // Consul's client takes these settings from the environment where Prometheus leaves them empty.
+    let look_up = item.reader.env;
+    let env = |name: &str| look_up(&format!("CONSUL_{name}")).filter(|value| !value.is_empty());
+    let mut scheme = item.text_or("scheme", "http");
+    if scheme.is_empty() {
+        let is_secure =
+            env("HTTP_SSL").is_some_and(|on| ["1", "t", "T", "true", "True", "TRUE"].contains(&&*on));
+        scheme = if is_secure { "https" } else { "http" }.into();
+    }
     let prefix = item.text("path_prefix").unwrap_or_default();
     let (prefix, slash) =
         (prefix.trim_matches('/'), if prefix.trim_matches('/').is_empty() { "" } else { "/" });
@@ -82,11 +92,20 @@ fn consul(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
                 "at most one of consul SD token, authorization, or oauth2 can be configured",
             );
         }
-        http.headers.insert("X-Consul-Token".into(), vec![Source::Inline(token)]);
+        http.headers.insert(CONSUL_TOKEN.into(), vec![Source::Inline(token)]);
+    }
+    if !http.headers.keys().any(|name| name.eq_ignore_ascii_case(CONSUL_TOKEN)) {
+        let file = env("HTTP_TOKEN_FILE").map(|file| Source::File(file.into()));
+        let token = file.or_else(|| env("HTTP_TOKEN").map(|token| Source::Inline(Secret::new(token))));
+        http.headers.extend(token.map(|token| (CONSUL_TOKEN.to_owned(), vec![token])));
     }
     let mut options = Vec::new();
-    for (key, name) in [("datacenter", "dc"), ("namespace", "ns"), ("partition", "partition")] {
-        options.extend(item.text(key).map(|value| (name.to_owned(), value)));
+    for (key, name, fallback) in [
+        ("datacenter", "dc", None),
+        ("namespace", "ns", env("NAMESPACE")),
+        ("partition", "partition", env("PARTITION")),
+    ] {
+        options.extend(item.text(key).or(fallback).map(|value| (name.to_owned(), value)));
     }
     if item.bool_or("allow_stale", true) {
         options.push(("stale".into(), String::new()));

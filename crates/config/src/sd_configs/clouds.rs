@@ -2,14 +2,13 @@
 
 use discovery::aws::ec2::Ec2;
 use discovery::aws::lightsail::Lightsail;
-use discovery::azure::Azure;
+use discovery::azure::{Azure, Method};
 use discovery::gce::Gce;
 use discovery::openstack::{Identity, OpenStack, Role};
 use discovery::{Discovery, Kind, Refreshed};
 use http_client::HttpConfig;
 use http_client::auth::aws::Account;
-use http_client::auth::azure::{Cloud, Method};
-use http_client::auth::environment::Environment;
+use http_client::auth::azure::Cloud;
 
 use super::{filters, ms, needed, port, refreshed, refreshed_without_client, role};
 use crate::http;
@@ -31,10 +30,24 @@ fn account(item: &mut Section<'_>) -> Account {
     account.endpoint = item.text("endpoint").unwrap_or_default();
     let (id, secret) = (item.secret("access_key"), item.secret("secret_key"));
     account.keys = id.zip(secret);
+    if account.keys.is_none() {
+        // As in Prometheus, one without the other has no effect.
+        item.not_active("access_key");
+        item.not_active("secret_key");
+    }
     account.profile = item.text("profile").unwrap_or_default();
     account.role_arn = item.text("role_arn").unwrap_or_default();
     account.external_id = item.text("external_id").unwrap_or_default();
+    if account.role_arn.is_empty() {
+        item.not_active("external_id");
+    }
+    no_client_credentials(item);
     account
+}
+
+/// The cloud's own credentials occupy the `Authorization` header.
+fn no_client_credentials(item: &Section<'_>) {
+    http::WAYS.iter().for_each(|key| item.not_active(key));
 }
 
 fn ec2(item: &mut Section<'_>) -> Option<Kind> {
@@ -96,7 +109,10 @@ fn azure(item: &mut Section<'_>) -> Option<Kind> {
                 item.problem(key, format!("azure SD configuration requires a {key}"));
             }
         }
+    } else {
+        item.not_active("client_secret");
     }
+    no_client_credentials(item);
     Some(Kind::Azure(Azure {
         cloud: cloud?,
         subscription_id: needed(item, "subscription_id", "azure SD configuration requires a subscription_id"),
@@ -106,7 +122,7 @@ fn azure(item: &mut Section<'_>) -> Option<Kind> {
         method,
         resource_group: item.text("resource_group").unwrap_or_default(),
         port: port(item, 80),
-        environment: Environment::of(&Azure::VARIABLES, item.reader.env),
+        environment: http_client::auth::azure::environment(item.reader.env),
     }))
 }
 
@@ -166,6 +182,10 @@ fn identity(item: &mut Section<'_>) -> Identity {
     identity.password = item.secret("password").unwrap_or_default();
     identity.application_credential_secret = item.secret("application_credential_secret").unwrap_or_default();
     if identity.endpoint.is_empty() {
+        let is_identity = |key: &str| {
+            ["user", "password", "project_", "domain_", "application_"].iter().any(|p| key.starts_with(p))
+        };
+        item.keys(is_identity).into_iter().for_each(|key| item.not_active(key));
         let env = |name: &str| (item.reader.env)(name).unwrap_or_default();
         let either =
             |names: [&str; 2]| names.into_iter().map(env).find(|value| !value.is_empty()).unwrap_or_default();

@@ -29,7 +29,7 @@ impl Ec2 {
     pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let session = Session::open(api, &self.account, "ec2").await?;
         // Many accounts may list machines but not zones.
-        let zones = session.query("ec2", &[("Action", "DescribeAvailabilityZones"), VERSION]).await;
+        let zones = session.query(&[("Action", "DescribeAvailabilityZones"), VERSION]).await;
         let zones = zones.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to list availability zones");
             Value::Null
@@ -50,11 +50,13 @@ impl Ec2 {
             let mut fields = vec![("Action", "DescribeInstances"), VERSION];
             fields.extend(filters.iter().map(|(name, value)| (name.as_str(), value.as_str())));
             fields.extend((!next.is_empty()).then_some(("NextToken", next.as_str())));
-            let page = session.query("ec2", &fields).await?;
+            let page = session.query(&fields).await?;
             for reservation in items(&page, "/reservationSet/item") {
                 let owner = text(&reservation["ownerId"]);
                 let machines = items(reservation, "/instancesSet/item").iter();
-                found.extend(machines.filter_map(|one| self.target(one, &owner, &session.region, &zones)));
+                found.extend(
+                    machines.filter_map(|one| self.target(one, &owner, &session.credentials.region, &zones)),
+                );
             }
             next = text(&page["nextToken"]);
             if next.is_empty() {

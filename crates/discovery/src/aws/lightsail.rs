@@ -24,11 +24,10 @@ impl Lightsail {
         loop {
             let body = if next.is_empty() { json!({}) } else { json!({"pageToken": next}) };
             let target = Some("Lightsail_20161128.GetInstances");
-            let page =
-                session.send("lightsail", "application/x-amz-json-1.1", target, body.to_string()).await?;
-            let page: Value = parse(&session.endpoint, &page)?;
+            let page = session.send("application/x-amz-json-1.1", target, body.to_string()).await?;
+            let page: Value = parse(&session.credentials.endpoint, &page)?;
             let machines = page["instances"].as_array().into_iter().flatten();
-            found.extend(machines.filter_map(|machine| self.target(machine, &session.region)));
+            found.extend(machines.filter_map(|machine| self.target(machine, &session.credentials.region)));
             next = text(&page["nextPageToken"]);
             if next.is_empty() {
                 return Ok(found);

@@ -1,6 +1,7 @@
 //! Tests of Azure discovery and of each token source, against a mock of the Azure services.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http_client::test_server::{Server, answer};
 use parking_lot::Mutex;
@@ -21,11 +22,18 @@ fn machine(name: &str, interface: &str) -> String {
     )
 }
 
-async fn server() -> Server {
+/// With `is_throttled`, the first request for a network interface gets a 429.
+async fn server(is_throttled: bool) -> Server {
+    let is_throttled = AtomicBool::new(is_throttled);
     let own: Arc<Mutex<String>> = Arc::default();
     let url = Arc::clone(&own);
     let server = Server::start(move |asked| {
         let (path, query) = asked.uri.split_once('?').unwrap_or((&asked.uri, ""));
+        if path.starts_with(NIC) && is_throttled.swap(false, Ordering::SeqCst) {
+            let mut throttled = answer("application/json", "");
+            *throttled.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
+            return throttled;
+        }
         let all = "/subscriptions/s/providers/Microsoft.Compute";
         let nic = |primary: &str, private: &str| {
             format!(
@@ -34,7 +42,8 @@ async fn server() -> Server {
             )
         };
         let body = if path == format!("{all}/virtualMachines") && !query.contains("page=2") {
-            let next = format!("{}{all}/virtualMachines?page=2", url.lock());
+            // The same server, spelled differently.
+            let next = format!("{}{all}/virtualMachines?page=2", url.lock().to_uppercase());
             format!(r#"{{"value": [{}], "nextLink": "{next}"}}"#, machine("a", &format!("{NIC}/a")))
         } else if path == format!("{all}/virtualMachines") {
             let (gone, stopped) = (machine("gone", &format!("{NIC}/gone")), machine("stopped", &format!("{NIC}/stopped")));
@@ -78,13 +87,13 @@ fn azure(server: &Server, method: Method, variables: &[(&str, &str)]) -> Azure {
         method,
         resource_group: String::new(),
         port: 80,
-        environment: Environment::of(&Azure::VARIABLES, &look_up),
+        environment: http_client::auth::azure::environment(&look_up),
     }
 }
 
 #[tokio::test]
-async fn machines_are_found_page_by_page() {
-    let server = server().await;
+async fn machines_are_found_page_by_page_despite_throttling() {
+    let server = server(true).await;
     let line = |name: &str, ip: &str, set: &str| {
         format!(
             "{ip}:80 machine_computer_name=c machine_id={VM}/virtualMachines/{name} machine_location=west \
@@ -99,7 +108,7 @@ async fn machines_are_found_page_by_page() {
 
 #[tokio::test]
 async fn each_way_to_a_token_is_taken() {
-    let server = server().await;
+    let server = server(false).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("token");
     std::fs::write(&file, "jwt\n").unwrap();

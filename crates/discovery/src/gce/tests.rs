@@ -103,11 +103,8 @@ async fn files_have_credentials_too() {
             .starts_with("grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Ajwt-bearer&assertion=ey")
     );
 
-    let (error, _) = ask(r#"{"type": "external_account"}"#).await;
-    assert!(
-        error.contains("key.json: credentials of type \"external_account\" are not supported"),
-        "{error}"
-    );
+    let (error, _) = ask(r#"{"type": "other"}"#).await;
+    assert!(error.contains("key.json: credentials of type \"other\" are not supported"), "{error}");
     let (error, _) = ask("CANARY").await;
     assert!(error.contains("invalid JSON") && !error.contains("CANARY"), "{error}");
 }

@@ -1,5 +1,6 @@
 //! Signing in to an OpenStack cloud (identity API v3): a token, and the catalogue of services.
 
+use http_client::Url;
 use http_client::api::{Api, ApiError, Request, parse, text};
 use serde_json::{Value, json};
 
@@ -57,8 +58,7 @@ impl Project {
 
     /// Whether `url` is on a server of the catalogue.
     pub(super) fn knows(&self, url: &str) -> bool {
-        let server = |url: &str| url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
-        self.endpoints().any(|(_, endpoint)| server(&text(&endpoint["url"])) == server(url))
+        self.endpoints().any(|(_, endpoint)| Url::same_origin(&text(&endpoint["url"]), url))
     }
 }
 
@@ -110,6 +110,18 @@ mod tests {
     use http_client::Secret;
 
     use super::*;
+
+    #[test]
+    fn a_link_may_spell_out_the_default_port() {
+        let catalog = json!([{"endpoints": [{"url": "https://nova.example/v2.1"}]}]);
+        let project =
+            Project { token: String::new(), region: String::new(), availability: String::new(), catalog };
+        assert!(project.knows("https://nova.example:443/v2.1/servers?marker=1"));
+        assert!(
+            !project.knows("https://nova.example:8774/v2.1/servers")
+                && !project.knows("http://nova.example/")
+        );
+    }
 
     #[test]
     fn only_what_is_known_is_said() {

@@ -31,7 +31,7 @@ pub struct Uyuni {
 
 impl Uyuni {
     pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let session = api.kept(async {
+        let session = api.cached(async {
             let fields = [json!(self.username), json!(self.password.expose()), json!(SESSION)];
             Ok((self.call(api, "auth.login", &fields).await?, Duration::from_secs(u64::from(SESSION) / 2)))
         });

@@ -1,27 +1,70 @@
-//! Azure access tokens: by client secret, workload identity or managed identity.
+//! Microsoft Entra ID (Azure AD) access tokens, obtained as by the Azure SDK for Go.
 
-use std::path::Path;
+mod managed;
+#[cfg(test)]
+mod tests;
 
-use serde_json::Value;
+use std::path::{Path, PathBuf};
 
-use super::environment::{Environment, read};
-use crate::api::{Api, ApiError, Request, escape, query};
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+use serde_json::json;
+
+use super::environment::{Environment, LookUp, first, read};
+use super::jwt;
+use super::token::{Token, grant};
+use crate::api::{Api, ApiError, escape};
 use crate::secret::Secret;
 
-/// Where a machine asks for its own token.
-const METADATA: &str = "http://169.254.169.254";
+/// Why a certificate with a password is not used.
+pub const NO_PKCS12: &str =
+    "PKCS#12 certificates are not supported; convert the file to PEM with `openssl pkcs12 -nodes`";
+const ASSERTION_TYPE: (&str, &str) =
+    ("client_assertion_type", "urn:ietf:params:oauth:client-assertion-type:jwt-bearer");
+
+const LISTED_VARIABLES: [&str; 8] = [
+    "AZURE_TENANT_ID",
+    "AZURE_CLIENT_ID",
+    "AZURE_CLIENT_SECRET",
+    "AZURE_FEDERATED_TOKEN_FILE",
+    "AZURE_AUTHORITY_HOST",
+    "AZURE_POD_IDENTITY_AUTHORITY_HOST",
+    "IDENTITY_ENDPOINT",
+    "IDENTITY_HEADER",
+];
+const UNLISTED_VARIABLES: [&str; 11] = [
+    "AZURE_CLIENT_CERTIFICATE_PATH",
+    "AZURE_CLIENT_CERTIFICATE_PASSWORD",
+    "AZURE_CLIENT_SEND_CERTIFICATE_CHAIN",
+    "AZURE_USERNAME",
+    "AZURE_PASSWORD",
+    "AZURE_TOKEN_CREDENTIALS",
+    "IDENTITY_SERVER_THUMBPRINT",
+    "IMDS_ENDPOINT",
+    "MSI_ENDPOINT",
+    "MSI_SECRET",
+    "DEFAULT_IDENTITY_CLIENT_ID",
+];
+
+/// Reads the SDK's environment variables.
+pub fn environment(look_up: LookUp<'_>) -> Environment {
+    Environment::read(&LISTED_VARIABLES, &UNLISTED_VARIABLES, look_up)
+}
 
 /// One of Azure's separate clouds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cloud {
-    /// The server that knows resources.
+    /// The URL of the Resource Manager.
     pub manager: String,
-    /// The server that gives tokens.
+    /// The URL of the authority that issues tokens.
     pub login: String,
 }
 
 impl Cloud {
-    /// The cloud that configurations call `name`, in any case.
+    /// The cloud with this `environment` name of service discovery, in any case.
     pub fn named(name: &str) -> Option<Self> {
         let (manager, login) = match name.to_ascii_uppercase().as_str() {
             "AZURECLOUD" | "AZUREPUBLICCLOUD" | "AZUREGERMANCLOUD" => {
@@ -37,103 +80,159 @@ impl Cloud {
     }
 }
 
-/// How to prove who asks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Method {
-    /// By the client's secret.
-    OAuth,
-    /// The machine is known.
+/// An identity, and the scope of its tokens.
+#[derive(Clone, Debug, PartialEq)]
+pub struct AzureAd {
+    /// The URL of the cloud's authority.
+    pub login: String,
+    /// The scope, such as `https://monitor.azure.com//.default`.
+    pub scope: String,
+    /// The tenant; empty = that of the environment.
+    pub tenant_id: String,
+    /// The client; empty = that of the environment, or the system-assigned managed identity.
+    pub client_id: String,
+    /// How the client authenticates.
+    pub credential: Credential,
+    /// See [`environment`].
+    pub environment: Environment,
+}
+
+/// How a client authenticates.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Credential {
+    /// With a client secret.
+    Secret(Secret),
+    /// With an assertion signed by the key of a certificate.
+    Certificate(Certificate),
+    /// With a Kubernetes service account token. Its file is this one, the environment's, or the default one.
+    WorkloadIdentity(Option<PathBuf>),
+    /// Through the host.
     ManagedIdentity,
-    /// By a token that the cluster gave.
-    WorkloadIdentity,
-    /// The first of these that the environment allows.
+    /// With the first of these that the environment configures.
     Sdk,
 }
 
-/// The identity for which a token is requested. Empty fields are taken from the environment.
-pub struct Credentials<'a> {
-    /// The cloud.
-    pub cloud: &'a Cloud,
-    /// The directory that the client belongs to.
-    pub tenant_id: &'a str,
-    /// The client.
-    pub client_id: &'a str,
-    /// The client's secret.
-    pub client_secret: &'a Secret,
-    /// The authentication method.
-    pub method: Method,
-    /// The environment of the process.
-    pub environment: &'a Environment,
+/// A client certificate.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Certificate {
+    /// PEM files with the certificates and the key.
+    pub files: Vec<PathBuf>,
+    /// Whether a password is set, which implies PKCS#12.
+    pub has_password: bool,
+    /// Send the certificates too, for subject name and issuer authentication.
+    pub send_chain: bool,
 }
 
-/// The answer of the server that gives tokens.
-pub async fn token(azure: &Credentials<'_>, api: &Api) -> Result<Value, ApiError> {
-    let variable = |name: &str| azure.environment.get(name);
-    match azure.method {
-        Method::OAuth => by_secret(azure, api, azure.client_secret.expose()).await,
-        Method::WorkloadIdentity => by_cluster(azure, api).await,
-        Method::ManagedIdentity => by_machine(azure, api).await,
-        Method::Sdk if !variable("AZURE_CLIENT_SECRET").is_empty() => {
-            by_secret(azure, api, variable("AZURE_CLIENT_SECRET")).await
+impl AzureAd {
+    /// A valid access token, cached in `api`.
+    pub async fn token(&self, api: &Api) -> Result<Secret, ApiError> {
+        let fetch = Box::pin(async {
+            match &self.credential {
+                Credential::Secret(secret) => self.request(api, &[("client_secret", secret.expose())]).await,
+                Credential::Certificate(certificate) => self.with_certificate(api, certificate).await,
+                Credential::WorkloadIdentity(file) => self.with_federated_token(api, file.as_deref()).await,
+                Credential::ManagedIdentity => managed::token(self, api, &self.client_id).await,
+                Credential::Sdk => self.with_default_chain(api).await,
+            }
+        });
+        api.cached(fetch).await
+    }
+
+    fn client(&self) -> &str {
+        first([&self.client_id, self.environment.get("AZURE_CLIENT_ID")])
+    }
+
+    fn token_url(&self) -> Result<String, ApiError> {
+        let tenant = first([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
+        if tenant.is_empty() || self.client().is_empty() {
+            return Err(ApiError::other("no tenant or client ID: set AZURE_TENANT_ID and AZURE_CLIENT_ID"));
         }
-        Method::Sdk if !variable("AZURE_FEDERATED_TOKEN_FILE").is_empty() => by_cluster(azure, api).await,
-        Method::Sdk => by_machine(azure, api).await,
+        let login = first([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login]).trim_end_matches('/');
+        Ok(format!("{login}/{}/oauth2/v2.0/token", escape(tenant)))
     }
-}
 
-/// What the configuration says, or else the environment.
-fn either<'a>(azure: &'a Credentials<'_>, given: &'a str, variable: &str) -> &'a str {
-    if given.is_empty() { azure.environment.get(variable) } else { given }
-}
-
-async fn by_secret(azure: &Credentials<'_>, api: &Api, secret: &str) -> Result<Value, ApiError> {
-    ask(azure, api, &[("client_secret", secret)]).await
-}
-
-async fn by_cluster(azure: &Credentials<'_>, api: &Api) -> Result<Value, ApiError> {
-    let file = azure.environment.get("AZURE_FEDERATED_TOKEN_FILE");
-    if file.is_empty() {
-        return Err(ApiError::other("workload identity needs AZURE_FEDERATED_TOKEN_FILE, which is not set"));
+    async fn request(&self, api: &Api, proof: &[(&str, &str)]) -> Result<Token, ApiError> {
+        let is_user = proof.iter().any(|(name, _)| *name == "username");
+        let grant_type = if is_user { "password" } else { "client_credentials" };
+        let common = [("grant_type", grant_type), ("client_id", self.client()), ("scope", &self.scope)];
+        grant(api, &self.token_url()?, &[&common[..], proof].concat(), None).await
     }
-    // Read each time: the cluster renews it.
-    let assertion = read(Path::new(file)).await?;
-    let kind = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
-    ask(azure, api, &[("client_assertion_type", kind), ("client_assertion", assertion.trim())]).await
-}
 
-async fn ask(azure: &Credentials<'_>, api: &Api, proof: &[(&str, &str)]) -> Result<Value, ApiError> {
-    let tenant = either(azure, azure.tenant_id, "AZURE_TENANT_ID");
-    let login = match azure.environment.get("AZURE_AUTHORITY_HOST") {
-        "" => &azure.cloud.login,
-        given => given.trim_end_matches('/'),
-    };
-    let scope = format!("{}/.default", azure.cloud.manager);
-    let common = [
-        ("grant_type", "client_credentials"),
-        ("client_id", either(azure, azure.client_id, "AZURE_CLIENT_ID")),
-        ("scope", &scope),
-    ];
-    let form = query(common.into_iter().chain(proof.iter().copied()));
-    let url = format!("{login}/{}/oauth2/v2.0/token", escape(tenant));
-    api.json(Request::post(url, "application/x-www-form-urlencoded", form)).await
-}
-
-async fn by_machine(azure: &Credentials<'_>, api: &Api) -> Result<Value, ApiError> {
-    let variable = |name: &str| azure.environment.get(name);
-    let client = [("client_id", azure.client_id)].into_iter().filter(|(_, id)| !id.is_empty());
-    // Hosted applications have a server of their own.
-    let hosted = variable("IDENTITY_ENDPOINT");
-    if !hosted.is_empty() {
-        let options = [("api-version", "2019-08-01"), ("resource", &azure.cloud.manager)];
-        let url = format!("{hosted}?{}", query(options.into_iter().chain(client)));
-        return api.json(Request::get(url).header("x-identity-header", variable("IDENTITY_HEADER"))?).await;
+    /// The file is read each time, because Kubernetes rotates the token.
+    async fn with_federated_token(&self, api: &Api, file: Option<&Path>) -> Result<Token, ApiError> {
+        let default = "/var/run/secrets/azure/tokens/azure-identity-token";
+        let default = Path::new(first([self.environment.get("AZURE_FEDERATED_TOKEN_FILE"), default]));
+        let token = read(file.unwrap_or(default)).await?;
+        self.request(api, &[ASSERTION_TYPE, ("client_assertion", token.trim())]).await
     }
-    let server = match variable("AZURE_POD_IDENTITY_AUTHORITY_HOST") {
-        "" => METADATA,
-        given => given.trim_end_matches('/'),
-    };
-    let options = [("api-version", "2018-02-01"), ("resource", &azure.cloud.manager)];
-    let options = query(options.into_iter().chain(client));
-    let request = Request::get(format!("{server}/metadata/identity/oauth2/token?{options}"));
-    api.json(request.header("metadata", "true")?).await
+
+    async fn with_certificate(&self, api: &Api, certificate: &Certificate) -> Result<Token, ApiError> {
+        let mut pem = String::new();
+        for file in &certificate.files {
+            pem += &read(file).await?;
+            pem.push('\n');
+        }
+        let assertion = self.assertion(certificate, &pem, &self.token_url()?, api.now_ms() / 1000);
+        let assertion = assertion.map_err(|e| ApiError::other(format!("{:?}: {e}", certificate.files)))?;
+        self.request(api, &[ASSERTION_TYPE, ("client_assertion", &assertion)]).await
+    }
+
+    fn assertion(&self, settings: &Certificate, pem: &str, url: &str, now: i64) -> Result<String, String> {
+        if settings.has_password || !pem.contains("-----BEGIN") {
+            return Err(NO_PKCS12.into());
+        }
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        let mut chain = chain.map_err(|_| "invalid PEM")?;
+        // Exported files do not always start with the key's own certificate.
+        let key = jwt::public_key(pem)?;
+        let own = chain.iter().position(|der| der.windows(key.len()).any(|bytes| bytes == key));
+        let own = own.ok_or("found no certificate for the private key")?;
+        chain[..=own].rotate_right(1);
+        let mut header = json!({ "x5t#S256": URL_SAFE_NO_PAD.encode(digest(&SHA256, &chain[0])) });
+        if settings.send_chain {
+            header["x5c"] = chain.iter().map(|der| STANDARD.encode(der)).collect();
+        }
+        let (client, id) = (self.client(), jwt::unique_id()?);
+        let claims =
+            json!({ "aud": url, "iss": client, "sub": client, "jti": id, "nbf": now, "exp": now + 600 });
+        jwt::sign("PS256", header, &claims, pem)
+    }
+
+    /// The SDK's `DefaultAzureCredential`, without the developer tools.
+    async fn with_default_chain(&self, api: &Api) -> Result<Token, ApiError> {
+        let variable = |name: &str| self.environment.get(&format!("AZURE_{name}"));
+        let selected = variable("TOKEN_CREDENTIALS");
+        let allows = |name: &str| ["", "prod"].contains(&selected) || selected.eq_ignore_ascii_case(name);
+        if allows("EnvironmentCredential") {
+            let [secret, path, user] = ["CLIENT_SECRET", "CLIENT_CERTIFICATE_PATH", "USERNAME"].map(variable);
+            if !secret.is_empty() {
+                return self.request(api, &[("client_secret", secret)]).await;
+            }
+            if !path.is_empty() {
+                let chain = variable("CLIENT_SEND_CERTIFICATE_CHAIN");
+                let certificate = Certificate {
+                    files: vec![path.into()],
+                    has_password: !variable("CLIENT_CERTIFICATE_PASSWORD").is_empty(),
+                    send_chain: chain == "1" || chain.eq_ignore_ascii_case("true"),
+                };
+                return self.with_certificate(api, &certificate).await;
+            }
+            if !user.is_empty() && !variable("PASSWORD").is_empty() {
+                return self.request(api, &[("username", user), ("password", variable("PASSWORD"))]).await;
+            }
+        }
+        if allows("WorkloadIdentityCredential") && !variable("FEDERATED_TOKEN_FILE").is_empty() {
+            return self.with_federated_token(api, None).await;
+        }
+        let reason = if allows("ManagedIdentityCredential") {
+            match managed::token(self, api, self.client()).await {
+                Ok(token) => return Ok(token),
+                Err(error) => format!("managed identity failed: {error}"),
+            }
+        } else {
+            format!("AZURE_TOKEN_CREDENTIALS is {selected:?}")
+        };
+        let note = "logins of the Azure CLI and PowerShell are not supported";
+        Err(ApiError::other(format!("found no Azure credentials in the environment ({note}); {reason}")))
+    }
 }

@@ -1,33 +1,66 @@
 //! The environment variables, and the files that they name, that cloud SDKs read.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 
 use crate::api::ApiError;
 use crate::secret::Secret;
 
-/// Variables of the environment that say how to ask a cloud.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Environment(BTreeMap<&'static str, Secret>);
+/// Returns the value of an environment variable.
+pub type LookUp<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// The values of some environment variables, read when the configuration was loaded.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Environment {
+    listed: BTreeMap<&'static str, Secret>,
+    unlisted: BTreeMap<&'static str, Secret>,
+}
 
 impl Environment {
-    /// Those of `names` that `look_up` knows.
-    pub fn of(names: &[&'static str], look_up: &dyn Fn(&str) -> Option<String>) -> Self {
+    /// Reads both sets of variables. `Debug` names only the `listed` ones: nodes of different versions compare that output,
+    /// so new variables belong in `unlisted`.
+    pub(super) fn read(listed: &[&'static str], unlisted: &[&'static str], look_up: LookUp<'_>) -> Self {
         let one = |name: &&'static str| {
             let value = look_up(name).filter(|value| !value.is_empty())?;
             Some((*name, Secret::new(value)))
         };
-        Self(names.iter().filter_map(one).collect())
+        let all = |names: &[&'static str]| names.iter().filter_map(one).collect();
+        Self { listed: all(listed), unlisted: all(unlisted) }
     }
 
     /// The value of a variable; empty when it is not set.
     pub fn get(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", Secret::expose)
+        self.listed.get(name).or_else(|| self.unlisted.get(name)).map_or("", Secret::expose)
     }
 }
 
-/// The text of a file that a cloud's tools wrote or that the environment names.
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Environment").field(&self.listed).finish()
+    }
+}
+
+/// The first value that is not empty.
+pub(super) fn first<const N: usize>(values: [&str; N]) -> &str {
+    values.into_iter().find(|value| !value.is_empty()).unwrap_or_default()
+}
+
+/// The text of a file with credentials. The error names the file.
 pub async fn read(path: &Path) -> Result<String, ApiError> {
-    let content = tokio::fs::read_to_string(path).await;
-    content.map_err(|error| ApiError::other(format!("{}: {error}", path.display())))
+    let content = tokio::fs::read(path).await;
+    let content = content.map_err(|error| ApiError::other(format!("{}: {error}", path.display())))?;
+    Ok(String::from_utf8_lossy(&content).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn debug_output_names_only_listed_variables() {
+        let environment = Environment::read(&["A"], &["B"], &|name| Some(name.to_lowercase()));
+        assert_eq!((environment.get("A"), environment.get("B"), environment.get("C")), ("a", "b", ""));
+        assert_eq!(format!("{environment:?}"), r#"Environment({"A": <secret>})"#);
+    }
 }

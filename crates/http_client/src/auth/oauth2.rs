@@ -1,4 +1,4 @@
-//! OAuth 2 access tokens by the client credentials grant, requested when no valid token is cached.
+//! OAuth 2 access tokens by the client credentials or JWT bearer grant, requested when no valid token is cached.
 //!
 //! Source: `common/config/http_config.go` (`oauth2RoundTripper`) and Go's `oauth2/clientcredentials`: the client uses HTTP
 //! basic authentication, and falls back to form parameters if the server rejects that.
@@ -11,14 +11,17 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Request};
 use http_body_util::{BodyExt as _, Full, Limited};
 use serde::Deserialize;
+use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
+use super::environment::first;
+use super::jwt::{self, JWT_BEARER};
 use crate::common::{ConnectionContext, load};
-use crate::config::{HttpConfig, OAuth2};
+use crate::config::{HttpConfig, JwtGrant, OAuth2};
 use crate::error::ClientError;
 use crate::secret::Secret;
 use crate::transport::{SendError, Transport};
-use crate::url::Url;
+use crate::url::{Url, decode_percent};
 
 /// The most bytes of a token server's answer.
 const MAX_ANSWER: usize = 1 << 20;
@@ -39,7 +42,7 @@ pub(crate) struct TokenSource {
 
 struct Token {
     authorization: Secret,
-    /// The secret that it was asked for with: another one makes it void.
+    /// The secret or key that it was requested with: a new one invalidates it.
     client_secret: String,
     /// On the monotonic clock.
     good_until: Duration,
@@ -53,7 +56,7 @@ struct Answer {
     #[serde(default)]
     token_type: String,
     #[serde(default)]
-    expires_in: serde_json::Value,
+    expires_in: Value,
     #[serde(default)]
     error: String,
 }
@@ -70,7 +73,10 @@ impl TokenSource {
 
     /// The value of `Authorization`.
     pub(crate) async fn authorization(&self) -> Result<String, ClientError> {
-        let client_secret = load(&self.config.client_secret, "oauth2 client secret").await?;
+        let client_secret = match &self.config.jwt {
+            Some(grant) => load(&grant.key, "oauth2 client certificate key").await?,
+            None => load(&self.config.client_secret, "oauth2 client secret").await?,
+        };
         let mut token = self.token.lock().await;
         let now = self.common.clock.monotonic();
         if let Some(token) = &*token
@@ -86,16 +92,14 @@ impl TokenSource {
     }
 
     async fn ask(&self, client_secret: String, now: Duration) -> Result<Token, ClientError> {
-        let in_header = self.post(&client_secret, true).await;
-        let answer = match in_header {
-            Ok(answer) => answer,
-            // The server may want the client's name in the form; its answer to that counts.
-            Err(Refused::Answered(_)) => match self.post(&client_secret, false).await {
-                Ok(answer) => answer,
-                Err(refused) => return Err(refused.into_error()),
-            },
-            Err(refused) => return Err(refused.into_error()),
+        let answer = match &self.config.jwt {
+            Some(grant) => {
+                let assertion = self.assertion(grant, &client_secret).map_err(error)?;
+                self.post(&[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
+            }
+            None => self.client_credentials(&client_secret).await,
         };
+        let answer = answer.map_err(Refused::into_error)?;
         let kind = match answer.token_type.to_ascii_lowercase().as_str() {
             "" | "bearer" => "Bearer".to_owned(),
             "mac" => "MAC".into(),
@@ -110,21 +114,47 @@ impl TokenSource {
         })
     }
 
-    async fn post(&self, client_secret: &str, in_header: bool) -> Result<Answer, Refused> {
-        let config = &self.config;
-        let mut form = vec![("grant_type", "client_credentials".to_owned())];
+    async fn client_credentials(&self, client_secret: &str) -> Result<Answer, Refused> {
+        let (grant, id) = (("grant_type", "client_credentials"), &self.config.client_id);
+        match self.post(&[grant], Some(format!("{}:{}", encode(id), encode(client_secret)))).await {
+            // The server may expect the credentials in the form; its response to that counts.
+            Err(Refused::Answered(_)) => {
+                self.post(&[grant, ("client_id", id), ("client_secret", client_secret)], None).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn assertion(&self, grant: &JwtGrant, key: &str) -> Result<String, String> {
+        let (config, now) = (&self.config, self.common.clock.now_ms() / 1000);
+        let mut claims = json!({
+            "iss": first([&grant.issuer, &config.client_id]),
+            "sub": config.client_id,
+            "aud": first([&grant.audience, config.token_url.expose()]),
+            "jti": jwt::unique_id()?,
+            "iat": now,
+            "exp": now + 600,
+        });
         if !config.scopes.is_empty() {
-            form.push(("scope", config.scopes.join(" ")));
+            claims["scope"] = config.scopes.join(" ").into();
         }
-        form.extend(
-            config.endpoint_params.iter().map(|(name, value)| (name.as_str(), value.expose().to_owned())),
-        );
-        if !in_header {
-            form.push(("client_id", config.client_id.clone()));
-            form.push(("client_secret", client_secret.to_owned()));
+        let own = serde_json::from_str::<Map<String, Value>>(first([grant.claims.expose(), "{}"]));
+        for (name, value) in own.map_err(|_| "claims is not a JSON object")? {
+            claims[name] = value;
         }
+        let header = if grant.key_id.is_empty() { json!({}) } else { json!({ "kid": grant.key_id }) };
+        jwt::sign(&grant.algorithm, header, &claims, key).map_err(|e| format!("client_certificate_key: {e}"))
+    }
+
+    /// Posts `fields` with the configured ones. `basic` is `user:password` for the `Authorization` header.
+    async fn post(&self, fields: &[(&str, &str)], basic: Option<String>) -> Result<Answer, Refused> {
+        let (params, scope) = (&self.config.endpoint_params, self.config.scopes.join(" "));
+        // `endpoint_params` can replace a field: some servers have a grant type of their own.
+        let form = fields.iter().copied().chain([("scope", &*scope)]);
+        let form = form.filter(|(name, value)| !value.is_empty() && !params.contains_key(*name));
+        let form = form.chain(params.iter().map(|(name, value)| (name.as_str(), value.expose())));
         let pairs: Vec<String> =
-            form.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
+            form.map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
         let failed = |e: String| Refused::Failed(error(e));
         let mut request = Request::post(self.url.uri())
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
@@ -132,8 +162,7 @@ impl TokenSource {
             .header(http::header::USER_AGENT, self.common.user_agent.clone())
             .body(Full::from(pairs.join("&")))
             .map_err(|e| failed(e.to_string()))?;
-        if in_header {
-            let pair = format!("{}:{}", encode(&config.client_id), encode(client_secret));
+        if let Some(pair) = basic {
             let text = format!("Basic {}", STANDARD.encode(pair));
             let mut value = HeaderValue::from_str(&text).map_err(|e| failed(e.to_string()))?;
             value.set_sensitive(true);
@@ -146,7 +175,7 @@ impl TokenSource {
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
         let body = body.map_err(|e| failed(format!("token server response: {e}")))?.to_bytes();
-        let answer: Option<Answer> = serde_json::from_slice(&body).ok();
+        let answer: Option<Answer> = serde_json::from_slice(&body).ok().or_else(|| form_encoded(&body));
         match answer {
             Some(answer) if status.is_success() && !answer.access_token.is_empty() => Ok(answer),
             // What the server says may repeat what it was sent: only its error's name is shown.
@@ -183,8 +212,15 @@ fn error(reason: String) -> ClientError {
     ClientError::OAuth2(reason)
 }
 
+/// A response that is a form, as some older servers send it.
+fn form_encoded(body: &[u8]) -> Option<Answer> {
+    let pairs = std::str::from_utf8(body).ok()?.trim().split('&').filter_map(|pair| pair.split_once('='));
+    let fields = pairs.map(|(name, value)| (name, decode_percent(&value.replace('+', " "))));
+    serde_json::from_value(fields.collect()).ok()
+}
+
 /// `expires_in`, which some servers write as a text.
-fn seconds(value: &serde_json::Value) -> Option<u64> {
+fn seconds(value: &Value) -> Option<u64> {
     let number = value.as_u64().or_else(|| value.as_str().and_then(|text| text.parse().ok()));
     number.filter(|seconds| *seconds > 0)
 }
@@ -201,3 +237,6 @@ fn encode(text: &str) -> String {
     }
     out
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,79 +1,86 @@
 //! Request signing with AWS Signature Version 4.
 
 use aws_lc_rs::{digest, hmac};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use model::time::format_rfc3339;
 
-use super::aws::Keys;
-use crate::secret::Secret;
+use super::aws::Credentials;
+use crate::api::escape;
+use crate::common::header_value;
+use crate::error::ClientError;
+use crate::url::{Url, decode_percent};
 
-/// Static keys for one service in one region.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Sigv4 {
-    /// The region.
-    pub region: String,
-    /// The service.
-    pub service: String,
-    /// The access key ID.
-    pub access_key: String,
-    /// The secret access key.
-    pub secret_key: Secret,
+/// The header with the session token of temporary credentials.
+pub(super) const SECURITY_TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
+
+/// The request to sign.
+pub(crate) struct SigningInput<'a> {
+    pub(crate) method: &'a Method,
+    /// As [`canonical_url`] returns it.
+    pub(crate) url: &'a Url,
+    pub(crate) headers: &'a HeaderMap,
+    pub(crate) body: &'a [u8],
 }
 
-impl Sigv4 {
-    /// The headers that authenticate a POST sent at `now_ms`. They are valid for 15 minutes.
-    pub fn post_headers(
-        &self,
-        url: &str,
-        content_type: &str,
-        body: &[u8],
-        now_ms: i64,
-    ) -> Vec<(&'static str, Secret)> {
-        let keys = Keys { id: self.access_key.clone(), secret: self.secret_key.clone(), token: None };
-        let request = SigningInput { method: "POST", url, headers: &[("content-type", content_type)], body };
-        let headers = sign(&request, &keys, (&self.region, &self.service), now_ms);
-        headers.into_iter().map(|(name, value)| (name, Secret::new(value))).collect()
+/// `url` with `path`, in the form that AWS verifies: without a default port, and with a sorted and uniformly escaped query.
+pub(crate) fn canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
+    let (uri, origin) = (url.uri(), url.origin());
+    let origin = origin.strip_suffix(if url.is_https() { ":443" } else { ":80" }).unwrap_or(&origin);
+    let escaped = |text: &str| escape(&decode_percent(&text.replace('+', " ")));
+    let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    let mut pairs: Vec<_> = pairs.map(|(name, value)| (escaped(name), escaped(value))).collect();
+    pairs.sort_unstable();
+    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let mark = if pairs.is_empty() { "" } else { "?" };
+    Url::parse(&format!("{origin}{path}{mark}{}", pairs.join("&"))).map_err(ClientError::Credentials)
+}
+
+/// `path` without empty and dot segments, as Prometheus sends it. AWS removes them before it verifies a signature.
+pub(super) fn clean_path(path: &str) -> String {
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => segments.truncate(segments.len().saturating_sub(1)),
+            segment => segments.push(segment),
+        }
     }
+    format!("/{}", segments.join("/"))
 }
 
-/// What is signed.
-pub struct SigningInput<'a> {
-    /// The HTTP method.
-    pub method: &'a str,
-    /// The URL, without credentials.
-    pub url: &'a str,
-    /// Headers besides those of the signature, names in lower case.
-    pub headers: &'a [(&'static str, &'a str)],
-    /// The request body.
-    pub body: &'a [u8],
-}
-
-/// The headers that prove who asks, at `now` (ms since the epoch).
-pub fn sign(
+/// The headers that authenticate `request` at `now` (ms since the epoch).
+pub(crate) fn sign(
     request: &SigningInput<'_>,
-    keys: &Keys,
-    (region, service): (&str, &str),
+    Credentials { region, keys, .. }: &Credentials,
+    service: &str,
     now: i64,
-) -> Vec<(&'static str, String)> {
+) -> Result<HeaderMap, ClientError> {
     let time: String =
         format_rfc3339(now).chars().take(19).filter(|c| !"-:".contains(*c)).chain(['Z']).collect();
     let day = &time[..8];
-    let rest = request.url.split_once("://").map_or(request.url, |(_, rest)| rest);
-    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    let mut query: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
-    query.sort_unstable();
-
-    let mut added = vec![("x-amz-date", time.clone())];
-    added.extend(keys.token.as_ref().map(|token| ("x-amz-security-token", token.expose().to_owned())));
-    let mut headers: Vec<(&str, &str)> = request.headers.to_vec();
-    headers.push(("host", host));
-    headers.extend(added.iter().map(|(name, value)| (*name, value.as_str())));
+    let uri = request.url.uri();
+    let mut added = HeaderMap::new();
+    added.insert("x-amz-date", header_value("X-Amz-Date", &time)?);
+    if !keys.token.is_empty() {
+        added.insert(SECURITY_TOKEN, header_value("X-Amz-Security-Token", keys.token.expose())?);
+    }
+    let mut headers = vec![("host", uri.authority().map(ToString::to_string).unwrap_or_default())];
+    for map in [request.headers, &added] {
+        // Proxies may change other headers.
+        for name in map.keys().filter(|name| **name == CONTENT_TYPE || name.as_str().starts_with("x-amz-")) {
+            let values: Vec<String> = map.get_all(name).iter().map(trimmed).collect();
+            headers.push((name.as_str(), values.join(",")));
+        }
+    }
     headers.sort_unstable();
-    let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
-    let names = names.join(";");
-    let lines: String = headers.iter().map(|(name, value)| format!("{name}:{}\n", value.trim())).collect();
-    let path = if path.is_empty() { "/" } else { path };
-    let canonical = [request.method, path, &query.join("&"), &lines, &names, &hash(request.body)].join("\n");
+    let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
+    let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    // All services but S3 escape the escaped path once more.
+    let path = uri.path().split('/').map(escape).collect::<Vec<_>>().join("/");
+    let query = uri.query().unwrap_or_default();
+    let canonical = [request.method.as_str(), &path, query, &lines, &names, &hash(request.body)].join("\n");
 
     let scope = format!("{day}/{region}/{service}/aws4_request");
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(canonical.as_bytes()));
@@ -81,13 +88,15 @@ pub fn sign(
     for part in [day, region, service, "aws4_request", &text] {
         key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec();
     }
-    let authorization = format!(
-        "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={}",
-        keys.id,
-        hex(&key)
-    );
-    added.push(("authorization", authorization));
-    added
+    let (id, signature) = (&keys.id, hex(&key));
+    let value =
+        format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
+    added.insert(AUTHORIZATION, header_value("Authorization", &value)?);
+    Ok(added)
+}
+
+fn trimmed(value: &HeaderValue) -> String {
+    String::from_utf8_lossy(value.as_bytes()).split_ascii_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 fn hash(bytes: &[u8]) -> String {
@@ -101,42 +110,45 @@ fn hex(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::secret::Secret;
+    use crate::auth::aws::Keys;
 
-    #[test]
-    fn a_url_without_a_path_is_signed_as_the_root() {
-        let signer = Sigv4 {
-            region: "r".into(),
-            service: "s".into(),
-            access_key: "a".into(),
-            secret_key: Secret::new("k"),
-        };
-        let signed = |url| signer.post_headers(url, "text/plain", b"x", 0);
-        assert_eq!(signed("https://host?b=1&a=2"), signed("https://host/?a=2&b=1"));
-        assert_ne!(signed("https://host/"), signed("https://host/other"));
+    /// Signs as the examples in Amazon's documentation do. Nothing is sent.
+    fn authorization(url: &str, service: &str) -> String {
+        let keys = Keys::new("AKIDEXAMPLE", "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "");
+        let credentials = Credentials { region: "us-east-1".into(), keys, endpoint: String::new() };
+        let url = Url::parse(url).unwrap();
+        let url = canonical_url(&url, &clean_path(url.uri().path())).unwrap();
+        let form = HeaderValue::from_static("application/x-www-form-urlencoded;  charset=utf-8");
+        let headers = HeaderMap::from_iter([(CONTENT_TYPE, form)]);
+        let request = SigningInput { method: &Method::GET, url: &url, headers: &headers, body: b"" };
+        let signed = sign(&request, &credentials, service, 1_440_938_160_000).unwrap();
+        assert_eq!(signed["x-amz-date"], "20150830T123600Z");
+        signed[AUTHORIZATION].to_str().unwrap().to_owned()
     }
 
-    /// The example of Amazon's documentation.
     #[test]
-    fn a_known_request_has_the_known_signature() {
-        let keys = Keys {
-            id: "AKIDEXAMPLE".into(),
-            secret: Secret::new("wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"),
-            token: None,
-        };
-        let request = SigningInput {
-            method: "GET",
-            url: "https://iam.amazonaws.com/?Version=2010-05-08&Action=ListUsers",
-            headers: &[("content-type", "application/x-www-form-urlencoded; charset=utf-8")],
-            body: b"",
-        };
-        let signed = sign(&request, &keys, ("us-east-1", "iam"), 1_440_938_160_000);
-        assert_eq!(signed[0], ("x-amz-date", "20150830T123600Z".into()));
-        assert_eq!(
-            signed[1].1,
-            "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/iam/aws4_request, \
-             SignedHeaders=content-type;host;x-amz-date, \
-             Signature=5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7"
+    fn every_spelling_of_a_url_has_the_documented_signature() {
+        for url in [
+            "https://iam.amazonaws.com/?Version=2010-05-08&Action=ListUsers",
+            "https://iam.amazonaws.com?Action=ListUsers&Version=2010%2d05-08&",
+            "https://iam.amazonaws.com:443//a/./../?Action=ListUsers&Version=2010-05-08",
+        ] {
+            assert_eq!(
+                authorization(url, "iam"),
+                "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/iam/aws4_request, \
+                 SignedHeaders=content-type;host;x-amz-date, \
+                 Signature=5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7"
+            );
+        }
+    }
+
+    /// The signature is that of the AWS SDK for Go.
+    #[test]
+    fn paths_and_queries_are_escaped_as_by_the_sdk() {
+        let signed = authorization("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
+        assert!(
+            signed.ends_with("d361911196b549d1473bab6395dfb9640dd1b20f2f41cd2db33f41c05a14b749"),
+            "{signed}"
         );
     }
 }

@@ -483,6 +483,7 @@ fn oauth2(url: &str) -> OAuth2 {
         endpoint_params: [("audience".to_owned(), Secret::new("x y"))].into(),
         tls: crate::config::TlsConfig::default(),
         proxy: None,
+        jwt: None,
     }
 }
 

@@ -20,8 +20,6 @@ pub struct AlertingSection {
 pub struct AlertmanagerSet {
     /// How to connect and authenticate.
     pub http: HttpConfig,
-    /// Who signs the requests, if anybody does.
-    pub sigv4: Option<http_client::Sigv4>,
     /// `http` or `https`.
     pub scheme: String,
     /// Before `/api/v2/alerts`.

@@ -42,6 +42,7 @@ impl RemoteWriteRole {
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
+        http_client::auth::register_metrics(registry);
         let alone = cluster.is_none();
         let limits = Limits { dir, max_bytes: flags.queue_size.0, max_age: flags.queue_age.0, alone };
         let others = cluster.map(|cluster| Arc::new(peers::Cluster::new(cluster)) as _);
@@ -104,9 +105,7 @@ struct Way {
     url: Secret,
     redactor: Redactor,
     headers: Vec<(HeaderName, HeaderValue)>,
-    sigv4: Option<http_client::Sigv4>,
     timeout: Duration,
-    clock: Arc<dyn Clock>,
 }
 
 impl Way {
@@ -124,14 +123,12 @@ impl Way {
             url: to.url.clone(),
             redactor,
             headers: to.headers.iter().map(header).collect::<Result<_, _>>()?,
-            sigv4: to.sigv4.clone(),
             timeout: to.timeout,
-            clock: Arc::clone(clock),
         })
     }
 
-    fn headers(&self, request: &Request) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
-        let Request { version, attempt, body } = request;
+    fn headers(&self, request: &Request) -> Vec<(HeaderName, HeaderValue)> {
+        let Request { version, attempt, .. } = request;
         let media = version.content_type();
         let mut headers = vec![
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
@@ -145,12 +142,7 @@ impl Way {
             headers.push((HeaderName::from_static("retry-attempt"), HeaderValue::from(*attempt)));
         }
         headers.extend(self.headers.iter().cloned());
-        if let Some(by) = &self.sigv4 {
-            for (name, value) in by.post_headers(self.url.expose(), media, body, self.clock.now_ms()) {
-                headers.push(secret_header(name, value.expose())?);
-            }
-        }
-        Ok(headers)
+        headers
     }
 }
 
@@ -169,7 +161,7 @@ impl remote::Transport for Way {
             let call = OutboundRequest {
                 method: Method::POST,
                 url: &self.url,
-                headers: self.headers(&request)?,
+                headers: self.headers(&request),
                 body: request.body,
                 answer_limit: ANSWER_LIMIT,
                 timeout: self.timeout,

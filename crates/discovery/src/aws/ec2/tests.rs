@@ -1,4 +1,4 @@
-//! Tests of EC2 discovery and of each credential source, against a mock of the AWS services.
+//! Tests of EC2 discovery against a mock of the AWS services.
 
 use http_client::Secret;
 use http_client::test_server::{RecordedRequest, Server, TestResponse, answer};
@@ -42,12 +42,11 @@ fn respond(asked: &RecordedRequest) -> TestResponse {
         ("/", "DescribeInstances") if form.contains("NextToken=more") => xml(SECOND),
         ("/", "DescribeInstances") => xml(MACHINES),
         ("/", "DescribeAvailabilityZones") => xml(ZONES),
-        ("/sts/", "AssumeRole" | "AssumeRoleWithWebIdentity") => xml(STS),
+        ("/sts/", "AssumeRole") => xml(STS),
         ("/latest/api/token", _) => answer("text/plain", "session"),
         ("/latest/meta-data/placement/region", _) => answer("text/plain", "eu-1"),
         ("/latest/meta-data/iam/security-credentials/", _) => answer("text/plain", "role-a"),
         ("/latest/meta-data/iam/security-credentials/role-a", _) => json("MACHINE"),
-        ("/container", _) => json("CONTAINER"),
         _ => {
             let mut unknown = xml("");
             *unknown.status_mut() = http::StatusCode::NOT_FOUND;
@@ -57,11 +56,11 @@ fn respond(asked: &RecordedRequest) -> TestResponse {
 }
 
 /// An account whose services are all played by `server`.
-fn account(server: &Server, variables: &[(&str, &str)]) -> Account {
+fn account(server: &Server) -> Account {
     let look_up = |name: &str| match name {
         "AWS_ENDPOINT_URL_STS" => Some(server.url("/sts")),
         "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(server.url("")),
-        _ => variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned()),
+        _ => None,
     };
     Account { endpoint: server.url(""), ..Account::new(&look_up) }
 }
@@ -70,7 +69,7 @@ fn account(server: &Server, variables: &[(&str, &str)]) -> Account {
 async fn machines_are_found_page_by_page() {
     let server = Server::start(respond).await;
     let keys = Some((Secret::new("KEY"), Secret::new("CANARY")));
-    let account = Account { region: "eu-1".into(), keys, ..account(&server, &[]) };
+    let account = Account { region: "eu-1".into(), keys, ..account(&server) };
     let filters = vec![Filter { name: "tag:a".into(), values: vec!["b".into(), "c".into()] }];
     let got = found(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
     assert_eq!(
@@ -89,65 +88,23 @@ async fn machines_are_found_page_by_page() {
     assert!(asked.iter().all(|asked| !format!("{asked:?}").contains("CANARY")));
 }
 
-/// The access key that requests are signed with.
-async fn key_of(change: impl FnOnce(&mut Account), variables: &[(&str, &str)]) -> String {
-    let server = Server::start(respond).await;
-    let mut account = account(&server, variables);
-    change(&mut account);
-    let got = found(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
-    let asked = server.take();
-    let signed = asked.iter().rfind(|asked| asked.uri == "/").map(|asked| asked.header("authorization"));
-    let credential = signed.and_then(|header| header.split("Credential=").nth(1)?.split('/').next());
-    credential.map_or(got, str::to_owned)
-}
-
 #[tokio::test]
-async fn keys_are_found_where_the_clouds_own_tools_find_them() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = |name: &str, content: &str| {
-        std::fs::write(dir.path().join(name), content).unwrap();
-        dir.path().join(name).to_str().unwrap().to_owned()
-    };
-    let profiles = file(
-        "credentials",
-        "[default]\naws_access_key_id = DEFAULT\n[other]\naws_access_key_id=OTHER\naws_secret_access_key=s\n",
-    );
-    let token = file("token", "jwt\n");
-    let region = ("AWS_REGION", "eu-1");
-    let of_environment = [region, ("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "s")];
-    assert_eq!(key_of(|_| (), &of_environment).await, "ENV");
-    let of_file = [region, ("AWS_SHARED_CREDENTIALS_FILE", &profiles)];
-    assert_eq!(key_of(|_| (), &of_file).await, "DEFAULT");
-    assert_eq!(key_of(|account| account.profile = "other".into(), &of_file).await, "OTHER");
-    assert!(
-        key_of(|account| account.profile = "none".into(), &of_file)
-            .await
-            .contains("\"none\" has no access key")
-    );
-    let of_token = [region, ("AWS_WEB_IDENTITY_TOKEN_FILE", &token), ("AWS_ROLE_ARN", "arn:r")];
-    assert_eq!(key_of(|_| (), &of_token).await, "STS");
-    assert_eq!(key_of(|account| account.role_arn = "arn:r".into(), &of_environment).await, "STS");
-    assert_eq!(key_of(|_| (), &[]).await, "MACHINE");
-}
-
-#[tokio::test]
-async fn a_containers_host_has_keys() {
+async fn the_instance_provides_the_region_and_assumes_the_role() {
     let server = Server::start(respond).await;
-    let url = server.url("/container");
-    let variables = [
-        ("AWS_REGION", "eu-1"),
-        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url),
-        ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "pod"),
-    ];
-    let kind = Kind::Ec2(Ec2 { account: account(&server, &variables), port: 80, filters: Vec::new() });
-    assert_eq!(found(kind).await.lines().count(), 2);
-    let asked = server.take();
-    assert_eq!((asked[0].uri.as_str(), asked[0].header("authorization")), ("/container", "pod"));
+    let account = Account { role_arn: "arn:r".into(), ..account(&server) };
+    let found = found(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
+    assert!(found.contains("region=eu-1"), "{found}");
+    let requests = server.take();
+    let signer = |uri: &str| requests.iter().find(|sent| sent.uri == uri).unwrap().header("authorization");
+    assert!(signer("/sts/").contains("Credential=MACHINE/") && signer("/").contains("Credential=STS/"));
 }
 
+/// Nodes of different versions compare this output.
 #[test]
-fn servers_are_the_regions() {
-    use http_client::auth::aws::default_endpoint;
-    assert_eq!(default_endpoint("ec2", "eu-west-1"), "https://ec2.eu-west-1.amazonaws.com");
-    assert_eq!(default_endpoint("ec2", "cn-north-1"), "https://ec2.cn-north-1.amazonaws.com.cn");
+fn debug_output_of_an_account_is_stable() {
+    let account = Account::new(&|name| ["HOME", "AWS_ROLE_SESSION_NAME"].contains(&name).then(|| "x".into()));
+    assert_eq!(
+        format!("{account:?}"),
+        r#"Account { region: "", endpoint: "", keys: None, profile: "", role_arn: "", external_id: "", environment: Environment({"HOME": <secret>}) }"#
+    );
 }

@@ -1,0 +1,172 @@
+//! Every authentication key is either used or reported. Nothing here sends a request.
+
+use std::path::Path;
+
+use discovery::{Discovery, Kind};
+use http_client::{JWT_BEARER, Secret, Source};
+
+use super::*;
+use crate::{LoadedConfig, load_str};
+
+fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
+    let env =
+        |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
+    load_str(text, "prometheus.yml", Path::new("/etc/p"), &env).map_err(|error| error.to_string())
+}
+
+fn remote(keys: &str) -> Result<LoadedConfig, String> {
+    load(&format!("remote_write: [{{url: 'http://h/', {keys}}}]"), &[("HTTPS_PROXY", "http://proxy")])
+}
+
+fn provider(keys: &str) -> Provider {
+    let mut loaded = remote(keys).unwrap();
+    assert_eq!((loaded.not_active.len(), loaded.unsupported.len()), (0, 0), "{keys}");
+    assert!(!format!("{} {:?}", loaded.to_yaml(), loaded.remote_write).contains("canary"), "{keys}");
+    let Auth::Cloud(auth) = loaded.remote_write.remove(0).http.auth else { panic!("{keys}") };
+    assert!(auth.http.proxy.is_some());
+    auth.provider
+}
+
+#[test]
+fn sigv4_has_all_its_keys() {
+    let keys = "sigv4: {region: r, access_key: a, secret_key: canary, profile: p, role_arn: o, external_id: e, \
+                use_fips_sts_endpoint: true, service_name: s}";
+    let [region, profile, role_arn, external_id] = ["r", "p", "o", "e"].map(String::from);
+    let pair = Some((Secret::new("a"), Secret::new("canary")));
+    let account = Account { region, keys: pair, profile, role_arn, external_id, ..Account::default() };
+    assert_eq!(provider(keys), Provider::Aws(Sigv4 { account, service: "s".into(), fips_sts: Some(true) }));
+    assert!(matches!(provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
+    let loaded = load("alerting: {alertmanagers: [{sigv4: {role_arn: o}}]}", &[]).unwrap();
+    assert!(loaded.not_active.is_empty() && loaded.to_yaml().contains("role_arn: o"));
+}
+
+#[test]
+fn azuread_and_google_iam_have_all_their_keys() {
+    let azure = |keys: &str| match provider(&format!("azuread: {{{keys}}}")) {
+        Provider::Azure(azure) => azure,
+        other => panic!("{other:?}"),
+    };
+    let ids = "client_id: c, tenant_id: t";
+    let certificate =
+        Certificate { files: vec!["a".into(), "b".into()], has_password: false, send_chain: true };
+    for (keys, expected_ids, credential) in [
+        ("managed_identity: {client_id: ''}".to_owned(), "/", Credential::ManagedIdentity),
+        ("sdk: {tenant_id: t}".to_owned(), "/t", Credential::Sdk),
+        (
+            format!("workload_identity: {{{ids}, token_file_path: f}}"),
+            "c/t",
+            Credential::WorkloadIdentity(Some("f".into())),
+        ),
+        (
+            format!("oauth: {{{ids}, client_secret: canary}}"),
+            "c/t",
+            Credential::Secret(Secret::new("canary")),
+        ),
+        (
+            format!(
+                "certificate: {{{ids}, certificate_path: a, certificate_key_path: b, send_certificate_chain: true}}"
+            ),
+            "c/t",
+            Credential::Certificate(certificate),
+        ),
+    ] {
+        let azure = azure(&keys);
+        assert_eq!(format!("{}/{}", azure.client_id, azure.tenant_id), expected_ids);
+        assert_eq!((azure.credential, &*azure.scope), (credential, AZURE_CLOUDS[0].2));
+    }
+    let china = azure("sdk: {}, cloud: AzureChina, scope: 'api://x/.default'");
+    assert_eq!((&*china.login, &*china.scope), (AZURE_CLOUDS[1].1, "api://x/.default"));
+    let pkcs12 =
+        remote(&format!("azuread: {{certificate: {{{ids}, certificate_path: a, certificate_password: p}}}}"));
+    assert!(pkcs12.unwrap().unsupported[0].contains("PKCS#12"));
+    let google = provider("google_iam: {credentials_file: key.json}");
+    assert!(matches!(google, Provider::Google(google) if google.credentials_file == Some("key.json".into())));
+}
+
+#[test]
+fn contradictions_are_rejected_as_by_prometheus() {
+    for (keys, expected) in [
+        ("sigv4: {access_key: a}", "must provide a AWS SigV4 Access key and Secret Key"),
+        ("sigv4: {external_id: e}", "external_id can only be used with role_arn"),
+        ("sigv4: {}, google_iam: {}", "at most one of"),
+        ("sigv4: {}, bearer_token: t", "at most one of"),
+        ("azuread: {}", "must provide an Azure Managed Identity"),
+        ("azuread: {sdk: {}, managed_identity: {}}", "multiple authentication methods"),
+        ("azuread: {oauth: {client_id: c, tenant_id: t}}", "must provide an Azure OAuth client_secret"),
+        ("azuread: {sdk: {client_id: c}}", "field client_id not found"),
+        ("azuread: {sdk: {}, cloud: Other}", "must provide a cloud"),
+        ("google_iam: {file: f}", "field file not found"),
+    ] {
+        let error = remote(keys).err().unwrap_or_default();
+        assert!(error.contains(expected), "{keys}: {error}");
+    }
+    assert!(load("alerting: {alertmanagers: [{sigv4: {}, bearer_token: t}]}", &[]).is_err());
+}
+
+#[test]
+fn oauth2_has_the_jwt_bearer_grant() {
+    let oauth2 = |keys: &str| remote(&format!("oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"));
+    let keys = "client_certificate_key_file: k, client_certificate_key_id: i, signature_algorithm: RS384, iss: s, \
+                audience: a, claims: {n: [1, x]}";
+    let mut loaded = oauth2(&format!("grant_type: '{JWT_BEARER}', {keys}")).unwrap();
+    assert!(loaded.not_active.is_empty(), "{:?}", loaded.not_active);
+    let Auth::OAuth2(settings) = loaded.remote_write.remove(0).http.auth else { panic!("oauth2") };
+    let jwt = settings.jwt.unwrap();
+    assert_eq!([&*jwt.key_id, &jwt.algorithm, &jwt.issuer, &jwt.audience], ["i", "RS384", "s", "a"]);
+    assert_eq!((jwt.key, jwt.claims.expose()), (Source::File("/etc/p/k".into()), r#"{"n":[1,"x"]}"#));
+    assert_eq!(oauth2(keys).unwrap().not_active.len(), 6, "they need the grant type");
+    assert!(oauth2(&format!("grant_type: '{JWT_BEARER}', signature_algorithm: HS256")).is_err());
+}
+
+#[test]
+fn unused_credentials_of_discovery_are_listed() {
+    for (keys, expected) in [
+        ("ec2_sd_configs: [{access_key: a}]", "access_key"),
+        ("ec2_sd_configs: [{external_id: e}]", "external_id"),
+        ("lightsail_sd_configs: [{bearer_token: t}]", "bearer_token"),
+        (
+            "azure_sd_configs: [{subscription_id: s, authentication_method: SDK, client_secret: x}]",
+            "client_secret",
+        ),
+    ] {
+        let loaded = load(&format!("scrape_configs: [{{job_name: j, {keys}}}]"), &[]).unwrap();
+        assert!(
+            matches!(&loaded.not_active[..], [key] if key.ends_with(expected)),
+            "{:?}",
+            loaded.not_active
+        );
+    }
+}
+
+#[test]
+fn consul_falls_back_to_the_environment() {
+    let consul = |keys: &str, variables: &[(&str, &str)]| {
+        let text =
+            format!("scrape_configs: [{{job_name: j, consul_sd_configs: [{{allow_stale: false, {keys}}}]}}]");
+        let loaded = load(&text, variables).unwrap();
+        let Discovery::Refreshed(found) = &loaded.scrape.jobs[0].discovery[0] else { panic!("{keys}") };
+        let Kind::Consul(consul) = &found.kind else { panic!("{keys}") };
+        (found.http.headers.get("X-Consul-Token").cloned(), format!("{} {:?}", consul.server, consul.options))
+    };
+    let inline = |token: &str| Some(vec![Source::Inline(Secret::new(token))]);
+    let all = [
+        ("CONSUL_HTTP_TOKEN", "env"),
+        ("CONSUL_HTTP_TOKEN_FILE", "/token"),
+        ("CONSUL_NAMESPACE", "n"),
+        ("CONSUL_PARTITION", "p"),
+        ("CONSUL_HTTP_SSL", "1"),
+        ("CONSUL_HTTP_ADDR", "unused:1"),
+    ];
+    assert_eq!(consul("", &[]).0, None);
+    assert_eq!(consul("", &all[..1]).0, inline("env"));
+    let from_file = Some(vec![Source::File("/token".into())]);
+    assert_eq!(
+        consul("", &all),
+        (from_file, r#"http://localhost:8500 [("ns", "n"), ("partition", "p")]"#.into())
+    );
+    let configured = consul("token: own, namespace: a, partition: b, scheme: ''", &all);
+    assert_eq!(
+        configured,
+        (inline("own"), r#"https://localhost:8500 [("ns", "a"), ("partition", "b")]"#.into())
+    );
+}

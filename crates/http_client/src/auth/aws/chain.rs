@@ -1,0 +1,165 @@
+//! Selects the source of AWS keys: the configuration, a configured profile, the environment, a web identity token, the
+//! environment's profile, the container's host, or the instance role.
+
+use std::collections::BTreeSet;
+
+use super::profiles::Profile;
+use super::settings::Settings;
+use super::sts::Role;
+use super::{Keys, metadata, process};
+use crate::api::{Api, ApiError};
+use crate::auth::environment::first;
+
+/// Properties that name a source of credentials. A profile can have one of them.
+const SOURCES: [&str; 4] =
+    ["source_profile", "credential_source", "web_identity_token_file", "credential_process"];
+/// Properties of the sources that need an interactive login.
+const INTERACTIVE: [&str; 5] =
+    ["sso_session", "sso_start_url", "sso_account_id", "sso_role_name", "login_session"];
+
+pub(super) struct Chain<'a> {
+    pub(super) api: &'a Api,
+    pub(super) settings: &'a Settings<'a>,
+    pub(super) region: &'a str,
+    pub(super) fips_sts: Option<bool>,
+}
+
+impl Chain<'_> {
+    /// The keys of the configured role, or else the base keys.
+    pub(super) async fn keys(&self) -> Result<Keys, ApiError> {
+        let (keys, account) = (self.base_keys().await?, self.settings.account);
+        if account.role_arn.is_empty() {
+            return Ok(keys);
+        }
+        self.assume(
+            &Role { arn: &account.role_arn, external_id: &account.external_id, ..Role::default() },
+            keys,
+        )
+        .await
+    }
+
+    async fn base_keys(&self) -> Result<Keys, ApiError> {
+        let settings = self.settings;
+        if let Some((id, secret)) = &settings.account.keys {
+            return Ok(Keys::new(id.expose(), secret.expose(), ""));
+        }
+        if settings.account.profile.is_empty() {
+            if let Some(keys) = self.environment_keys() {
+                return Ok(keys);
+            }
+            let [file, arn, session_name] =
+                ["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN", "AWS_ROLE_SESSION_NAME"]
+                    .map(|name| settings.variable(name));
+            if !file.is_empty() {
+                if arn.is_empty() {
+                    return Err(ApiError::other("AWS_WEB_IDENTITY_TOKEN_FILE is set without AWS_ROLE_ARN"));
+                }
+                return self.assume_with_token(&Role { arn, session_name, ..Role::default() }, file).await;
+            }
+        }
+        match settings.profile_name() {
+            "" => self.host_keys().await,
+            name => self.profile_keys(name).await,
+        }
+    }
+
+    fn environment_keys(&self) -> Option<Keys> {
+        let either = |names: [&str; 2]| first(names.map(|name| self.settings.variable(name)));
+        let id = either(["AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY"]);
+        let secret = either(["AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY"]);
+        if id.is_empty() != secret.is_empty() {
+            tracing::warn!("ignoring AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: only one of them is set");
+        }
+        let token = self.settings.variable("AWS_SESSION_TOKEN");
+        (!id.is_empty() && !secret.is_empty()).then(|| Keys::new(id, secret, token))
+    }
+
+    async fn host_keys(&self) -> Result<Keys, ApiError> {
+        if let Some(keys) = metadata::container_keys(self.api, self.settings).await? {
+            return Ok(keys);
+        }
+        let keys = metadata::instance_keys(self.api, self.settings).await;
+        keys.map_err(|error| ApiError::other(format!("found no AWS credentials: {error}")))
+    }
+
+    /// Follows `source_profile` to a profile with credentials, then assumes the roles on the way back.
+    async fn profile_keys(&self, selected: &str) -> Result<Keys, ApiError> {
+        let (mut name, mut seen, mut roles) = (selected, BTreeSet::new(), Vec::new());
+        let mut keys = loop {
+            let profile = self.settings.profile(name)?;
+            let error = |reason: String| ApiError::other(format!("profile {name:?}: {reason}"));
+            let (is_source, own_keys) = (!seen.is_empty(), check(profile).map_err(error)?);
+            if !seen.insert(name) {
+                // A profile can be the source of its own role.
+                break own_keys.ok_or_else(|| error("source_profile forms a cycle".into()))?;
+            }
+            let role = Role {
+                arn: profile.get("role_arn"),
+                external_id: profile.get("external_id"),
+                session_name: profile.get("role_session_name"),
+                duration_seconds: profile.get("duration_seconds"),
+            };
+            if own_keys.is_none() && profile.has("web_identity_token_file") {
+                break self.assume_with_token(&role, profile.get("web_identity_token_file")).await?;
+            }
+            roles.extend(profile.has("role_arn").then_some(role));
+            match own_keys {
+                Some(keys) if is_source || !profile.has("source_profile") => break keys,
+                _ if profile.has("source_profile") => name = profile.get("source_profile"),
+                _ => break self.external_keys(profile, is_source).await.map_err(|e| error(e.to_string()))?,
+            }
+        };
+        for role in roles.iter().rev() {
+            keys = self.assume(role, keys).await?;
+        }
+        Ok(keys)
+    }
+
+    /// The keys of a profile that has neither its own nor a source profile.
+    async fn external_keys(&self, profile: &Profile, is_source: bool) -> Result<Keys, ApiError> {
+        let missing = |what: &str| ApiError::other(format!("credential_source needs {what}"));
+        match profile.get("credential_source") {
+            "" => {}
+            "Environment" => {
+                return self
+                    .environment_keys()
+                    .ok_or_else(|| missing("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
+            }
+            "EcsContainer" => {
+                let keys = metadata::container_keys(self.api, self.settings).await?;
+                return keys.ok_or_else(|| missing("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI or _FULL_URI"));
+            }
+            "Ec2InstanceMetadata" => return metadata::instance_keys(self.api, self.settings).await,
+            _ => return Err(missing("the value EcsContainer, Ec2InstanceMetadata or Environment")),
+        }
+        if let Some(key) = INTERACTIVE.into_iter().find(|key| profile.has(key)) {
+            let hint = "use credential_process with `aws configure export-credentials`";
+            return Err(ApiError::other(format!("{key} is not supported; {hint}")));
+        }
+        match profile.get("credential_process") {
+            "" if is_source => Err(ApiError::other("it is a source_profile without credentials")),
+            "" => self.host_keys().await,
+            command => process::keys(command).await,
+        }
+    }
+}
+
+/// Validates a profile, and returns its static keys.
+fn check(profile: &Profile) -> Result<Option<Keys>, String> {
+    let sources: Vec<&str> = SOURCES.into_iter().filter(|key| profile.has(key)).collect();
+    match sources[..] {
+        [_, _, ..] => return Err(format!("only one of {} can be set", sources.join(" and "))),
+        [key] if key != "credential_process" && !profile.has("role_arn") => {
+            return Err(format!("{key} requires role_arn"));
+        }
+        _ if profile.has("role_arn") && profile.has("mfa_serial") => {
+            return Err("mfa_serial is not supported".into());
+        }
+        _ => {}
+    }
+    match (profile.get("aws_access_key_id"), profile.get("aws_secret_access_key")) {
+        ("", "") => Ok(None),
+        ("", _) | (_, "") => Err("aws_access_key_id and aws_secret_access_key must be set together".into()),
+        (id, secret) => Ok(Some(Keys::new(id, secret, profile.get("aws_session_token")))),
+    }
+}

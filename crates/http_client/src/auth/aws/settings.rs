@@ -1,0 +1,98 @@
+//! Settings that come from the configuration, the environment or the selected profile, in this order.
+
+use std::collections::BTreeMap;
+
+use super::Account;
+use super::profiles::{self, Profile};
+use crate::api::ApiError;
+use crate::auth::environment::first;
+
+/// Region prefix, domain and dual-stack domain of the partitions besides the standard one.
+const PARTITIONS: [(&str, &str, &str); 6] = [
+    ("cn-", "amazonaws.com.cn", "api.amazonwebservices.com.cn"),
+    ("eusc-", "amazonaws.eu", "api.amazonwebservices.eu"),
+    ("us-iso-", "c2s.ic.gov", "api.aws.ic.gov"),
+    ("us-isob-", "sc2s.sgov.gov", "api.aws.scloud"),
+    ("us-isof-", "csp.hci.ic.gov", "api.aws.hci.ic.gov"),
+    ("eu-isoe-", "cloud.adc-e.uk", "api.cloud-aws.adc-e.uk"),
+];
+
+pub(super) struct Settings<'a> {
+    pub(super) account: &'a Account,
+    profiles: BTreeMap<String, Profile>,
+}
+
+impl<'a> Settings<'a> {
+    /// Reads the shared files. Fails if they lack the configured profile.
+    pub(super) async fn load(account: &'a Account) -> Result<Self, ApiError> {
+        let settings = Self { account, profiles: profiles::load(&account.environment).await };
+        if !account.profile.is_empty() {
+            settings.profile(&account.profile)?;
+        }
+        Ok(settings)
+    }
+
+    pub(super) fn variable(&self, name: &str) -> &str {
+        self.account.environment.get(name)
+    }
+
+    pub(super) fn profile(&self, name: &str) -> Result<&Profile, ApiError> {
+        let missing =
+            || ApiError::other(format!("profile {name:?} is not in the AWS config or credentials file"));
+        self.profiles.get(name).ok_or_else(missing)
+    }
+
+    /// The name of the selected profile; empty if none is selected and there is no default one.
+    pub(super) fn profile_name(&self) -> &str {
+        let default = if self.profiles.contains_key("default") { "default" } else { "" };
+        first([
+            &self.account.profile,
+            self.variable("AWS_PROFILE"),
+            self.variable("AWS_DEFAULT_PROFILE"),
+            default,
+        ])
+    }
+
+    fn property(&self, section: &str, key: &str) -> &str {
+        self.profiles.get(section).map_or("", |profile| profile.get(key))
+    }
+
+    /// The variable `AWS_<KEY>`, or else the property `key` of the selected profile.
+    pub(super) fn get(&self, key: &str) -> &str {
+        let variable = self.variable(&format!("AWS_{}", key.to_ascii_uppercase()));
+        first([variable, self.property(self.profile_name(), key)])
+    }
+
+    pub(super) fn is_enabled(&self, key: &str) -> bool {
+        self.get(key).eq_ignore_ascii_case("true")
+    }
+
+    /// Empty if none is set.
+    pub(super) fn region(&self) -> &str {
+        let variables = first([self.variable("AWS_REGION"), self.variable("AWS_DEFAULT_REGION")]);
+        first([&self.account.region, variables, self.get("region")])
+    }
+
+    /// The URL of `service`, without a trailing slash. `fips` overrides the setting `use_fips_endpoint`.
+    pub(super) fn endpoint(&self, service: &str, region: &str, fips: Option<bool>) -> String {
+        let services = format!("services {}", self.get("services"));
+        let configured = first([
+            self.variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())),
+            self.variable("AWS_ENDPOINT_URL"),
+            self.property(&services, &format!("{service}.endpoint_url")),
+            self.get("endpoint_url"),
+        ]);
+        if !configured.is_empty() && !self.is_enabled("ignore_configured_endpoint_urls") {
+            return configured.trim_end_matches('/').to_owned();
+        }
+        let partition = PARTITIONS.into_iter().find(|(prefix, ..)| region.starts_with(prefix));
+        let (_, domain, dual_domain) = partition.unwrap_or(("", "amazonaws.com", "api.aws"));
+        let is_dual = self.is_enabled("use_dualstack_endpoint");
+        // GovCloud's standard endpoints are its FIPS endpoints.
+        let is_fips = fips.unwrap_or_else(|| self.is_enabled("use_fips_endpoint"))
+            && (is_dual || !region.starts_with("us-gov-"));
+        let (suffix, domain) =
+            (if is_fips { "-fips" } else { "" }, if is_dual { dual_domain } else { domain });
+        format!("https://{service}{suffix}.{region}.{domain}")
+    }
+}

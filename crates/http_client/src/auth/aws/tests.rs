@@ -1,0 +1,284 @@
+//! Tests of the credential chain against a loopback mock.
+
+use super::*;
+use crate::auth::mock::{Mock, form, status};
+use crate::test_server::stuck;
+
+const KEYS: &str = "AWS_ACCESS_KEY_ID=ENV AWS_SECRET_ACCESS_KEY=s";
+const CONFIG: &str = r#"
+[profile static]
+region = profile-1
+[profile role]
+role_arn = a
+source_profile = static
+external_id = x
+role_session_name = me
+duration_seconds = 7200
+[profile chained]
+role_arn = b
+source_profile = role
+[profile own]
+role_arn = a
+source_profile = own
+[profile web]
+role_arn = a
+web_identity_token_file = $DIR/token
+[profile from-web]
+role_arn = b
+source_profile = web
+[profile from-environment]
+role_arn = a
+credential_source = Environment
+[profile from-instance]
+role_arn = a
+credential_source = Ec2InstanceMetadata
+[profile from-container]
+role_arn = a
+credential_source = EcsContainer
+[profile region-only]
+region = profile-1
+[profile process]
+credential_process = echo '{"Version": 1, "AccessKeyId": "PROCESS", "SecretAccessKey": "s"}'
+[profile failing]
+credential_process = echo canary;exit 3
+[profile sso]
+sso_session = company
+[profile mfa]
+role_arn = a
+source_profile = static
+mfa_serial = m
+[profile cycle]
+role_arn = a
+source_profile = cycle
+[profile empty-source]
+role_arn = a
+source_profile = region-only
+[profile no-role]
+source_profile = static
+[profile two]
+role_arn = a
+source_profile = static
+credential_source = Environment
+[profile partial]
+aws_access_key_id = A
+[unprefixed]
+region = profile-1
+"#;
+
+async fn mock() -> Mock {
+    let mock = Mock::start().await;
+    mock.write(".aws/config", CONFIG);
+    let keys = |name: &str| {
+        format!("[{name}]\naws_access_key_id={}\naws_secret_access_key=s\n", name.to_uppercase())
+    };
+    mock.write(".aws/credentials", &(keys("static") + &keys("own")));
+    mock.write("token", "jwt\n");
+    mock
+}
+
+fn account(mock: &Mock, variables: &str) -> Account {
+    Account { region: "r-1".into(), ..Account::new(&mock.environment(variables)) }
+}
+
+/// The access key that is found, or the error.
+async fn key(mock: &Mock, account: Account) -> String {
+    account
+        .credentials(&mock.api(), "ec2")
+        .await
+        .map_or_else(|error| error.to_string(), |found| found.keys.id)
+}
+
+#[tokio::test]
+async fn sources_are_tried_in_the_order_of_the_sdk() {
+    let mock = mock().await;
+    let sources = [
+        ("", "INSTANCE"),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container", "CONTAINER"),
+        ("AWS_DEFAULT_PROFILE=static", "STATIC"),
+        ("AWS_PROFILE=role", "STATIC>a"),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/token AWS_ROLE_ARN=w", "jwt>w"),
+        ("AWS_ACCESS_KEY=OLD AWS_SECRET_KEY=s", "OLD"),
+        (KEYS, "ENV"),
+    ];
+    let mut variables = String::new();
+    for (more, expected) in sources {
+        variables = format!("{variables} {more}");
+        assert_eq!(key(&mock, account(&mock, &variables)).await, expected);
+    }
+    let profile = Account { profile: "static".into(), ..account(&mock, &variables) };
+    assert_eq!(key(&mock, profile.clone()).await, "STATIC");
+    let keys = Account { keys: Some((Secret::new("CONFIG"), Secret::new("s"))), ..profile };
+    assert_eq!(
+        key(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys }).await,
+        "CONFIG>c"
+    );
+    assert_eq!(form(&mock.server.take().pop().unwrap())["ExternalId"], "e");
+}
+
+#[tokio::test]
+async fn profiles_assume_their_roles() {
+    let mock = mock().await;
+    let variables = format!("{KEYS} AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container");
+    for (profile, expected) in [
+        ("own", "OWN>a"),
+        ("web", "jwt>a"),
+        ("from-web", "jwt>a>b"),
+        ("from-environment", "ENV>a"),
+        ("from-instance", "INSTANCE>a"),
+        ("from-container", "CONTAINER>a"),
+        ("region-only", "CONTAINER"),
+        ("process", "PROCESS"),
+        ("chained", "STATIC>a>b"),
+    ] {
+        mock.server.take();
+        assert_eq!(
+            key(&mock, Account { profile: profile.into(), ..account(&mock, &variables) }).await,
+            expected
+        );
+    }
+    let requests = mock.server.take();
+    let first = form(&requests[0]);
+    assert_eq!(
+        ["ExternalId", "RoleSessionName", "DurationSeconds"].map(|name| &*first[name]),
+        ["x", "me", "7200"]
+    );
+    assert_eq!(requests[1].header("x-amz-security-token"), "session-token");
+}
+
+#[tokio::test]
+async fn an_unusable_source_never_falls_through_to_the_instance_role() {
+    let mock = mock().await;
+    for (variables, expected) in [
+        ("AWS_PROFILE=sso", "profile \"sso\": sso_session is not supported"),
+        ("AWS_PROFILE=mfa", "mfa_serial is not supported"),
+        ("AWS_PROFILE=cycle", "source_profile forms a cycle"),
+        ("AWS_PROFILE=empty-source", "\"region-only\": it is a source_profile without credentials"),
+        ("AWS_PROFILE=no-role", "source_profile requires role_arn"),
+        ("AWS_PROFILE=two", "only one of source_profile and credential_source"),
+        ("AWS_PROFILE=partial", "must be set together"),
+        ("AWS_PROFILE=unprefixed", "profile \"unprefixed\" is not in"),
+        ("AWS_PROFILE=from-environment", "credential_source needs AWS_ACCESS_KEY_ID"),
+        ("AWS_PROFILE=from-container", "credential_source needs AWS_CONTAINER"),
+        ("AWS_PROFILE=failing", "credential_process: exit status: 3"),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/token", "without AWS_ROLE_ARN"),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/none AWS_ROLE_ARN=w", "none: No such file"),
+        ("AWS_EC2_METADATA_DISABLED=TRUE", "disabled by AWS_EC2_METADATA_DISABLED"),
+    ] {
+        let error = key(&mock, account(&mock, variables)).await;
+        assert!(error.contains(expected) && !error.contains("canary"), "{variables}: {error}");
+    }
+    assert_eq!(mock.server.take().len(), 0);
+}
+
+#[tokio::test]
+async fn an_unreadable_config_file_is_skipped() {
+    let mock = mock().await;
+    assert_eq!(key(&mock, account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await, "STATIC");
+}
+
+#[tokio::test]
+async fn the_metadata_service_falls_back_to_v1() {
+    for code in [403, 404, 405, 0] {
+        let respond = move || if code == 0 { stuck() } else { status(code, "") };
+        let mock = Mock::with(move |request| (request.uri == "/latest/api/token").then(respond)).await;
+        assert_eq!(key(&mock, account(&mock, "")).await, "INSTANCE", "{code}");
+        if code != 0 {
+            let error = key(&mock, account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
+            assert!(error.contains(&format!("HTTP status {code}")), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_metadata_service_may_require_v2() {
+    let mock = Mock::with(|request| {
+        let is_denied =
+            request.uri.contains("meta-data") && request.header("x-aws-ec2-metadata-token") != "v2";
+        is_denied.then(|| status(401, ""))
+    })
+    .await;
+    assert_eq!(key(&mock, account(&mock, "")).await, "INSTANCE");
+}
+
+#[tokio::test]
+async fn expired_keys_are_used_only_from_the_metadata_service() {
+    let mock = mock().await;
+    mock.clock.advance(Duration::from_secs(3600));
+    assert_eq!(key(&mock, account(&mock, "")).await, "INSTANCE");
+    assert!(key(&mock, account(&mock, "AWS_PROFILE=role")).await.contains("expired already"));
+}
+
+#[tokio::test]
+async fn the_container_token_is_sent_and_never_shown() {
+    let mock =
+        Mock::with(|request| Some(status(403, format!("bad token {}", request.header("authorization")))))
+            .await;
+    mock.write("token", "canary-token\n");
+    let variables =
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=$DIR/token";
+    let error = key(&mock, account(&mock, variables)).await;
+    assert!(error.contains("403") && !error.contains("canary"), "{error}");
+    assert_eq!(mock.server.take()[0].header("authorization"), "canary-token");
+    assert!(!metadata::is_local([192, 0, 2, 1].into()));
+}
+
+#[tokio::test]
+async fn the_region_comes_from_the_environment_the_profile_or_the_instance() {
+    let mock = mock().await;
+    for (variables, expected) in [
+        ("AWS_REGION=a-1 AWS_DEFAULT_REGION=b-1", "a-1"),
+        ("AWS_DEFAULT_REGION=b-1 AWS_PROFILE=static", "b-1"),
+        ("AWS_PROFILE=static", "profile-1"),
+        ("", "imds-1"),
+    ] {
+        let account = Account::new(&mock.environment(variables));
+        assert_eq!(account.credentials(&mock.api(), "ec2").await.unwrap().region, expected);
+    }
+    let sigv4 =
+        Sigv4 { account: Account::new(&mock.environment(KEYS)), service: "aps".into(), fips_sts: None };
+    assert!(sigv4.credentials(&mock.api()).await.unwrap_err().to_string().contains("region not configured"));
+}
+
+/// Only builds URLs.
+#[tokio::test]
+async fn endpoints_follow_partitions_and_overrides() {
+    let mock = Mock::start().await;
+    mock.write(
+        ".aws/config",
+        "[profile p]\nservices = s\nendpoint_url = http://p\n[services s]\nsns =\n endpoint_url = http://s/",
+    );
+    for (variables, service, region, fips, expected) in [
+        ("", "ec2", "eu-west-1", None, "https://ec2.eu-west-1.amazonaws.com"),
+        ("", "sns", "cn-north-1", None, "https://sns.cn-north-1.amazonaws.com.cn"),
+        ("AWS_ENDPOINT_URL_STS=", "sts", "us-east-1", Some(true), "https://sts-fips.us-east-1.amazonaws.com"),
+        (
+            "AWS_ENDPOINT_URL_STS=",
+            "sts",
+            "us-gov-west-1",
+            Some(true),
+            "https://sts.us-gov-west-1.amazonaws.com",
+        ),
+        (
+            "AWS_USE_FIPS_ENDPOINT=true AWS_USE_DUALSTACK_ENDPOINT=true",
+            "ec2",
+            "r",
+            None,
+            "https://ec2-fips.r.api.aws",
+        ),
+        ("AWS_USE_FIPS_ENDPOINT=true", "ec2", "r", Some(false), "https://ec2.r.amazonaws.com"),
+        ("AWS_PROFILE=p", "ec2", "r", None, "http://p"),
+        ("AWS_PROFILE=p", "sns", "r", None, "http://s"),
+        ("AWS_PROFILE=p AWS_ENDPOINT_URL=http://all", "sns", "r", None, "http://all"),
+        ("AWS_ENDPOINT_URL=http://all AWS_ENDPOINT_URL_SNS=http://one", "sns", "r", None, "http://one"),
+        (
+            "AWS_PROFILE=p AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true",
+            "sns",
+            "r",
+            None,
+            "https://sns.r.amazonaws.com",
+        ),
+    ] {
+        let account = account(&mock, variables);
+        assert_eq!(Settings::load(&account).await.unwrap().endpoint(service, region, fips), expected);
+    }
+}

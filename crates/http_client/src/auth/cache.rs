@@ -1,0 +1,142 @@
+//! Caches credentials and renews them before they expire.
+
+use std::any::Any;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use model::seam::Clock;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+
+use crate::api::ApiError;
+
+/// Credentials are renewed this long before they expire, or after half of a shorter lifetime.
+const RENEW_BEFORE: Duration = Duration::from_secs(300);
+/// They are not used this close to their expiry: a request takes time, and clocks differ.
+const MARGIN: Duration = Duration::from_secs(30);
+const MAX_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// Timeout of a renewal and the interval between attempts, while the cached credentials are still valid.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
+const RENEW_INTERVAL: Duration = Duration::from_secs(30);
+/// A failure is cached too: callers that retry quickly must not flood the credentials service.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(1);
+
+/// Shared by all clients of the process, which are created in many places without a registry.
+static FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
+
+/// Registers the counter of failed requests for credentials.
+pub fn register_metrics(registry: &mut Registry) {
+    let help = "Number of failed attempts to obtain or renew cloud credentials";
+    registry.register("isobar_cloud_credentials_failures", help, FAILURES.clone());
+}
+
+/// The credentials of one client. Times are monotonic.
+#[derive(Default)]
+pub(crate) struct Cache {
+    entry: Mutex<Option<Entry>>,
+    /// The last failure and its time. Held during a fetch, so that concurrent requests wait for one result.
+    failure: tokio::sync::Mutex<Option<(Duration, String)>>,
+}
+
+struct Entry {
+    value: Box<dyn Any + Send + Sync>,
+    renew_at: Duration,
+    expires_at: Duration,
+}
+
+impl Cache {
+    /// Valid credentials. `fetch` returns new ones with their lifetime; it is polled only when they are needed.
+    pub(crate) async fn get<T: Clone + Send + Sync + 'static>(
+        &self,
+        clock: &dyn Clock,
+        fetch: impl Future<Output = Result<(T, Duration), ApiError>>,
+    ) -> Result<T, ApiError> {
+        let now = clock.monotonic();
+        if let Some((value, is_due)) = self.valid::<T>(now) {
+            if !is_due {
+                return Ok(value);
+            }
+            let timed_out = |_| Err(ApiError::other(format!("no response within {RENEW_TIMEOUT:?}")));
+            let renewed = tokio::time::timeout(RENEW_TIMEOUT, fetch).await.unwrap_or_else(timed_out);
+            return Ok(self.store(now, renewed).unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to renew credentials; using the cached ones until they expire");
+                value
+            }));
+        }
+        let mut failure = self.failure.lock().await;
+        let now = clock.monotonic();
+        if let Some((value, _)) = self.valid(now) {
+            return Ok(value);
+        }
+        if let Some((_, error)) = failure.as_ref().filter(|(at, _)| now < *at + FAILURE_LIFETIME) {
+            return Err(ApiError::other(error));
+        }
+        let outcome = self.store(now, fetch.await);
+        *failure = outcome.as_ref().err().map(|error| (clock.monotonic(), error.to_string()));
+        outcome
+    }
+
+    /// Makes the next call fetch new credentials.
+    pub(crate) async fn clear(&self) {
+        *self.failure.lock().await = None;
+        *self.entry.lock() = None;
+    }
+
+    /// The unexpired value, and whether this caller should renew it. Other callers use it meanwhile.
+    fn valid<T: Clone + 'static>(&self, now: Duration) -> Option<(T, bool)> {
+        let mut entry = self.entry.lock();
+        let entry = entry.as_mut().filter(|entry| now < entry.expires_at)?;
+        let is_due = now >= entry.renew_at;
+        if is_due {
+            entry.renew_at = now + RENEW_INTERVAL;
+        }
+        Some((entry.value.downcast_ref::<T>()?.clone(), is_due))
+    }
+
+    fn store<T: Clone + Send + Sync + 'static>(
+        &self,
+        now: Duration,
+        fetched: Result<(T, Duration), ApiError>,
+    ) -> Result<T, ApiError> {
+        let (value, lifetime) = fetched.inspect_err(|_| {
+            FAILURES.inc();
+        })?;
+        let lifetime = lifetime.min(MAX_LIFETIME);
+        *self.entry.lock() = Some(Entry {
+            value: Box::new(value.clone()),
+            renew_at: now + lifetime - RENEW_BEFORE.min(lifetime / 2),
+            expires_at: now + lifetime - MARGIN.min(lifetime / 4),
+        });
+        Ok(value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::seam::fake::ManualClock;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn credentials_are_renewed_early_and_outlast_a_failed_renewal() {
+        let (cache, clock) = (Cache::default(), ManualClock::new(0));
+        let after = async |seconds, next: Option<u8>| {
+            clock.advance(Duration::from_secs(seconds));
+            let next = next.map(|value| (value, Duration::from_secs(3600))).ok_or(ApiError::other("down"));
+            cache.get(&clock, async { next }).await.ok()
+        };
+        assert_eq!(after(0, Some(1)).await, Some(1));
+        assert_eq!(after(3299, Some(2)).await, Some(1));
+        assert_eq!(after(1, Some(2)).await, Some(2), "renewed five minutes early");
+        let failures = FAILURES.get();
+        assert_eq!(after(3300, None).await, Some(2));
+        assert!(FAILURES.get() > failures);
+        assert_eq!(after(1, Some(3)).await, Some(2), "no second attempt at once");
+        clock.advance(RENEW_INTERVAL);
+        assert_eq!(cache.get::<u8>(&clock, std::future::pending()).await.unwrap(), 2, "the service hangs");
+        assert_eq!(after(240, None).await, None, "too close to the expiry");
+        assert_eq!(after(0, Some(3)).await, None, "the failure is cached");
+        assert_eq!(after(1, Some(3)).await, Some(3));
+    }
+}

@@ -1,0 +1,144 @@
+//! Authentication of outgoing requests with cloud credentials: `sigv4`, `azuread` and `google_iam`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::AUTHORIZATION;
+use http::{HeaderName, HeaderValue, Request};
+use http_body_util::Full;
+use model::seam::BoxFuture;
+
+use super::aws::{Credentials, Sigv4};
+use super::azure::AzureAd;
+use super::environment::LookUp;
+use super::google::GoogleIam;
+use super::sigv4::{SECURITY_TOKEN, SigningInput, canonical_url, clean_path, sign};
+use crate::api::Api;
+use crate::common::{ConnectionContext, header_value};
+use crate::config::{Auth, HttpConfig, Pem, ProxyConfig};
+use crate::error::ClientError;
+use crate::secret::Secret;
+use crate::url::Url;
+
+/// Timeout of each request to a credentials service.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Cloud credentials, and how their services are reached.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CloudAuth {
+    /// The source of the credentials.
+    pub provider: Provider,
+    /// The client for token servers. Metadata services are always reached directly.
+    pub http: HttpConfig,
+}
+
+/// A cloud with its settings.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Provider {
+    /// AWS Signature Version 4.
+    Aws(Sigv4),
+    /// A Microsoft Entra ID token.
+    Azure(AzureAd),
+    /// A Google access token.
+    Google(GoogleIam),
+}
+
+impl Provider {
+    /// Authentication that reaches token servers as the SDKs do: through the environment's proxy.
+    pub fn into_auth(self, look_up: LookUp<'_>) -> Auth {
+        let mut http = HttpConfig { proxy: ProxyConfig::from_environment(look_up), ..HttpConfig::default() };
+        if let Self::Aws(sigv4) = &self {
+            http.tls.ca = sigv4.ca_bundle().map(Pem::File);
+        }
+        Auth::Cloud(Box::new(CloudAuth { provider: self, http }))
+    }
+}
+
+/// The credentials of one client.
+pub(crate) struct CloudSession {
+    provider: Provider,
+    api: Box<Api>,
+}
+
+/// Credentials that are valid now.
+pub(crate) enum Grant<'a> {
+    Signature { credentials: Credentials, service: &'a str },
+    Bearer { token: Secret, quota_project: String },
+}
+
+impl CloudSession {
+    pub(crate) fn new(auth: &CloudAuth, common: &ConnectionContext) -> Self {
+        // A redirect would carry the secrets in a request to another host.
+        let http = HttpConfig { auth: Auth::None, follow_redirects: false, ..auth.http.clone() };
+        Self { provider: auth.provider.clone(), api: Box::new(Api::new(&http, common, TIMEOUT)) }
+    }
+
+    /// Boxed because it is recursive: credentials are requested through a session too.
+    pub(crate) fn grant(&self) -> BoxFuture<'_, Result<Grant<'_>, ClientError>> {
+        Box::pin(async move {
+            let (key, grant) = match &self.provider {
+                Provider::Aws(sigv4) => {
+                    let (credentials, service) = (sigv4.credentials(&self.api).await, &*sigv4.service);
+                    ("sigv4", credentials.map(|credentials| Grant::Signature { credentials, service }))
+                }
+                Provider::Azure(azure) => {
+                    let token = azure.token(&self.api).await;
+                    ("azuread", token.map(|token| Grant::Bearer { token, quota_project: String::new() }))
+                }
+                Provider::Google(google) => {
+                    let token = google.token(&self.api).await;
+                    ("google_iam", token.map(|(token, quota_project)| Grant::Bearer { token, quota_project }))
+                }
+            };
+            grant.map_err(|error| {
+                ClientError::Credentials(format!("{key}: failed to get credentials: {error}"))
+            })
+        })
+    }
+}
+
+impl Grant<'_> {
+    /// Authenticates a request to `url` at `now` (ms). Returns the secret header, which a response may repeat.
+    pub(crate) fn apply(
+        &self,
+        request: &mut Request<Full<Bytes>>,
+        url: &Url,
+        body: &[u8],
+        now: i64,
+    ) -> Result<Option<(HeaderName, HeaderValue)>, ClientError> {
+        let secret = match self {
+            Self::Signature { credentials, service } => {
+                let url = canonical_url(url, &clean_path(url.uri().path()))?;
+                let input =
+                    SigningInput { method: request.method(), url: &url, headers: request.headers(), body };
+                let added = sign(&input, credentials, service, now)?;
+                request.headers_mut().extend(added);
+                *request.uri_mut() = url.uri();
+                SECURITY_TOKEN
+            }
+            Self::Bearer { token, quota_project } => {
+                let headers = request.headers_mut();
+                headers.insert(
+                    AUTHORIZATION,
+                    header_value("Authorization", &format!("Bearer {}", token.expose()))?,
+                );
+                if !quota_project.is_empty() {
+                    let project = header_value("X-Goog-User-Project", quota_project)?;
+                    headers.entry("x-goog-user-project").or_insert(project);
+                }
+                AUTHORIZATION
+            }
+        };
+        Ok(request.headers().get(&secret).cloned().map(|value| (secret, value)))
+    }
+
+    pub(crate) fn aws_endpoint(self) -> Option<String> {
+        match self {
+            Self::Signature { credentials, .. } => Some(credentials.endpoint),
+            Self::Bearer { .. } => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
