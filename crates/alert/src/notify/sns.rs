@@ -5,9 +5,9 @@ use http_client::Sigv4;
 use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, form, truncated};
 use crate::config::Sns;
 
-/// Bytes of a message, and characters of a short message to a phone.
+/// Bytes of a message, and of an SMS.
 const MAX_MESSAGE: usize = 256 << 10;
-const MAX_SHORT: usize = 1600;
+const MAX_SMS: usize = 1600;
 
 /// A request that is signed when it is sent: a signature holds for a quarter of an hour.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,10 +27,9 @@ pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<SnsRequest, S
     };
     let (topic, phone) = (text("topic_arn")?, text("phone_number")?);
     let whole = text("message")?;
-    let message = match phone.is_empty() {
-        true => whole[..whole.floor_char_boundary(MAX_MESSAGE)].to_owned(),
-        false => truncated(&whole, MAX_SHORT),
-    };
+    // Alertmanager cuts at the same byte, even within a character.
+    let limit = if phone.is_empty() { MAX_MESSAGE } else { MAX_SMS };
+    let message = whole[..whole.floor_char_boundary(limit)].to_owned();
     let mut pairs: Vec<(String, String)> = [
         ("Action", "Publish".to_owned()),
         ("Version", "2010-03-31".to_owned()),
