@@ -15,6 +15,9 @@ pub fn compiled() -> String {
     run(&[]);
     let dir = run(&["dir"]);
     println!("cargo::rerun-if-env-changed=ISOBAR_CACHE");
+    for option in ["PAGE", "HUGEPAGE", "QUANTUM", "VADDR"] {
+        println!("cargo::rerun-if-env-changed=JEMALLOC_SYS_WITH_LG_{option}");
+    }
     println!("cargo::rerun-if-changed={}", root.join("native/source/Cargo.lock").display());
     println!("cargo::rerun-if-changed={}", script.display());
     // Taken away (a cleared cache), they are made again.

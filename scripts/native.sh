@@ -7,11 +7,30 @@
 # The build scripts in native/ call this too, so that cargo alone does.
 # Usage: scripts/native.sh [dir | sources PACKAGE]     "dir" only prints the directory where the libraries are or will be,
 # "sources" that of a package's sources.
+# As in the crates' own builds, -Ctarget-cpu in RUSTFLAGS applies to RocksDB, and JEMALLOC_SYS_WITH_LG_* configure jemalloc.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+# Cargo passes its flags to build scripts separated by 0x1f. The last target-cpu counts.
+rustflags=${CARGO_ENCODED_RUSTFLAGS-${RUSTFLAGS:-}}
+cpu=$(sed -nE 's/.*(-C *|--codegen[ =]+)target[-_]cpu=([^ ]+).*/\2/p' <<<"${rustflags//[$'\x1f\n\t']/ }")
+case $(uname -m):$cpu in
+*: | *:generic) cpu_flag= ;;
+x86_64:*) cpu_flag=-march=$cpu ;;
+aarch64:*) cpu_flag=-mcpu=$cpu ;;
+*) cpu_flag= ;;
+esac
+jemalloc_flags=
+for option in page hugepage quantum vaddr; do
+    variable=JEMALLOC_SYS_WITH_LG_${option^^}
+    jemalloc_flags+=${!variable:+ --with-lg-$option=${!variable}}
+done
+variant=$cpu_flag$jemalloc_flags
+# A cache may be shared by machines with different CPUs.
+[ "$cpu" != native ] || variant+=$(grep -m 1 -E '^(flags|Features)' /proc/cpuinfo || true)
+
 # Another version or another way to compile has another directory: clones of different ages do not disturb each other.
-key=$(grep -hv '^ *#' native/source/Cargo.lock scripts/native.sh | sha256sum | head -c 12)
+key=$({ grep -hv '^ *#' native/source/Cargo.lock scripts/native.sh; echo "$variant"; } | sha256sum | head -c 12)
 dir=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/native-$key-$(uname -m)
 [ "${1:-}" = dir ] && { echo "$dir"; exit 0; }
 
@@ -44,7 +63,14 @@ jemalloc=$(found tikv-jemalloc-sys)
 jemalloc_version=$(locked tikv-jemalloc-sys)
 work=$(mktemp -d "$dir/build.XXXXXX")
 trap 'rm -rf "$work"' EXIT
-export rocksdb lz4 zstd jemalloc jemalloc_version work
+# GCC does not know every CPU name of rustc.
+if [ -n "$cpu_flag" ] && ! g++ "$cpu_flag" -E -x c++ /dev/null >/dev/null 2>&1; then
+    echo "warning: g++ does not support $cpu_flag; compiling RocksDB for a generic CPU" >&2
+    cpu_flag=
+fi
+# RocksDB assumes that AVX implies PCLMUL, which these levels omit but all of their CPUs have.
+case $cpu_flag in -march=x86-64-v[34]) cpu_flag+=" -mpclmul" ;; esac
+export rocksdb lz4 zstd jemalloc jemalloc_version work cpu_flag jemalloc_flags
 
 # A joined file takes up to 2.5 GB to compile; where that is not there for every core, more and smaller ones do.
 cores=$(nproc)
@@ -56,7 +82,10 @@ parts=$((cores < 2 ? 4 : cores > 7 ? 15 : cores * 2))
 split -n "l/$parts" -d --additional-suffix=.cc "$work/all" "$work/rocksdb"
 
 compile_rocksdb() { # compile_rocksdb FILE
-    g++ -std=c++20 -O2 -fPIC -fno-rtti -w -I"$rocksdb/rocksdb/include" -I"$rocksdb/rocksdb" -I"$rocksdb" -I"$lz4" -I"$zstd" \
+    local flags
+    read -ra flags <<<"$cpu_flag"
+    g++ -std=c++20 -O2 -fPIC -fno-rtti -w "${flags[@]}" \
+        -I"$rocksdb/rocksdb/include" -I"$rocksdb/rocksdb" -I"$rocksdb" -I"$lz4" -I"$zstd" \
         -DLZ4=1 -DZSTD=1 -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION \
         -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT \
         -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT \
@@ -72,11 +101,13 @@ compile_codecs() {
     ar crs "$work/libzstd.a" "$work"/zstd/*.o
 }
 compile_jemalloc() {
+    local flags
+    read -ra flags <<<"$jemalloc_flags"
     cp -r "$jemalloc/jemalloc" "$work/jemalloc"
     cp "$jemalloc/configure/configure" "$work/jemalloc"
     cd "$work/jemalloc"
     sh configure --with-version="${jemalloc_version#*+}" --disable-cxx --enable-doc=no --enable-shared=no --enable-stats \
-        --with-jemalloc-prefix=_rjem_ >configure.log 2>&1 || { tail -n 20 configure.log >&2; return 1; }
+        --with-jemalloc-prefix=_rjem_ "${flags[@]}" >configure.log 2>&1 || { tail -n 20 configure.log >&2; return 1; }
     # Joined, its own names need no prefix: only those of its interface are visible outside.
     touch include/jemalloc/internal/private_namespace.h
     # All but what is Apple's.
