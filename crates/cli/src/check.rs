@@ -160,7 +160,12 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
         if let Some(file) = loaded.isobar.alertmanager_file.as_deref().filter(there) {
             let extras = loaded.isobar.alerting.clone();
             match config::alertmanager::read(Some(file), &[]).and_then(|(config, _)| config.with(extras)) {
-                Ok(config) => config.not_active.iter().for_each(|what| checked.note(what)),
+                Ok(config) => {
+                    config.not_active.iter().for_each(|what| checked.note(what));
+                    for warning in &config.warnings {
+                        checked.say(&format!("  WARNING: {}:{warning}", file.display()));
+                    }
+                }
                 Err(error) => checked.fail(&error),
             }
         }
