@@ -91,8 +91,7 @@ pub(crate) const WEEKDAY: &str = "time.Weekday";
 pub(crate) const BYTE: &str = "uint8";
 
 pub(crate) static BYTES: Kind = Kind::plain("[]uint8", false);
-/// `[]interface {}`.
-pub static ANY_LIST: Kind = Kind::plain("[]interface {}", false);
+static ANY_LIST: Kind = Kind::plain("[]interface {}", false);
 static ANY_MAP: Kind = Kind::plain("map[string]interface {}", false);
 /// `map[string]string`.
 pub static STRING_MAP: Kind = Kind::plain("map[string]string", true);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use model::number::{parse_float, parse_int_auto};
 
 use super::html::Escaper;
-use crate::quote::{quote, unquote, unquote_char};
+use crate::quote::{quote, unquote_char};
 use crate::strings::parse_uint;
 use crate::value::Value;
 
@@ -116,7 +116,9 @@ impl Number {
         let whole = |float: f64| Some(float as i64).filter(|int| *int as f64 == float && *int != i64::MAX);
         if text.starts_with('\'') {
             let Some(code) = unquote_char(text).map(i64::from) else {
-                let several = unquote(&text.replace('\'', "\"")).is_some_and(|text| !text.is_empty());
+                let is_character =
+                    |end: usize| text.get(..end).and_then(|start| unquote_char(&format!("{start}'")));
+                let several = (2..text.len().min(12)).any(|end| is_character(end).is_some());
                 return Err(if several {
                     format!("malformed character constant: {text}")
                 } else {

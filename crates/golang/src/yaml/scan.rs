@@ -96,6 +96,11 @@ impl<'a> Scanner<'a> {
         Ok((token, *mark))
     }
 
+    /// The next token, if it has been scanned.
+    pub(super) fn queued(&self) -> Option<&(Token<'a>, Mark)> {
+        self.queue.front()
+    }
+
     pub(super) fn take(&mut self) -> Scanned<Token<'a>> {
         self.peek()?;
         self.taken += 1;
@@ -259,7 +264,11 @@ impl<'a> Scanner<'a> {
                 let text = scalar::block(&mut self.cursor, self.indents.last().copied())?;
                 return Ok(Token::Scalar { text, plain: false });
             }
-            '|' | '>' | '%' | '@' | '`' | '\t' => {
+            '\t' => {
+                self.cursor.take_while(is_blank);
+                return Err(self.cursor.mark.error("tabs disallowed in indentation"));
+            }
+            '|' | '>' | '%' | '@' | '`' => {
                 return Err(self.cursor.mark.error("found character that cannot start any token"));
             }
             _ => return self.word(c),

@@ -89,14 +89,14 @@ impl<'a> Parser<'a> {
         Ok(self.scanner.peek()?.1)
     }
 
-    /// Consumes `token` if it is next, and returns the position after its indicator.
+    /// Consumes `token` if it is next, and returns its position.
     fn eat(&mut self, token: &Token<'_>) -> Parsed<Option<Mark>> {
         let (next, mark) = self.scanner.peek()?;
         if next != token {
             return Ok(None);
         }
         self.scanner.take()?;
-        Ok(Some(Mark { column: mark.column + 1, ..mark }))
+        Ok(Some(mark))
     }
 
     fn expect(&mut self, token: &Token<'_>, what: &str) -> Parsed<Mark> {
@@ -195,8 +195,12 @@ impl<'a> Parser<'a> {
                 sequence
             }
             (Token::BlockMapping, _) if place != Place::Flow => self.block_mapping()?,
-            (Token::FlowSequence, _) => self.flow_sequence()?,
-            (Token::FlowMapping, _) => self.flow_mapping()?,
+            (Token::FlowSequence, mark) => {
+                self.flow_sequence().map_err(|error| self.unclosed(error, mark, '['))?
+            }
+            (Token::FlowMapping, mark) => {
+                self.flow_mapping().map_err(|error| self.unclosed(error, mark, '{'))?
+            }
             (Token::Scalar { .. }, _) => match self.scanner.take()? {
                 Token::Scalar { text, plain } => Syntax::Scalar { text, plain, tag },
                 _ => EMPTY,
@@ -206,6 +210,16 @@ impl<'a> Parser<'a> {
         };
         self.depth -= 1;
         Ok(id)
+    }
+
+    /// Reports an error at the end of the document at the bracket that is still open there.
+    fn unclosed(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
+        match self.scanner.queued() {
+            Some((token, mark)) if is_boundary(token) && mark.error(&error.message) == error => {
+                open.error(format!("unclosed bracket '{bracket}'"))
+            }
+            _ => error,
+        }
     }
 
     fn tag(&self, handle: &str, suffix: &str) -> Option<Tag> {

@@ -82,13 +82,14 @@ fn merge_keys_follow_the_version() {
 fn errors_have_a_position_and_no_values() {
     for (text, expected) in [
         ("a: 1\na: 2", "2:1: duplicate mapping key: a"),
-        ("a: [1", "1:6: did not find expected ',' or ']'"),
+        ("a: [1,\n {b: [2]\n", "2:2: unclosed bracket '{'"),
+        ("a: [1}", "1:6: did not find expected ',' or ']'"),
         ("a: 'secret\n\n", "1:4: found unexpected end of stream"),
         ("a: *secret", "1:4: unknown anchor referenced"),
         ("a: !!int secret", "1:4: cannot decode the value as a number"),
         ("a: b: c", "1:5: mapping values are not allowed in this context"),
         ("a: 1\nb\nc: 2", "2:1: could not find expected ':'"),
-        ("a:\n\tb: 1", "2:1: found character that cannot start any token"),
+        ("a:\n\tb: 1", "2:2: tabs disallowed in indentation"),
         ("a:\n  - b\n c: 1", "3:2: did not find expected key"),
         ("a: \"\\d\"", "1:6: found unknown escape character"),
         ("a: 1\né: \0", "2:4: control characters are not allowed"),

@@ -62,7 +62,7 @@ pub(super) fn rewrite(context: &mut Context, text: &str) -> Result<String, Strin
                 }
             };
             if end == at {
-                out.push_str(if state == State::Comment(Comment::CssBlock) { " " } else { "" });
+                out.push_str(if at > 0 && state == State::Comment(Comment::CssBlock) { " " } else { "" });
                 *context = Context::default();
                 continue;
             }

@@ -33,8 +33,9 @@ fn results_of_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
 }
 
 /// Values have no static types here, so an error names the actual type where Go's names `interface {}`.
-fn comparable(error: &str) -> &str {
-    error.split(" in type ").next().unwrap_or(error)
+fn comparable(error: &str) -> String {
+    let error = error.replace("invalid value;", "wrong type for value;").replace("; got interface {}", "");
+    error.split(" in type ").next().unwrap_or_default().to_owned()
 }
 
 #[test]
