@@ -27,8 +27,8 @@ fn rows() -> Vec<Row> {
     let bomb = format!("a: &a [x, x, x, x, x, x, x, x, x]\n{bomb}");
     let row = |name, text: &str, words| Row(name, text.as_bytes().to_vec(), words);
     vec![
-        row("file: aliases that become 9^9 values", &bomb, "budget breached"),
-        row("file: 10,000 nested lists", &("[".repeat(10_000) + &"]".repeat(10_000)), "recursion limit"),
+        row("file: aliases that become 9^9 values", &bomb, "excessive aliasing"),
+        row("file: 10,000 nested lists", &("[".repeat(10_000) + &"]".repeat(10_000)), "exceeded max depth"),
         row("file: a key twice", "global: {}\nglobal: {}\n", "f.yml:2:1: duplicate mapping key"),
         row("file: an unknown key", "nothing: 1\n", "f.yml:1:1: field nothing not found"),
         row("file: a tab", "global:\n\tscrape_interval: 5s\n", "f.yml:2:2: tabs disallowed"),
@@ -50,7 +50,7 @@ fn rows() -> Vec<Row> {
             "scrape_configs: [{job_name: x}, {job_name: x}]\n",
             "multiple scrape configs with job name",
         ),
-        row("file: an alias of itself", "a: &a\n  <<: *a\n", "f.yml:2:7: recursive references"),
+        row("file: an alias of itself", "a: &a\n  <<: *a\n", "f.yml:2:7: anchor value contains itself"),
         row("file: a bracket left open", "global: {a\n", "f.yml:1:9: unclosed bracket"),
         row(
             "file: a number beyond 64 bits",
