@@ -245,7 +245,7 @@ impl<'a> Parser<'a> {
         let ends = if in_mapping { &ends[..] } else { &ends[..2] };
         let mut items = Vec::new();
         while let Some(mark) = self.eat(&Token::BlockEntry)? {
-            items.push(self.optional(Place::Block, ends, mark)?);
+            items.push(self.optional(Place::Block, ends, Mark { column: mark.column + 1, ..mark })?);
         }
         Ok(Syntax::Sequence(items))
     }
