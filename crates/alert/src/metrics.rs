@@ -1,6 +1,6 @@
 //! Alert and notification metrics, with upstream's names.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -14,6 +14,9 @@ use crate::dropped::DropCounters;
 
 /// The version of Alertmanager that Isobar follows. karma selects its API client by it.
 const ALERTMANAGER_VERSION: &str = "0.35.0";
+
+/// Of the whole process: templates are executed without a manager too.
+pub(crate) static TEMPLATE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct IntegrationLabel {
@@ -117,6 +120,8 @@ impl Metrics {
             "Notifications delivered to a fallback receiver because the original receiver failed",
             metrics.stand_ins.clone(),
         );
+        let help = "Failed executions of notification templates";
+        registry.register("isobar_alerting_template_failures", help, TEMPLATE_FAILURES.clone());
         registry.register(
             "alertmanager_build",
             "A constant 1, labelled with the version of Alertmanager that Isobar follows",

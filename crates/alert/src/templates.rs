@@ -126,6 +126,7 @@ impl Renderer<'_> {
         }
         let tools = Tools { now_ms: self.now_ms, renderer: Some(self) };
         let (out, result) = self.texts.0.execute("", text, &self.data, &tools, mode, &self.budget);
+        crate::metrics::TEMPLATE_FAILURES.inc_by(result.is_err().into());
         (out, result.err().map(|error| error.0))
     }
 

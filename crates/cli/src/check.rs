@@ -178,6 +178,9 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
             checked.fail(&problem);
         }
     }
+    for warning in &loaded.warnings {
+        checked.say(&format!("  WARNING: {warning}"));
+    }
     for what in &loaded.unsupported {
         checked.fail(what);
     }

@@ -124,8 +124,9 @@ fn queue(item: &mut Section<'_>, settings: &mut Settings) {
 }
 
 fn metadata(item: &mut Section<'_>, settings: &mut Settings) {
-    let Some(mut metadata) = item.section("metadata_config") else { return };
-    let send = metadata.bool_or("send", true);
+    let Some(mut metadata) = item.open_section("metadata_config") else { return };
+    // `null` zeroes the defaults.
+    let send = metadata.bool_or("send", item.has("metadata_config"));
     let interval = ms(metadata.duration_or("send_interval", 60_000));
     let most = metadata.number_or("max_samples_per_send", 2000);
     settings.metadata = send.then(|| (interval, usize::try_from(most).unwrap_or(usize::MAX)));
@@ -142,6 +143,15 @@ mod tests {
 
     fn load(text: &str) -> LoadedConfig {
         load_str(text, "prometheus.yml", Path::new(""), &|_| None).unwrap()
+    }
+
+    #[test]
+    fn a_null_metadata_config_sends_no_metadata() {
+        let sends = |value: &str| {
+            let loaded = load(&format!("remote_write: [{{url: 'http://h/', metadata_config: {value}}}]"));
+            loaded.to_yaml().contains("send: true")
+        };
+        assert_eq!(["null", "{}"].map(sends), [false, true]);
     }
 
     #[test]

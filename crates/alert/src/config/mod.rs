@@ -121,7 +121,7 @@ impl Config {
         let named = |errors: Vec<String>| {
             ConfigError(errors.iter().map(|e| format!("{}: {e}", path.display())).collect())
         };
-        let text = std::fs::read_to_string(path).map_err(|error| named(vec![error.to_string()]))?;
+        let text = read_text(path).map_err(|error| named(vec![error]))?;
         Self::parse(&text, path.parent().unwrap_or(Path::new(""))).map_err(|error| named(error.0))
     }
 
@@ -135,9 +135,9 @@ impl Config {
         }
         let text = match path {
             // What is wrong with the file alone is told with its name.
-            Some(path) => Self::load(path).and_then(|_| {
-                std::fs::read_to_string(path).map_err(|error| ConfigError(vec![error.to_string()]))
-            })?,
+            Some(path) => {
+                Self::load(path).and_then(|_| read_text(path).map_err(|error| ConfigError(vec![error])))?
+            }
             None => NOBODY.to_owned(),
         };
         let mut root = tree(&text)?;
@@ -161,6 +161,12 @@ impl Config {
 
 /// The file of a node that has none, for what others add to it.
 const NOBODY: &str = "route: {receiver: nobody}\nreceivers: [{name: nobody}]\n";
+
+/// UTF-8 or UTF-16, as go-yaml reads it.
+fn read_text(path: &Path) -> Result<String, String> {
+    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+    model::text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
+}
 
 fn tree(text: &str) -> Result<Node, ConfigError> {
     golang::yaml::parse(text).map_err(|error| ConfigError(vec![error.to_string()]))
