@@ -56,5 +56,8 @@ pub fn clients(config: &Config) -> impl Iterator<Item = (String, &alert::HttpCon
 pub fn settings(http: &alert::HttpConfigYaml) -> Result<http_client::HttpConfig, String> {
     #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    crate::load_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())
+    let client = crate::load_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())?;
+    let Some(sigv4) = http.sigv4() else { return Ok(client) };
+    crate::load_block(sigv4, "sigv4", Path::new(""), &env, |section| crate::cloud_auth::sns(section, client))
+        .map_err(|error| error.to_string())
 }

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use http_client::auth::aws::{Account, Sigv4};
 use http_client::auth::azure::{self, AzureAd, Certificate, Credential};
-use http_client::auth::cloud::Provider;
+use http_client::auth::cloud::{CloudAuth, Provider};
 use http_client::auth::google::{self, GoogleIam};
-use http_client::{Auth, HttpConfig};
+use http_client::{Auth, HttpConfig, Pem};
 
 use crate::section::Section;
 
@@ -54,6 +54,15 @@ fn sigv4(item: &mut Section<'_>) -> Option<Provider> {
     let sigv4 = sigv4_keys(&mut section);
     item.put("sigv4", section.finish());
     Some(Provider::Aws(sigv4))
+}
+
+/// Reads the `sigv4` block of an SNS receiver into its client, through which STS is reached too.
+pub(crate) fn sns(section: &mut Section<'_>, mut http: HttpConfig) -> HttpConfig {
+    let sigv4 = sigv4_keys(section);
+    let sigv4 = Sigv4 { service: "sns".into(), fips_sts: sigv4.fips_sts.filter(|fips| *fips), ..sigv4 };
+    http.tls.ca = http.tls.ca.or_else(|| sigv4.ca_bundle().map(Pem::File));
+    http.auth = Auth::Cloud(Box::new(CloudAuth { provider: Provider::Aws(sigv4), http: http.clone() }));
+    http
 }
 
 fn sigv4_keys(section: &mut Section<'_>) -> Sigv4 {

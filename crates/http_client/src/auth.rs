@@ -15,7 +15,6 @@ pub(crate) mod jwt;
 mod mock;
 pub(crate) mod oauth2;
 pub(crate) mod sigv4;
-pub(crate) mod static_keys;
 mod token;
 
 pub use cache::register_metrics;

@@ -29,7 +29,6 @@ mod url;
 pub mod xml;
 
 pub use auth::jwt::JWT_BEARER;
-pub use auth::static_keys::Sigv4;
 pub use client::{BodyBudget, ClientContext, FetchError, FetchRequest, FetchResponse, HttpClient};
 pub use common::{ConnectionContext, chain, user_agent};
 pub use config::{Auth, HttpConfig, JwtGrant, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};

@@ -443,7 +443,7 @@ pub(super) fn jira(
 pub(super) fn sns(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
-    _: &mut IntegrationOptions,
+    common: &mut IntegrationOptions,
 ) -> Option<Service> {
     let texts = TemplateFields::read(
         fields,
@@ -463,22 +463,17 @@ pub(super) fn sns(
     }
     // There is one HTTP client here.
     fields.get("use_aws_http_client");
-    let (mut region, mut access_key, mut secret_key) = (String::new(), String::new(), None);
-    if let Some(mut sigv4) = fields.section("sigv4", "sigv4.plain") {
-        region = sigv4.text("region").unwrap_or_default();
-        access_key = sigv4.text("access_key").unwrap_or_default();
-        secret_key = sigv4.secret("secret_key");
-        for key in ["profile", "role_arn", "external_id", "use_fips_sts_endpoint", "service_name"] {
-            if sigv4.get(key).is_some() {
-                sigv4.reader.not_active(format!("sns_configs: sigv4.{key}"));
-            }
+    let sigv4 = fields.get("sigv4");
+    common.http.sign(sigv4);
+    if sigv4.is_some_and(|sigv4| sigv4.get("service_name").is_some()) {
+        fields.reader.not_active("sns_configs: sigv4.service_name");
+    }
+    // The signature occupies the Authorization header.
+    for key in ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"] {
+        if fields.get("http_config").is_some_and(|http| http.get(key).is_some()) {
+            fields.reader.not_active(format!("sns_configs: http_config.{key}"));
         }
-        sigv4.finish();
     }
     let attributes = fields.template_map("attributes");
-    if secret_key.is_none() || access_key.is_empty() || region.is_empty() {
-        let what = "sns_configs: credentials other than sigv4 (region, access_key, secret_key): no notifications are sent";
-        fields.reader.not_active(what);
-    }
-    Some(Service::Sns(Box::new(Sns { texts, attributes, region, access_key, secret_key })))
+    Some(Service::Sns(Box::new(Sns { texts, attributes })))
 }

@@ -10,9 +10,9 @@ use super::email::Smarthost;
 pub(super) use super::payload::Payload;
 use crate::fields::MappingReader;
 
-/// The effective `http_config` as YAML on one line, which the transport parses.
+/// The effective `http_config`, and the `sigv4` block of SNS, as YAML on one line, which the transport parses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HttpConfigYaml(Option<Hidden>);
+pub struct HttpConfigYaml(Option<Hidden>, Option<Hidden>);
 
 /// It may hold passwords.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ impl std::fmt::Debug for Hidden {
 impl HttpConfigYaml {
     pub(super) fn read(fields: &mut MappingReader<'_>, key: &str) -> Self {
         let dir = &fields.reader.dir;
-        Self(fields.get(key).map(|node| Hidden(with_whole_paths(node, dir).to_flow())))
+        Self(fields.get(key).map(|node| Hidden(with_whole_paths(node, dir).to_flow())), None)
     }
 
     pub(super) fn or(self, other: &Self) -> Self {
@@ -69,6 +69,16 @@ impl HttpConfigYaml {
             pairs.push(proxy);
             self.set_pairs(pairs);
         }
+    }
+
+    /// Signs requests as `sigv4` says, or else with the default AWS credentials.
+    pub(super) fn sign(&mut self, sigv4: Option<&Node>) {
+        self.1 = Some(Hidden(sigv4.map_or_else(|| "{}".into(), Node::to_flow)));
+    }
+
+    /// The `sigv4` block as YAML, if requests are signed.
+    pub fn sigv4(&self) -> Option<&str> {
+        self.1.as_ref().map(|hidden| hidden.0.as_str())
     }
 
     /// The YAML; `{}` when there is nothing.
@@ -503,10 +513,4 @@ pub struct Sns {
     pub texts: TemplateFields,
     /// Attributes of the message: names and values are templates.
     pub attributes: BTreeMap<String, String>,
-    /// Where the topic is.
-    pub region: String,
-    /// Whose.
-    pub access_key: String,
-    /// Signs requests.
-    pub secret_key: Option<http_client::Secret>,
 }

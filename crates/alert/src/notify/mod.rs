@@ -60,8 +60,6 @@ pub enum Message {
     Wechat(Box<wechat::WechatExchange>),
     /// A conversation with Jira.
     Jira(Box<jira::JiraExchange>),
-    /// A request that is signed when it is sent.
-    Sns(Box<sns::SnsRequest>),
     /// A mail.
     Mail(Box<Mail>),
 }
@@ -71,14 +69,13 @@ impl Message {
     pub(crate) fn next(
         &mut self,
         answer: Option<&ServiceResponse>,
-        now_ms: i64,
+        _now_ms: i64,
     ) -> Result<Option<Request>, RetryDecision> {
         match self {
             Self::Http(requests) if requests.is_empty() => Ok(None),
             Self::Http(requests) => Ok(Some(requests.remove(0))),
             Self::Wechat(talk) => talk.next(answer),
             Self::Jira(talk) => talk.next(answer),
-            Self::Sns(signed) => Ok(signed.next(now_ms)),
             Self::Mail(_) => Ok(None),
         }
     }
@@ -187,7 +184,7 @@ pub fn build(
         Service::Mattermost(mattermost) => one(mattermost::build(mattermost, &ask)),
         Service::Wechat(wechat) => wechat::build(wechat, &ask).map(|talk| Message::Wechat(Box::new(talk))),
         Service::Jira(jira) => jira::build(jira, &ask).map(|talk| Message::Jira(Box::new(talk))),
-        Service::Sns(sns) => sns::build(sns, &ask).map(|signed| Message::Sns(Box::new(signed))),
+        Service::Sns(sns) => one(sns::build(sns, &ask)),
     }
 }
 

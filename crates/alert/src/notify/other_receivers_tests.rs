@@ -247,14 +247,14 @@ fn jira_has_one_issue_for_a_group() {
 }
 
 #[test]
-fn sns_gets_a_signed_form() {
+fn sns_gets_a_form() {
     let sigv4 = "sigv4: {region: eu-west-1, access_key: A, secret_key: canary}";
     let receiver =
         format!("sns_configs: [{{topic_arn: 'arn:aws:sns:x:t.fifo', attributes: {{a: b}}, {sigv4}}}]");
     let (service, message) = message_of(&receiver, &[alert("a", i64::MAX)]);
     let mut message = message.unwrap();
     let request = message.next(None, NOW).unwrap().unwrap();
-    assert_eq!(request.url.expose(), "https://sns.eu-west-1.amazonaws.com/");
+    assert!(request.url.is_empty(), "the transport knows the endpoint");
     let pairs = pairs(&request);
     for (name, expected) in [
         ("Action", "Publish"),
@@ -265,11 +265,20 @@ fn sns_gets_a_signed_form() {
         assert_eq!(value(&pairs, name), expected, "{name}");
     }
     assert!(!value(&pairs, "MessageDeduplicationId").is_empty());
-    assert!(request.headers[1].1.expose().contains("/20251218/eu-west-1/sns/aws4_request"));
     assert_eq!(message.next(None, NOW), Ok(None));
     let error = "<ErrorResponse><Error><Code>NotFound</Code><Message>Topic does not exist</Message></Error></ErrorResponse>";
     let refused = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());
     assert_eq!(judge(&service, &reply(404, error)), refused);
-    let without = message_of("sns_configs: [{phone_number: '+1'}]", &[alert("a", i64::MAX)]).1;
-    assert!(without.unwrap_err().contains("no notification was sent"));
+}
+
+#[test]
+fn sns_cuts_an_sms_at_1600_bytes() {
+    for (whole, expected) in [("a".repeat(1601), "a".repeat(1600)), ("€".repeat(600), "€".repeat(533))] {
+        let receiver = format!("sns_configs: [{{phone_number: '+1', message: {whole}}}]");
+        let message = message_of(&receiver, &[alert("a", i64::MAX)]).1;
+        let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
+        let pairs = pairs(&requests[0]);
+        assert_eq!(value(&pairs, "Message"), expected);
+        assert_eq!(value(&pairs, "MessageAttributes.entry.1.Name"), "truncated");
+    }
 }

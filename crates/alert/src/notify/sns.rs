@@ -1,6 +1,4 @@
-//! Amazon SNS: a form, signed with AWS Signature Version 4.
-
-use http_client::Sigv4;
+//! Amazon SNS. The transport signs the request, and sends it to the regional endpoint if it has no URL.
 
 use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, form, truncated};
 use crate::config::Sns;
@@ -9,21 +7,9 @@ use crate::config::Sns;
 const MAX_MESSAGE: usize = 256 << 10;
 const MAX_SMS: usize = 1600;
 
-/// A request that is signed when it is sent: a signature holds for a quarter of an hour.
-#[derive(Clone, Debug, PartialEq)]
-pub struct SnsRequest {
-    request: Option<Request>,
-    by: Sigv4,
-}
-
-pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<SnsRequest, String> {
+pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<Request, String> {
     let text = |key: &str| {
         ask.texts.text(sns.texts.get(key)).map_err(|error| format!("execute '{key}' template: {error}"))
-    };
-    let Some(secret_key) =
-        sns.secret_key.clone().filter(|_| !sns.access_key.is_empty() && !sns.region.is_empty())
-    else {
-        return Err("sigv4 requires region, access_key and secret_key: no notification was sent".into());
     };
     let (topic, phone) = (text("topic_arn")?, text("phone_number")?);
     let whole = text("message")?;
@@ -59,24 +45,7 @@ pub(super) fn build(sns: &Sns, ask: &MessageContext<'_>) -> Result<SnsRequest, S
         pairs.push((format!("{entry}.Value.DataType"), "String".into()));
         pairs.push((format!("{entry}.Value.StringValue"), value));
     }
-    let url = match text("api_url")? {
-        url if url.is_empty() => format!("https://sns.{}.amazonaws.com/", sns.region),
-        url => url,
-    };
-    let request = Request { content_type: form::MEDIA, body: form::encode(&pairs), ..ask.request(url) };
-    let (region, access_key) = (sns.region.clone(), sns.access_key.clone());
-    let by = Sigv4 { region, service: "sns".into(), access_key, secret_key };
-    Ok(SnsRequest { request: Some(request), by })
-}
-
-impl SnsRequest {
-    pub(super) fn next(&mut self, now_ms: i64) -> Option<Request> {
-        let mut request = self.request.take()?;
-        let url = request.url.expose();
-        let headers = self.by.post_headers(url, form::MEDIA, request.body.as_bytes(), now_ms);
-        request.headers.extend(headers);
-        Some(request)
-    }
+    Ok(Request { content_type: form::MEDIA, body: form::encode(&pairs), ..ask.request(text("api_url")?) })
 }
 
 /// Errors come as XML; the message stands in one element.

@@ -170,3 +170,22 @@ fn consul_falls_back_to_the_environment() {
         (inline("own"), r#"https://localhost:8500 [("ns", "a"), ("partition", "b")]"#.into())
     );
 }
+
+#[test]
+fn sns_is_signed_through_its_own_client() {
+    let text = "{route: {receiver: r}, receivers: [{name: r, sns_configs: [{topic_arn: t, sigv4: {role_arn: o}, \
+                http_config: {proxy_url: 'http://proxy'}}, {topic_arn: t}]}]}";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let (config, _) = crate::alertmanager::read(Some(file.path()), &[]).unwrap();
+    assert!(config.not_active.is_empty());
+    let summary = |(_, http): (String, _)| {
+        let Auth::Cloud(auth) = crate::alertmanager::settings(http).unwrap().auth else { panic!("unsigned") };
+        let Provider::Aws(sigv4) = auth.provider else { panic!("not AWS") };
+        format!("{} {} {}", sigv4.service, sigv4.account.role_arn, auth.http.proxy.is_some())
+    };
+    assert_eq!(
+        crate::alertmanager::clients(&config).map(summary).collect::<Vec<_>>(),
+        ["sns o true", "sns  false"]
+    );
+}

@@ -69,13 +69,20 @@ impl alert::Transport for Senders {
                 // Of a configuration that is no longer in force.
                 None => Arc::new(self.caller(http).map_err(unsent)?),
             };
+            // The endpoint of SNS depends on the region that is found with the credentials.
+            let url = match http.sigv4() {
+                Some(_) if request.url.is_empty() => {
+                    caller.aws_endpoint().await.map_err(|e| unsent(e.to_string()))?
+                }
+                _ => request.url.clone(),
+            };
             let call = OutboundRequest {
                 method: match request.method {
                     "PUT" => Method::PUT,
                     "GET" => Method::GET,
                     _ => Method::POST,
                 },
-                url: &request.url,
+                url: &url,
                 headers: headers(request).map_err(unsent)?,
                 body: request.body.clone().into(),
                 answer_limit: alert::MAX_REPLY,
