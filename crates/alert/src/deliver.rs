@@ -231,7 +231,7 @@ impl DeliveryContext {
         }
         let mut answer = None;
         loop {
-            let request = match message.next(answer.as_ref(), self.clock.now_ms()) {
+            let request = match message.next(answer.as_ref()) {
                 Ok(Some(request)) => request,
                 Ok(None) => return (RetryDecision::Done, false),
                 Err(verdict) => return (verdict, false),

@@ -69,7 +69,6 @@ impl Message {
     pub(crate) fn next(
         &mut self,
         answer: Option<&ServiceResponse>,
-        _now_ms: i64,
     ) -> Result<Option<Request>, RetryDecision> {
         match self {
             Self::Http(requests) if requests.is_empty() => Ok(None),

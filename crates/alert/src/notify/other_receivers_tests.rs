@@ -27,7 +27,7 @@ fn talk(
     let (kind, message) = message_of(receiver, alerts);
     let (mut message, mut response, mut requests) = (message.unwrap(), None, Vec::new());
     loop {
-        let request = match message.next(response.as_ref(), NOW) {
+        let request = match message.next(response.as_ref()) {
             Ok(Some(request)) => request,
             Ok(None) => return (RetryDecision::Done, requests),
             Err(verdict) => return (verdict, requests),
@@ -253,7 +253,7 @@ fn sns_gets_a_form() {
         format!("sns_configs: [{{topic_arn: 'arn:aws:sns:x:t.fifo', attributes: {{a: b}}, {sigv4}}}]");
     let (service, message) = message_of(&receiver, &[alert("a", i64::MAX)]);
     let mut message = message.unwrap();
-    let request = message.next(None, NOW).unwrap().unwrap();
+    let request = message.next(None).unwrap().unwrap();
     assert!(request.url.is_empty(), "the transport knows the endpoint");
     let pairs = pairs(&request);
     for (name, expected) in [
@@ -265,7 +265,7 @@ fn sns_gets_a_form() {
         assert_eq!(value(&pairs, name), expected, "{name}");
     }
     assert!(!value(&pairs, "MessageDeduplicationId").is_empty());
-    assert_eq!(message.next(None, NOW), Ok(None));
+    assert_eq!(message.next(None), Ok(None));
     let error = "<ErrorResponse><Error><Code>NotFound</Code><Message>Topic does not exist</Message></Error></ErrorResponse>";
     let refused = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());
     assert_eq!(judge(&service, &reply(404, error)), refused);
