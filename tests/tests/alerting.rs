@@ -610,11 +610,12 @@ fn the_same_is_told_as_by_debians_alertmanager() -> Result<()> {
         "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z", "createdBy": "me", "comment": "work",
     });
     both("/api/v2/silences", &silence)?;
-    let alert = |labels: &str, ends: &str| {
+    let now = || model::time::format_rfc3339(SystemClock::new().now_ms());
+    let alert = |labels: &str, starts: &str, ends: &str| {
         let pairs = labels.split(' ').filter_map(|pair| pair.split_once('='));
         let labels: serde_json::Map<String, Value> =
             pairs.map(|(name, value)| (name.to_owned(), value.into())).collect();
-        json!({"labels": labels, "annotations": {"summary": "<b>it \"is\"</b>"}, "startsAt": "2026-01-02T03:04:05.678Z",
+        json!({"labels": labels, "annotations": {"summary": "<b>it \"is\"</b>"}, "startsAt": starts,
             "endsAt": ends, "generatorURL": "http://prom/graph?g0.expr=up"})
     };
     let all = [
@@ -633,11 +634,16 @@ fn the_same_is_told_as_by_debians_alertmanager() -> Result<()> {
     let far = "2100-01-01T00:00:00Z";
     // First what holds others back: Debian's looks at that a moment later than at the rest.
     let outage = |labels: &&&str| labels.contains("Outage");
-    both("/api/v2/alerts", &all.iter().filter(outage).map(|labels| alert(labels, far)).collect())?;
+    both(
+        "/api/v2/alerts",
+        &all.iter().filter(outage).map(|labels| alert(labels, "2026-01-02T03:04:05.678Z", far)).collect(),
+    )?;
     until("the outage is told", || {
         Ok((!told_of(&ours).is_empty() && !told_of(&theirs).is_empty()).then_some(()))
     })?;
-    both("/api/v2/alerts", &all.iter().map(|labels| alert(labels, far)).collect())?;
+    // Older alerts skip `group_wait`, and Alertmanager may then notify in the middle of the batch.
+    let starts = now();
+    both("/api/v2/alerts", &all.iter().map(|labels| alert(labels, &starts, far)).collect())?;
     let same = |what: &str, count: usize| -> Result<()> {
         until(what, || Ok((told_of(&ours).len() >= count && told_of(&theirs).len() >= count).then_some(())))?;
         let (ours, theirs) = (told_of(&ours), told_of(&theirs));
@@ -646,8 +652,11 @@ fn the_same_is_told_as_by_debians_alertmanager() -> Result<()> {
     };
     // The groups A, B of cluster y, Outage; A for the pager; the database.
     same("the first notifications", 5)?;
-    let over = "2026-01-02T04:00:00Z";
-    both("/api/v2/alerts", &[all[3], all[6], all[8]].iter().map(|labels| alert(labels, over)).collect())?;
+    let over = now();
+    both(
+        "/api/v2/alerts",
+        &[all[3], all[6], all[8]].iter().map(|labels| alert(labels, &starts, &over)).collect(),
+    )?;
     // A and B of `rest`, the database.
     same("the ends", 8)?;
     Ok(())
