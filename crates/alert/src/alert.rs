@@ -164,15 +164,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fingerprints_are_upstreams() {
-        // Told by github.com/prometheus/common/model.
+    fn fingerprints_match_those_of_alertmanager() {
+        // Computed by github.com/prometheus/common/model.
         let labels = Labels::from_pairs([("alertname", "HighLoad"), ("instance", "a:1")]).unwrap();
         assert_eq!(format!("{:016x}", fingerprint(&labels)), "ac40b0d4919871fb");
         assert_eq!(format!("{:016x}", fingerprint(&Labels::empty())), "cbf29ce484222325");
     }
 
     #[test]
-    fn a_later_message_wins_but_forgets_no_beginning() {
+    fn a_later_update_wins_but_keeps_the_earlier_start() {
         let alert = |starts_at, ends_at, updated_at, timeout| Alert {
             labels: Labels::empty(),
             annotations: Labels::empty(),

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nights_of_weekends_come_again() {
+    fn weekend_nights_recur() {
         let text = r#"[{"times":[{"start_time":"02:00","end_time":"04:00"}],"weekdays":["saturday","sunday"],"location":"Europe/Berlin"}]"#;
         let schedule = Schedule::parse(text).unwrap();
         let at = |text: &str| schedule.contains(model::time::parse_rfc3339(text).unwrap());
