@@ -82,10 +82,10 @@ impl Interval {
                 };
                 Some(items.iter().filter_map(range).collect())
             };
-        interval.weekdays = ranges("weekdays", weekday, |(from, to)| match from > to {
-            true => Err("start day cannot be before end day".into()),
-            false => Ok(()),
-        });
+        // `friday:monday` wraps around the end of the week.
+        let unwrap = |(from, to): Range| if from > to { vec![(from, 6), (0, to)] } else { vec![(from, to)] };
+        let weekdays: Option<Vec<Range>> = ranges("weekdays", weekday, |_| Ok(()));
+        interval.weekdays = weekdays.map(|ranges| ranges.into_iter().flat_map(unwrap).collect());
         interval.days = ranges("days_of_month", number, check_days);
         interval.months = ranges("months", month, |(from, to)| match from > to {
             true => Err(format!("end month {} is before start month {}", month_name(to), month_name(from))),
@@ -211,6 +211,7 @@ mod tests {
                 "2026-12-18T23:59:00Z",
                 "2026-12-19T00:00:00Z",
             ),
+            ("weekdays: ['friday:monday']", "2026-12-20T00:00:00Z", "2026-12-22T00:00:00Z"),
             ("days_of_month: ['-1']", "2028-02-29T00:00:00Z", "2028-02-28T23:00:00Z"),
             ("days_of_month: ['31']", "2026-12-31T00:00:00Z", "2026-11-30T00:00:00Z"),
             (

@@ -457,7 +457,8 @@ pub(super) fn sns(
         ],
     );
     let targets = ["topic_arn", "phone_number", "target_arn"];
-    if targets.iter().filter(|key| !texts.get(key).is_empty()).count() != 1 {
+    // Alertmanager also loads a receiver with all three.
+    if matches!(targets.iter().filter(|key| !texts.get(key).is_empty()).count(), 0 | 2) {
         let message = "must provide either a Target ARN, Topic ARN, or Phone Number for SNS config";
         fields.error("topic_arn", message);
     }
