@@ -35,7 +35,7 @@ impl Uyuni {
             let fields = [json!(self.username), json!(self.password.expose()), json!(SESSION)];
             Ok((self.call(api, "auth.login", &fields).await?, Duration::from_secs(u64::from(SESSION) / 2)))
         });
-        let session = session.await?;
+        let session = Box::pin(session).await?;
         let fields = [session.clone(), json!(self.entitlement)];
         let systems = self.call(api, "system.listSystemGroupsForSystemsWithEntitlement", &fields).await?;
         let systems: BTreeMap<String, Value> = by(systems, "id");

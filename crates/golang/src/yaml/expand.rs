@@ -157,11 +157,13 @@ fn check_keys(pairs: &[(Node, Node)]) -> Result<(), YamlError> {
     Ok(())
 }
 
+type Entries = Vec<(Node, Node)>;
+
 /// A mapping in which later keys override earlier ones.
 struct Overlay {
     version: Version,
     /// Each key and its last value, with the entries of the earlier values that it is added to.
-    pairs: Vec<(Node, Node, Vec<(Node, Node)>)>,
+    pairs: Vec<(Node, Node, Entries)>,
     positions: HashMap<String, usize>,
 }
 

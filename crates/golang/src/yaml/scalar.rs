@@ -166,7 +166,7 @@ pub(super) fn block(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<St
     let (mut text, mut line_end, mut was_indented) = (String::new(), None, false);
     while cursor.mark.column == column && cursor.peek().is_some() {
         let is_indented = cursor.peek().is_some_and(is_blank);
-        if !(folds && line_end == Some('\n') && !was_indented && !is_indented) {
+        if !folds || line_end != Some('\n') || was_indented || is_indented {
             text.extend(line_end);
         } else if breaks.is_empty() {
             text.push(' ');
