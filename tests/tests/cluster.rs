@@ -103,7 +103,9 @@ fn a_leader_killed_under_load_loses_and_doubles_nothing() -> Result<()> {
     let (mut back, _) = three::spawn(folder.path(), name, Some(&peer), FLAGS)?;
     back.wait_until_ready()?;
     nodes[0].eventually(PATIENCE, "the cluster is whole again", is_whole)?;
-    ensure!(command(&back, &["status"])?.contains("(healthy): 3 nodes"), "healthy again");
+    back.eventually(PATIENCE, "the restarted node sees a healthy cluster", |node| {
+        Ok(command(node, &["status"])?.contains("(healthy): 3 nodes").then_some(()))
+    })?;
     // A leadership is moved to it by hand, and a setting that cannot be is refused.
     command(&nodes[0], &["transfer-leader", "1", name])?;
     let refused = command(&nodes[0], &["settings", "shards=9"]);

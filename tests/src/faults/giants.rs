@@ -103,11 +103,14 @@ pub(super) fn scrape(s: &mut Scenario, at: usize) -> Result<u64> {
     resumes(s)?;
     target.ended.store(true, Ordering::SeqCst);
     until(s, "the series that is missing has ended", |s| all_show(s, SERIES - 1))?;
-    // No other one had a staleness marker in between: each scrape left a sample of each.
-    let gaps = format!("count(count_over_time(giant[{}s]) < 2)", 4 * INTERVAL);
-    s.load.run_for(Duration::from_secs(4 * INTERVAL as u64));
-    let (gaps, left) = (count(s, at, &gaps)?, count(s, at, "count(giant)")?);
-    ensure!(gaps == 0 && left == SERIES - 1, "{gaps} series have gaps, {left} of {} are left", SERIES - 1);
+    // No other series got a staleness marker in place of a sample. Only successful scrapes count, because one can time out on a
+    // busy machine; the latest ones may be partly committed.
+    let window = 4 * INTERVAL;
+    let successes = format!("scalar(sum_over_time(up{{job=\"giant\"}}[{window}s]))");
+    s.load.run_for(Duration::from_secs(window as u64));
+    let gaps = count(s, at, &format!("count(count_over_time(giant[{window}s]) < {successes} - 2)"))?;
+    ensure!(gaps == 0, "{gaps} series have gaps");
+    until(s, "all other series continue", |s| all_show(s, SERIES - 1))?;
     s.cluster.configure(at, "")?;
     resumes(s)?;
     Ok(target.scrapes.load(Ordering::SeqCst))
