@@ -11,6 +11,17 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// The label that holds the metric's name.
 pub const METRIC_NAME: &str = "__name__";
+/// The series that every scrape writes about itself, in order; the last three only with `extra_scrape_metrics`.
+pub const SCRAPE_REPORT_NAMES: [&str; 8] = [
+    "up",
+    "scrape_duration_seconds",
+    "scrape_samples_scraped",
+    "scrape_samples_post_metric_relabeling",
+    "scrape_series_added",
+    "scrape_timeout_seconds",
+    "scrape_sample_limit",
+    "scrape_body_size_bytes",
+];
 
 /// The label that holds the type of a series' family, where the feature `type-and-unit-labels` is on.
 pub const TYPE_LABEL: &str = "__type__";

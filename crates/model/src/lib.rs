@@ -25,7 +25,9 @@ pub mod varint;
 pub use code::{Code, Failure};
 pub use histogram::Histogram;
 pub use ids::{Epoch, LogIndex, NodeId, ReplicaId, SeriesRef, ShardId, TenantId};
-pub use labels::{LabelError, Labels, LabelsBuilder, METRIC_NAME, TYPE_LABEL, UNIT_LABEL};
+pub use labels::{
+    LabelError, Labels, LabelsBuilder, METRIC_NAME, SCRAPE_REPORT_NAMES, TYPE_LABEL, UNIT_LABEL,
+};
 pub use log_limit::LogLimit;
 pub use matcher::{MatchOp, Matcher};
 pub use metadata::{MetricKind, MetricMetadata};

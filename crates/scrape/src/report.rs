@@ -6,22 +6,10 @@
 use std::ops::Range;
 
 use model::seam::{BatchSeries, FencingToken, ScrapeMark, Shared, WriteBatch};
-use model::{LabelError, Labels, LabelsBuilder, METRIC_NAME, Sample, TenantId};
+use model::{LabelError, Labels, LabelsBuilder, METRIC_NAME, SCRAPE_REPORT_NAMES as NAMES, Sample, TenantId};
 
 use crate::append::AppendStats;
 use crate::cache::SeriesCache;
-
-/// In this order; the last three only with `extra_scrape_metrics`.
-const NAMES: [&str; 8] = [
-    "up",
-    "scrape_duration_seconds",
-    "scrape_samples_scraped",
-    "scrape_samples_post_metric_relabeling",
-    "scrape_series_added",
-    "scrape_timeout_seconds",
-    "scrape_sample_limit",
-    "scrape_body_size_bytes",
-];
 
 /// What a scrape says of itself.
 #[derive(Clone, Copy, Debug, Default)]

@@ -167,3 +167,18 @@ fn too_many_late_samples_wait_for_a_flush_and_none_is_rejected() {
     assert_eq!(out_of_order(&node.write(at(0, 1, [15]))), 0);
     assert_eq!(seconds(&node, 0).len(), 18);
 }
+
+#[test]
+fn two_endpoints_of_one_target_may_interleave_their_scrape_reports() {
+    for (name, is_scrape, expected) in [("up", true, 0), ("up", false, 1), ("scrape_errors_total", true, 1)] {
+        let (store, mut node) = leader(None);
+        for (target, second) in [(1, 0), (1, 5), (2, 3)] {
+            let mut batch = at(0, 1, [second]);
+            let ShardSeries::New { labels, .. } = &mut batch.series[0] else { unreachable!() };
+            *labels = Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap();
+            batch.scrape = is_scrape.then_some(ScrapeMark { target, timestamp: START + second * 1000 });
+            assert_eq!(node.write(batch).written.samples, 1);
+        }
+        assert_eq!(store.order_warnings().len(), expected, "{name}, scraped: {is_scrape}");
+    }
+}

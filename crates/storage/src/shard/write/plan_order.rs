@@ -18,8 +18,8 @@ use model::{Failure, Histogram, STALE_NAN_BITS, TenantId};
 use super::lookup::SampleLookup;
 use super::planner::{PlanWork, Planner, Resolved, TIMES};
 use crate::entry::SlotId;
-use crate::head::is_ahead;
 use crate::head::source::{NEVER, StoredSample};
+use crate::head::{Head, is_ahead};
 use crate::out_of_order::{Anomaly, Window};
 
 /// When to send a batch again that has to wait.
@@ -118,6 +118,15 @@ impl SeriesOrder {
         let range = timestamp.saturating_sub(lookback)..=timestamp - 1;
         self.place.is_some_and(|place| look_up.has_in_order(place, range))
     }
+
+    /// Whether it is one of the gauges that every scrape writes about itself. Two endpoints with the same target labels
+    /// share them, which distorts no rate.
+    fn is_scrape_report(&self, head: &Head) -> bool {
+        self.place.is_some_and(|(source, slot)| {
+            let labels = head.labels(head.sources[source as usize].slots[slot as usize].series);
+            model::SCRAPE_REPORT_NAMES.contains(&labels.metric_name())
+        })
+    }
 }
 
 /// Which timestamps of a batch are accepted, and what was noticed about them.
@@ -126,6 +135,7 @@ pub(in crate::shard) struct BatchOrder {
     pub(in crate::shard) window: Window,
     /// Deltas may interleave: their sum is right in any order.
     is_delta: bool,
+    is_scrape: bool,
     /// Of all in-order samples.
     newest: i64,
     /// How many samples, and series and timestamp of the first one.
@@ -141,7 +151,8 @@ impl BatchOrder {
         } else {
             work.out_of_order.window(tenant, work.now_ms)
         };
-        Self { times, window, is_delta: batch.is_delta, newest: NEVER, anomalies: BTreeMap::new() }
+        let (is_delta, is_scrape) = (batch.is_delta, batch.scrape.is_some());
+        Self { times, window, is_delta, is_scrape, newest: NEVER, anomalies: BTreeMap::new() }
     }
 
     /// Fails for a timestamp outside the accepted range.
@@ -190,7 +201,8 @@ impl BatchOrder {
         let lookback = work.out_of_order.lookback_ms;
         let continues = series.continues(timestamp, lookback, look_up);
         let mut note = |anomaly| self.anomalies.entry(anomaly).or_insert((0, series.at, timestamp)).0 += 1;
-        if continues && !is_marker && !self.is_delta && series.precedes(timestamp, lookback, look_up) {
+        let is_between = continues && !is_marker && series.precedes(timestamp, lookback, look_up);
+        if is_between && !self.is_delta && !(self.is_scrape && series.is_scrape_report(work.head)) {
             note(Anomaly::Interleaved);
         }
         if !self.window.accepts(timestamp, series.newest) {
