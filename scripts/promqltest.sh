@@ -3,17 +3,5 @@
 # Usage: export ISOBAR_PROMQLTEST_DIR=$(scripts/promqltest.sh)
 set -euo pipefail
 
-# Prometheus 3.16.0, and the checksum of the whole module as in a go.sum file.
-module=github.com/prometheus/prometheus@v0.316.0
-checksum=h1:f1GRFerhTMKQma+awCoC9T820ecWeGSdF+xAlMHzZzM=
-
-command -v go >/dev/null || { echo "Go, which downloads $module, is not installed" >&2; exit 1; }
-# Outside any module, so that no go.mod is read or changed.
-download=$(cd / && go mod download -json "$module") || {
-    echo "$download" >&2
-    echo "failed to download $module" >&2
-    exit 1
-}
-field() { sed -nE "s/^\s*\"$1\": \"(.*)\",?$/\1/p" <<<"$download"; }
-[ "$(field Sum)" = "$checksum" ] || { echo "$module has the checksum $(field Sum), expected $checksum" >&2; exit 1; }
-echo "$(field Dir)/promql/promqltest/testdata"
+source=$("$(dirname "$0")/prometheus-source.sh")
+echo "$source/promql/promqltest/testdata"

@@ -105,9 +105,17 @@ test_data() {
         export ISOBAR_PROMQLTEST_DIR=$directory
     fi
 }
-wait_for_helm() {
-    # Before the tests, so that the build does not compete with them for the cores.
-    wait "$helm" || skip peers "failed to build Helm"
+build_go_peers() {
+    # One after the other, to bound memory. They use the CPU time that the compiler leaves.
+    local status=0 background=(env "--default-signal=INT,QUIT" nice -n 19)
+    "${background[@]}" scripts/helm.sh || status=1
+    "${background[@]}" scripts/prometheus3.sh prometheus || status=1
+    "${background[@]}" scripts/prometheus3.sh promtool || status=1
+    return "$status"
+}
+wait_for_go_peers() {
+    # Before the tests, so that the builds do not compete with them for the cores.
+    wait "$go_peers" || skip peers "failed to build Helm or Prometheus 3"
 }
 
 cargo_test() { # cargo_test LANE NICENESS ARGUMENTS...: the output goes to the log of the lane
@@ -184,9 +192,9 @@ check)
 all)
     # A crate that is compiled as one unit takes a third less CPU. CARGO_INCREMENTAL=1 shares the build with `make check` instead.
     [ "${CARGO_INCREMENTAL:-0}" = 1 ] || export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
-    # Uses the CPU time that the compiler leaves.
-    env --default-signal=INT,QUIT nice -n 19 scripts/helm.sh >/dev/null &
-    helm=$!
+    # Without the trap, Ctrl-C would end one build and start the next.
+    (trap 'exit 130' INT; build_go_peers) >/dev/null &
+    go_peers=$!
     lint_without_compiler
     lint_sources
     stage "clippy" clippy
@@ -195,7 +203,7 @@ all)
     stage "test data" test_data
     # Together: tests enable other features of dependencies, so a build of the binaries alone would compile those twice.
     if stage "build of the binaries and tests" cargo build --locked --quiet --workspace --bins --tests; then
-        stage "build of Helm, once" wait_for_helm
+        stage "build of Helm and Prometheus 3, once" wait_for_go_peers
         stage "tests" all_tests
         stage "timed tests" timed_tests --tests
     fi

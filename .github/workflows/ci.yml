@@ -38,7 +38,7 @@ jobs:
         uses: actions/cache@v4
         with:
           path: /var/cache/isobar
-          key: tools-${{ hashFiles('native/**', 'scripts/native.sh', 'scripts/helm.sh', 'scripts/tool.sh', '**/requirements.txt') }}
+          key: tools-${{ hashFiles('native/**', 'scripts/native.sh', 'scripts/helm.sh', 'scripts/prometheus*.sh', 'scripts/tool.sh', '**/requirements.txt') }}
           restore-keys: tools-
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -36,7 +36,17 @@ pub fn of_prometheus(program: &str) -> Result<String, String> {
 
 /// A program of a package of Debian's, unpacked; `Err` says why there is none.
 pub fn of_package(package: &str, program: &str) -> Result<String, String> {
-    let output = Command::new(script("peers.sh")).args([package, program]).output();
+    path_from("peers.sh", &[package, program])
+}
+
+/// The binary `prometheus` or `promtool` of Prometheus 3, built on first use; `Err` says why there is none (tier `peers`).
+pub fn of_prometheus3(binary: &str) -> Result<String, String> {
+    path_from("prometheus3.sh", &[binary])
+}
+
+/// The path that one of the repository's scripts prints, or its error message.
+fn path_from(name: &str, arguments: &[&str]) -> Result<String, String> {
+    let output = Command::new(script(name)).args(arguments).output();
     let output = output.map_err(|e| e.to_string())?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
