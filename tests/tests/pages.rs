@@ -145,6 +145,12 @@ fn pages_show_what_they_are_for() -> Result<()> {
     shows(node, "tsdb-status", &["Series by metric", text])?;
     node.client().request("POST", "/api/v1/write", &[("User-Agent", text)], b"not snappy")?;
     shows(&nodes[1], "rejections", &["bad_data", "127.0.0.1", text])?;
+    for replica in ["a", text] {
+        let series = Series::of(&[("__name__", "m"), ("cluster", text), ("__replica__", replica)]);
+        let body = body_v2(&[series.float(SystemClock::new().now_ms(), 1.0)]);
+        send(&mut node.client(), Version::V2, None, &body)?;
+    }
+    shows(&nodes[1], "ha-pairs", &["not deduplicated", "sums double", text])?;
     shows(node, "config", &["job_name", "<b>job"])?;
     shows(node, "flags", &["--cluster.bootstrap-expect", "--storage.tsdb.path"])?;
     shows(node, "status", &["3.16.0", "Not active yet", "scrape_failure_log_file"])?;

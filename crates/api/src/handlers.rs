@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod explain;
 pub(crate) mod features;
 pub(crate) mod federate;
+pub(crate) mod ha;
 pub(crate) mod management;
 pub(crate) mod notifications;
 pub(crate) mod otlp;

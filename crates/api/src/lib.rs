@@ -31,9 +31,10 @@ pub use formats::otlp::{
 };
 pub use handlers::alertmanager::forward::{answer_of, question};
 pub use handlers::alertmanager::forwarded::ForwardedRequestHandler;
+pub use handlers::ha::{HaPeers, export_ha_pairs};
 pub use handlers::management::own_metrics;
 pub use handlers::rejections::Rejections;
-pub use handlers::rejections::list::{NodeRejections, RejectionPeers};
+pub use handlers::rejections::list::{NodeResponse, RejectionPeers};
 pub use metrics::ApiMetrics;
 pub use router::{endpoints, router};
 pub use state::{

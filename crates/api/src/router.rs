@@ -565,6 +565,14 @@ fn states(table: RouteTable) -> RouteTable {
             get(crate::handlers::rejections::list::list),
         )
         .add(
+            "/api/v1/status/ha",
+            GET,
+            const { &[optional("all_tenants", "true")] },
+            ResponseMedia::Json,
+            "HA pairs with their active replica and last failover",
+            get(crate::handlers::ha::status),
+        )
+        .add(
             "/api/v1/status/tsdb/blocks",
             GET,
             NONE,

@@ -84,6 +84,8 @@ pub struct ApiState {
     pub writes: WritePermits,
     /// Write requests that were rejected.
     pub rejections: Arc<crate::Rejections>,
+    /// The HA pairs of the cluster; `None` in a process that belongs to none.
+    pub ha: Option<Arc<dyn crate::HaPeers>>,
     /// How OTLP is translated, as now configured.
     pub otlp: Arc<dyn Fn() -> Arc<formats::otlp::Settings> + Send + Sync>,
     /// Figures of the process.

@@ -5,6 +5,7 @@ import { alertsPage } from "./alerts.js";
 import { followBanners } from "./banner.js";
 import { $, changed, el, errorNote, isDark, store, theme } from "./base.js";
 import { clusterPage } from "./cluster.js";
+import { haPage } from "./ha.js";
 import { notificationsPage } from "./notifications.js";
 import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
 import { loading } from "./parts.js";
@@ -29,6 +30,7 @@ const PAGES = [
   ["service-discovery", "Discovery", discoveryPage],
   ["tsdb-status", "Storage", storagePage],
   ["rejections", "Rejections", rejectionsPage],
+  ["ha-pairs", "HA pairs", haPage],
   ["config", "Configuration", configPage],
   ["flags", "Flags", flagsPage],
   ["status", "Status", statusPage],

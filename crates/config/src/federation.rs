@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http_client::{Secret, redact_url};
+use model::seam::HaConfig;
 use query::{RegionConfig, StoreKind};
 
 use crate::effective::EffectiveValue;
@@ -14,7 +15,7 @@ use crate::section::Section;
 const TIMEOUT_MS: i64 = 30_000;
 
 /// Reads the section.
-pub(crate) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
+pub(crate) fn regions(block: &mut Section<'_>, ha: &HaConfig) -> Vec<RegionConfig> {
     let mut all: Vec<RegionConfig> = Vec::new();
     let Some(mut federation) = block.section("federation") else { return all };
     let region_label = federation.text_or("region_label", query::REGION_LABEL);
@@ -76,6 +77,7 @@ pub(crate) fn regions(block: &mut Section<'_>) -> Vec<RegionConfig> {
             label,
             hedge_after,
             digest_max_age,
+            ha: ha.clone(),
         });
         region.finish()
     });

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use model::TenantId;
+use model::seam::HaConfig;
 use model::time::format_duration;
 use query::RegionConfig;
 
@@ -22,6 +23,8 @@ pub struct Isobar {
     pub tenancy_enabled: Option<bool>,
     /// The tenant of requests that name none.
     pub default_tenant: Option<TenantId>,
+    /// Deduplication of HA pairs.
+    pub ha: HaConfig,
     /// Configuration of the built-in alertmanager.
     pub alertmanager_file: Option<PathBuf>,
     /// What that has no place for.
@@ -67,9 +70,7 @@ const LIMITS: [&str; 9] = [
 pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     let mut found = Isobar::default();
     let Some(mut block) = top.section("isobar") else { return found };
-    for key in ["retention", "ha"] {
-        block.not_active(key);
-    }
+    block.not_active("retention");
     found.region = block.text("region");
     cluster(&mut block, &mut found);
     tenancy(&mut block, &mut found);
@@ -82,21 +83,40 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
         }
         item.finish()
     });
-    if let Some(mut ha) = block.section("ha") {
-        ha.bool_or("enabled", false);
-        ha.text("cluster_label");
-        ha.text("replica_label");
-        let out = ha.finish();
-        block.put("ha", out);
-    }
+    found.ha = ha(&mut block);
     query(&mut block, &mut found);
-    found.regions = crate::federation::regions(&mut block);
+    found.regions = crate::federation::regions(&mut block, &found.ha);
     found.operator = crate::operator::operator(&mut block);
     found.alertmanager_file = block.file("alertmanager_file", "alertmanager configuration");
     found.alerting = crate::alerting::alerting(&mut block);
     let out = block.finish();
     top.put("isobar", out);
     found
+}
+
+fn ha(block: &mut Section<'_>) -> HaConfig {
+    let Some(mut section) = block.section("ha") else { return HaConfig::default() };
+    let ha = HaConfig {
+        enabled: section.bool_or("enabled", false),
+        cluster_label: section.text("cluster_label").filter(|name| !name.is_empty()),
+        replica_label: section.text("replica_label").filter(|name| !name.is_empty()),
+    };
+    match ha.replica_label.as_deref().filter(|_| ha.enabled) {
+        Some(name @ (model::METRIC_NAME | "job" | "instance" | "le" | "quantile")) => {
+            section
+                .problem("replica_label", format!("removing the label {name} would merge different series"));
+        }
+        Some(name) if ha.cluster_labels().any(|cluster| cluster == name) => {
+            section.problem(
+                "replica_label",
+                format!("the label {name} cannot name both the pair and the replica"),
+            );
+        }
+        _ => {}
+    }
+    let out = section.finish();
+    block.put("ha", out);
+    ha
 }
 
 fn cluster(block: &mut Section<'_>, found: &mut Isobar) {

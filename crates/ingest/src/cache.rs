@@ -5,8 +5,10 @@
 //! one-off series does not evict recurring ones.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use hashbrown::HashTable;
+use model::seam::HaReplica;
 use model::{Epoch, SeriesRef, ShardId};
 
 /// No entry.
@@ -22,6 +24,7 @@ struct Entry {
     key: u64,
     reference: SeriesRef,
     incarnation: u64,
+    replica: Option<Arc<HaReplica>>,
     shard: ShardId,
     /// The entry that was asked for after this one the last time.
     next: u32,
@@ -33,7 +36,7 @@ struct Entry {
 }
 
 /// What is known of a series.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CacheHit {
     /// Its placement key.
     pub(crate) key: u64,
@@ -45,10 +48,12 @@ pub(crate) struct CacheHit {
     pub(crate) version: Option<u16>,
     /// Its ref there, if still good.
     pub(crate) reference: Option<SeriesRef>,
+    /// The replica of an HA pair that its labels name.
+    pub(crate) replica: Option<Arc<HaReplica>>,
 }
 
 /// What a committed part taught about a series.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CacheUpdate {
     pub(crate) fingerprint: u128,
     pub(crate) key: u64,
@@ -58,6 +63,7 @@ pub(crate) struct CacheUpdate {
     pub(crate) version: u16,
     pub(crate) incarnation: u64,
     pub(crate) reference: SeriesRef,
+    pub(crate) replica: Option<Arc<HaReplica>>,
 }
 
 /// How look-ups went.
@@ -146,6 +152,7 @@ impl Cache {
                 shard: entry.shard,
                 version: (entry.epoch == epoch.0 as u32).then_some(entry.version),
                 reference: (entry.incarnation == last_shard.1).then_some(entry.reference),
+                replica: entry.replica.clone(),
             }));
         }
         tally
@@ -161,6 +168,7 @@ impl Cache {
             key: lesson.key,
             reference: lesson.reference,
             incarnation: lesson.incarnation,
+            replica: lesson.replica.clone(),
             shard: lesson.shard,
             next: NONE,
             epoch: lesson.epoch.0 as u32,
@@ -235,6 +243,7 @@ mod tests {
             version: 2,
             incarnation,
             reference: SeriesRef(number + 1000),
+            replica: None,
         }
     }
 
@@ -258,7 +267,7 @@ mod tests {
         );
         let (hits, tally) = look_up(&mut cache, &[1, 2, 3, 4], 7);
         assert_eq!(tally, LookupStats { predicted: 3, probed: 1, missed: 0 });
-        let hit = hits[3].unwrap();
+        let hit = hits[3].as_ref().unwrap();
         assert_eq!(
             (hit.key, hit.shard, hit.version, hit.reference),
             (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
@@ -277,12 +286,13 @@ mod tests {
             cache.learn(&lesson(number, 1));
         }
         cache.learn(&lesson(3, 2));
-        let reference = |hits: &[Option<CacheHit>], at: usize| hits[at].unwrap().reference.map(|r| r.0);
+        let reference =
+            |hits: &[Option<CacheHit>], at: usize| hits[at].as_ref().unwrap().reference.map(|r| r.0);
         let (hits, _) = look_up(&mut cache, &[0, 3, 1], 8);
         assert_eq!(reference(&hits, 0), None);
         assert_eq!(reference(&hits, 1), Some(1003));
         assert_eq!(reference(&hits, 2), Some(1001));
-        assert_eq!(hits[1].unwrap().version, None, "the epoch is another");
+        assert_eq!(hits[1].as_ref().unwrap().version, None, "the epoch is another");
         cache.forget(ShardId(0));
         assert_eq!(reference(&look_up(&mut cache, &[3], 8).0, 0), None);
     }

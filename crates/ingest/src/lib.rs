@@ -21,6 +21,7 @@ mod scrape_plan;
 mod send;
 mod targets;
 mod text;
+mod unmerged;
 mod validate;
 
 #[cfg(test)]
@@ -29,8 +30,10 @@ mod tests;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use model::seam::{BoxFuture, Clock, SampleSink, ShardWriter, WriteBatch, WriteReport};
-use model::{Failure, ShardId, TenantId};
+use model::seam::{
+    BoxFuture, Clock, HaConfig, HaPairStatus, SampleSink, ShardWriter, WriteBatch, WriteReport,
+};
+use model::{Failure, Labels, ShardId, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use topology::ShardMap;
@@ -53,14 +56,38 @@ pub struct Ingest {
     cache: Mutex<Cache>,
     targets: Mutex<Targets>,
     retries: send::RetryMemory,
+    /// Apart from the retries, so that waiting standbys of HA pairs cannot crowd out other writes.
+    standbys: send::RetryMemory,
+    unmerged: unmerged::UnmergedReplicas,
     metrics: Metrics,
 }
 
-/// The limits in force, and how often they were changed: series that were accepted under older ones are validated
+/// The limits and HA settings in force, and how often they were changed: series that were accepted under older ones are validated
 /// again.
 struct Rules {
     limits: Limits,
+    ha: HaConfig,
     epoch: u64,
+}
+
+impl Rules {
+    fn may_have_replicas(batch: &WriteBatch) -> bool {
+        batch.is_remote_write && !batch.backfill
+    }
+
+    fn deduplicates(&self, batch: &WriteBatch) -> bool {
+        self.ha.enabled && Self::may_have_replicas(batch)
+    }
+
+    /// What fingerprints of `batch` depend on: the same bytes are another series where the replica label is removed.
+    fn version(&self, batch: &WriteBatch) -> u64 {
+        self.epoch << 1 | u64::from(self.deduplicates(batch))
+    }
+
+    /// The labels under which a series of `batch` is stored.
+    fn stored_labels(&self, batch: &WriteBatch, labels: Labels) -> Labels {
+        if self.deduplicates(batch) { self.ha.without_replica(&labels) } else { labels }
+    }
 }
 
 impl Ingest {
@@ -82,7 +109,9 @@ impl Ingest {
             cache: Mutex::new(Cache::new(limits.cache_bytes)),
             targets: Mutex::new(Targets::default()),
             retries: send::RetryMemory::default(),
-            rules: ArcSwap::from_pointee(Rules { limits, epoch: 0 }),
+            standbys: send::RetryMemory::default(),
+            unmerged: unmerged::UnmergedReplicas::default(),
+            rules: ArcSwap::from_pointee(Rules { limits, ha: HaConfig::default(), epoch: 0 }),
             metrics,
         }
     }
@@ -93,8 +122,26 @@ impl Ingest {
         let labels = |l: &Limits| (l.max_labels, l.max_label_name_bytes, l.max_label_value_bytes);
         self.rules.rcu(|rules| {
             let changed = labels(&rules.limits) != labels(&limits);
-            Rules { limits, epoch: rules.epoch + u64::from(changed) }
+            Rules { limits, ha: rules.ha.clone(), epoch: rules.epoch + u64::from(changed) }
         });
+    }
+
+    /// Changes the handling of HA pairs for batches that come from now on.
+    pub fn set_ha(&self, ha: &HaConfig) {
+        if self.rules.load().ha != *ha {
+            self.rules.rcu(|rules| Rules { limits: rules.limits, ha: ha.clone(), epoch: rules.epoch + 1 });
+            self.unmerged.clear();
+        }
+    }
+
+    /// The handling of HA pairs in force.
+    pub fn ha(&self) -> HaConfig {
+        self.rules.load().ha.clone()
+    }
+
+    /// The replicas of HA pairs that have written through this node while deduplication is off.
+    pub fn unmerged_replicas(&self) -> Vec<HaPairStatus> {
+        self.unmerged.list()
     }
 
     async fn write_batch(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {

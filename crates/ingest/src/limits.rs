@@ -25,7 +25,8 @@ pub struct Limits {
     pub known_now: i64,
     /// How long a write may take with everything that is tried again; then it fails as unavailable. Never off.
     pub patience: Duration,
-    /// Bytes of all parts that wait to be tried again; what would exceed it fails at once. Never off.
+    /// Bytes of all parts that wait to be tried again; what would exceed it fails at once. Standbys of HA pairs have as
+    /// many of their own. Never off.
     pub retry_bytes: usize,
     /// Bytes of the cache of series. Never off; the least is about 100 KiB.
     pub cache_bytes: usize,

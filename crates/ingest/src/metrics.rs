@@ -8,7 +8,7 @@
 //! | `isobar_ingest_cache_lookups_total{result}` | series looked up: `predicted`, `found`, `missing` |
 //! | `isobar_ingest_cache_entries` | series (label spellings, more exactly) in the cache |
 //! | `isobar_ingest_cache_evictions` | entries that made room for others, since the start |
-//! | `isobar_ingest_retries_total{cause}` | parts sent again: `unknown_refs`, `wrong_owner`, `unavailable` |
+//! | `isobar_ingest_retries_total{cause}` | parts sent again: `unknown_refs`, `wrong_owner`, `unavailable`, `ha_standby` |
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
@@ -45,6 +45,7 @@ pub(crate) enum RetryCause {
     UnknownRefs,
     WrongOwner,
     Unavailable,
+    NotCovered,
 }
 
 impl EncodeLabelValue for RetryCause {
@@ -56,6 +57,7 @@ impl EncodeLabelValue for RetryCause {
             Self::UnknownRefs => "unknown_refs",
             Self::WrongOwner => "wrong_owner",
             Self::Unavailable => "unavailable",
+            Self::NotCovered => "ha_standby",
         };
         EncodeLabelValue::encode(&text, encoder)
     }

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use model::seam::{RejectReason, ShardBatch, ShardSeries, WriteBatch};
+use model::seam::{HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
 use model::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange};
 use topology::{ShardMap, family_key, placement_key};
 
@@ -39,7 +39,7 @@ impl Ingest {
         if let Some(parts) = self.plan_again(batch, rules, &map) {
             return Ok(parts);
         }
-        let context = self.fingerprints.context(&batch.tenant, batch.decode_labels, rules.epoch);
+        let context = self.fingerprints.context(&batch.tenant, batch.decode_labels, rules.version(batch));
         let print = |series: &model::seam::BatchSeries| self.fingerprints.of(context, batch.region(series));
         let fingerprints: Vec<u128> = batch.series.iter().map(print).collect();
         let mut hits = Vec::with_capacity(fingerprints.len());
@@ -51,8 +51,11 @@ impl Ingest {
         };
         let now = self.clock.now_ms();
         let mut planner = Planner::new(batch, rules, &map, now, incarnations);
-        for (at, hit) in hits.iter().enumerate() {
-            planner.series(at as u32, hit.as_ref(), outcome);
+        for (at, hit) in hits.into_iter().enumerate() {
+            planner.series(at as u32, hit, outcome);
+        }
+        for replica in planner.unmerged.drain(..) {
+            self.unmerged.note(&batch.tenant, replica, now);
         }
         planner.metadata(&batch.metadata, now);
         if let Some(mark) = batch.scrape {
@@ -118,6 +121,7 @@ impl Ingest {
                 histogram_starts: old.histogram_starts.get(first.1..end.1).unwrap_or_default(),
                 exemplars: &exemplars,
                 untracked: old.untracked.get(at).copied().unwrap_or(false),
+                replica: old.replicas.get(at).cloned().flatten(),
             });
             first = end;
         }
@@ -131,6 +135,7 @@ pub(crate) fn labels_again(batch: &WriteBatch, rules: &Rules, index: u32) -> Res
     let series = batch.series.get(index as usize);
     let bytes = series.map(|series| batch.label_bytes(series)).unwrap_or_default();
     validate::labels(&bytes, batch.decode_labels, &rules.limits, &mut LabelsBuilder::new())
+        .map(|labels| rules.stored_labels(batch, labels))
         .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
 }
 
@@ -146,6 +151,7 @@ struct Item<'a> {
     histogram_starts: &'a [i64],
     exemplars: &'a [Exemplar],
     untracked: bool,
+    replica: Option<Arc<HaReplica>>,
 }
 
 /// What the cache knows of a series.
@@ -170,6 +176,10 @@ struct Planner<'a> {
     /// The part that was used last.
     last: usize,
     builder: LabelsBuilder,
+    /// The replica of the last new series, which the next one most likely shares.
+    replica: Option<Arc<HaReplica>>,
+    /// Replicas that new series name while deduplication is off.
+    unmerged: Vec<HaReplica>,
     failure: Option<Failure>,
 }
 
@@ -199,12 +209,14 @@ impl<'a> Planner<'a> {
             parts: Vec::new(),
             last: 0,
             builder: LabelsBuilder::new(),
+            replica: None,
+            unmerged: Vec::new(),
             failure: None,
         }
     }
 
     /// Validates and places series `index` of the batch.
-    fn series(&mut self, index: u32, hit: Option<&CacheHit>, outcome: &mut WriteOutcome) {
+    fn series(&mut self, index: u32, hit: Option<CacheHit>, outcome: &mut WriteOutcome) {
         let batch = self.batch;
         let series = &batch.series[index as usize];
         let samples = slice(&batch.samples, &series.samples);
@@ -235,17 +247,24 @@ impl<'a> Planner<'a> {
             histogram_starts,
             exemplars,
             untracked: series.untracked,
+            replica: None,
         };
         match hit {
             Some(hit) => {
-                item.key = hit.key;
-                let CacheHit { shard, version, reference, check, .. } = *hit;
+                let CacheHit { key, shard, version, reference, check, replica } = hit;
+                (item.key, item.replica) = (key, replica);
                 item.known = Some(CachedSeries { shard, version, reference, check });
             }
             None => {
                 let bytes = batch.label_bytes(series);
                 match validate::labels(&bytes, batch.decode_labels, &self.rules.limits, &mut self.builder) {
                     Ok(labels) => {
+                        item.replica = self.replica_of(&labels);
+                        let labels = if item.replica.is_some() {
+                            self.rules.stored_labels(batch, labels)
+                        } else {
+                            labels
+                        };
                         item.key = placement_key(&batch.tenant, &labels);
                         item.labels = Some(labels);
                     }
@@ -257,6 +276,21 @@ impl<'a> Planner<'a> {
             }
         }
         self.place(item);
+    }
+
+    /// The replica of an HA pair that sent a series, if it is to be deduplicated.
+    fn replica_of(&mut self, labels: &Labels) -> Option<Arc<HaReplica>> {
+        let replica = Rules::may_have_replicas(self.batch).then(|| self.rules.ha.replica_of(labels))??;
+        if !self.rules.ha.enabled {
+            if self.unmerged.last() != Some(&replica) {
+                self.unmerged.push(replica);
+            }
+            return None;
+        }
+        if self.replica.as_deref() != Some(&replica) {
+            self.replica = Some(Arc::new(replica));
+        }
+        self.replica.clone()
     }
 
     /// The histograms without problems, and their starts; those that are too fine in a coarser schema.
@@ -331,6 +365,7 @@ impl<'a> Planner<'a> {
             self.version = version;
             self.push(Item {
                 labels: item.labels.clone(),
+                replica: item.replica.clone(),
                 samples: &samples,
                 starts: &starts,
                 histograms: &histograms,
@@ -389,6 +424,10 @@ impl<'a> Planner<'a> {
         if item.untracked || !part.batch.untracked.is_empty() {
             part.batch.untracked.resize(at as usize, false);
             part.batch.untracked.push(item.untracked);
+        }
+        if item.replica.is_some() || !part.batch.replicas.is_empty() {
+            part.batch.replicas.resize(at as usize, None);
+            part.batch.replicas.push(item.replica);
         }
         part.batch.series.push(series);
         part.batch.known_check ^= check;

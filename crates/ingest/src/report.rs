@@ -42,9 +42,7 @@ impl WriteOutcome {
 
     /// Adds the report of `part`, a part of `batch`.
     pub(crate) fn add(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
-        self.written.samples += report.written.samples;
-        self.written.histograms += report.written.histograms;
-        self.written.exemplars += report.written.exemplars;
+        self.written += report.written;
         for (reason, n) in &report.rejected {
             *self.rejected.entry(*reason).or_default() += n;
         }

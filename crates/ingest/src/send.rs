@@ -6,6 +6,7 @@
 //! | unknown refs | resend immediately, with labels |
 //! | wrong owner | route by the newer map as soon as it arrives |
 //! | out of order, for a backfill | resend immediately, exempt from the time window |
+//! | not covered, for the standby of an HA pair | resend after a backoff, for twice as long as other writes |
 //! | not the leader, a new epoch, or unavailable for at most a second | resend after a backoff |
 //! | anything else | the write fails; retrying it is harmless |
 
@@ -47,12 +48,12 @@ impl Ingest {
         parts: Vec<Part>,
         outcome: &mut WriteOutcome,
     ) -> Result<(), Failure> {
-        let deadline = Instant::now() + patience(batch, rules);
+        let start = Instant::now();
         let mut by_shard: BTreeMap<ShardId, Vec<Part>> = BTreeMap::new();
         for part in parts.into_iter().rev() {
             by_shard.entry(part.shard).or_default().push(part);
         }
-        let sending = by_shard.into_values().map(|work| self.send(batch, rules, work, deadline));
+        let sending = by_shard.into_values().map(|work| self.send(batch, rules, work, start));
         let mut failure = None;
         for result in join_all(sending).await {
             match result {
@@ -75,15 +76,17 @@ impl Ingest {
         batch: &WriteBatch,
         rules: &Rules,
         mut work: Vec<Part>,
-        deadline: Instant,
+        start: Instant,
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
+        let mut timeout = patience(batch, rules);
         let mut committed = Vec::new();
         let mut pause = FIRST_PAUSE;
         let mut held = None;
         let mut last = "it has not responded".to_owned();
         while let Some(part) = work.pop() {
-            let answer = timeout_at(deadline, self.writer.write(part.shard, Arc::clone(&part.batch))).await;
-            let late = |_| out_of_patience(part.shard, patience(batch, rules), &last);
+            let answer =
+                timeout_at(start + timeout, self.writer.write(part.shard, Arc::clone(&part.batch))).await;
+            let late = |_| out_of_patience(part.shard, timeout, &last);
             let answer = answer.map_err(late)?;
             let (wait_for, cause) = match answer {
                 // Without a token nobody else can own these series: the shard's epoch changed before the entry was applied.
@@ -124,6 +127,14 @@ impl Ingest {
                         format!("its shard map has epoch {epoch}, this node's has {}", part.batch.epoch);
                     (reason, RetryCause::WrongOwner)
                 }
+                // Longer than a failover takes, and shorter than Prometheus's default `remote_timeout`.
+                Err(ShardWriteError::NotCovered) => {
+                    timeout = patience(batch, rules) + rules.limits.patience;
+                    (
+                        "the active replica of the HA pair has not covered these samples yet".to_owned(),
+                        RetryCause::NotCovered,
+                    )
+                }
                 // The writer has looked for the leader and not found it: an election is under way.
                 Err(ShardWriteError::NotLeader { .. }) => {
                     ("its leader is currently unknown".to_owned(), RetryCause::Unavailable)
@@ -141,12 +152,19 @@ impl Ingest {
                 }
             };
             let until = Instant::now() + pause;
-            if until >= deadline {
-                return Err(out_of_patience(part.shard, patience(batch, rules), &wait_for));
+            if until >= start + timeout {
+                return Err(out_of_patience(part.shard, timeout, &wait_for));
             }
             if held.is_none() {
-                let bytes = part_bytes(&part.batch);
-                held = self.retries.hold(bytes, rules.limits.retry_bytes);
+                // A standby holds its share of the request for seconds, routinely.
+                let (memory, request) = match cause {
+                    RetryCause::NotCovered => (
+                        &self.standbys,
+                        request_bytes(batch) * part.origins.len() / batch.series.len().max(1),
+                    ),
+                    _ => (&self.retries, 0),
+                };
+                held = memory.hold(part_bytes(&part.batch) + request, rules.limits.retry_bytes);
                 if held.is_none() {
                     return Err(Failure::unavailable(
                         format!(
@@ -172,9 +190,10 @@ impl Ingest {
         if !part.batch.series.iter().any(is_new) {
             return;
         }
-        let context = self.fingerprints.context(&batch.tenant, batch.decode_labels, rules.epoch);
+        let context = self.fingerprints.context(&batch.tenant, batch.decode_labels, rules.version(batch));
         let mut lessons = Vec::new();
-        for ((series, origin), reference) in part.batch.series.iter().zip(&part.origins).zip(&report.refs) {
+        let all = part.batch.series.iter().zip(&part.origins).zip(&report.refs);
+        for (at, ((series, origin), reference)) in all.enumerate() {
             let (ShardSeries::New { labels, key }, Some(reference)) = (series, reference) else { continue };
             let Some(source) = batch.series.get(origin.series as usize) else { continue };
             lessons.push(CacheUpdate {
@@ -186,6 +205,7 @@ impl Ingest {
                 version: origin.version,
                 incarnation: report.incarnation,
                 reference: *reference,
+                replica: part.batch.replicas.get(at).cloned().flatten(),
             });
         }
         let mut cache = self.cache.lock();
@@ -197,10 +217,13 @@ impl Ingest {
 
 /// How long a write may take. Patience is for shards that stand still: a large request takes its time where all is well.
 fn patience(batch: &WriteBatch, rules: &Rules) -> Duration {
+    rules.limits.patience + PER_MIB * (request_bytes(batch) >> 20) as u32
+}
+
+fn request_bytes(batch: &WriteBatch) -> usize {
     let bytes = batch.spelling.as_ref().map_or(batch.buffer.len(), |spelling| spelling.bytes());
     // Where labels are spelled on demand, the buffer says nothing about the samples.
-    let bytes = bytes.max(batch.samples.len() * 16 + batch.histograms.len() * 128);
-    rules.limits.patience + PER_MIB * (bytes >> 20) as u32
+    bytes.max(batch.samples.len() * 16 + batch.histograms.len() * 128)
 }
 
 fn out_of_patience(shard: ShardId, patience: Duration, reason: &str) -> Failure {

@@ -18,6 +18,7 @@ mod clock;
 mod cluster;
 pub mod fake;
 mod fence;
+mod ha;
 mod read;
 mod shared;
 mod views;
@@ -30,6 +31,7 @@ pub use cluster::{
     ShardStatus,
 };
 pub use fence::{Fence, FencingToken};
+pub use ha::{HaConfig, HaFailover, HaPairStatus, HaReplica};
 pub use read::{
     FragmentRunner, Projection, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
     SeriesSource, ShardReader, ShardWork, Terms,

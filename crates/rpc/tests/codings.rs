@@ -79,7 +79,7 @@ prop_compose! {
         scrape in prop::option::of((any::<u64>(), any::<i64>())),
         token in prop::option::of((any::<u16>(), any::<u64>(), any::<i64>())),
         (min_timestamp, max_timestamp) in any::<(i64, i64)>(),
-        (with_starts, with_untracked, is_delta) in any::<(bool, bool, bool)>(),
+        (with_starts, with_untracked, is_delta, with_replicas) in any::<(bool, bool, bool, bool)>(),
         exemplars in prop::collection::vec((0..12_u32, labels(), float(), any::<i64>()), 0..4),
         metadata in prop::collection::vec(("[a-z]{0,8}", 0..8_u64, ".{0,9}", ".{0,4}"), 0..3),
     ) -> ShardBatch {
@@ -96,6 +96,10 @@ prop_compose! {
             ..ShardBatch::default()
         };
         for (known, labels, key, samples, histograms, untracked) in parts {
+            if with_replicas {
+                let replica = model::seam::HaReplica { pair: labels.clone(), name: format!("r{}", key % 2) };
+                batch.replicas.push((key % 3 > 0).then(|| replica.into()));
+            }
             batch.series.push(match known {
                 Some(known) => ShardSeries::Known(SeriesRef(known)),
                 None => ShardSeries::New { labels, key },

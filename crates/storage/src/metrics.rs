@@ -39,6 +39,14 @@ pub struct Metrics {
     pub merged_bytes: Counter,
     /// Damaged records met; each fails the read that met it.
     pub corruptions: Counter,
+    /// Samples of HA pairs that were dropped because another replica had covered them.
+    pub ha_deduplicated: Counter,
+    /// Samples of HA pairs that filled a gap.
+    pub ha_filled: Counter,
+    /// Samples of HA pairs that were dropped although they may not be covered.
+    pub ha_too_late: Counter,
+    /// Changes of a pair's active replica, counted in each shard.
+    pub ha_failovers: Counter,
 }
 
 impl Metrics {
@@ -90,6 +98,31 @@ impl Metrics {
             sub.register(name, help, counter.clone());
         }
         sub.register("series", "Active series", metrics.series.clone());
+        let sub = registry.sub_registry_with_prefix("isobar_ha");
+        for (name, help, counter) in [
+            (
+                "deduplicated_samples",
+                "Samples dropped because another replica of their HA pair had covered them",
+                &metrics.ha_deduplicated,
+            ),
+            (
+                "filled_samples",
+                "Samples that filled a gap left by another replica of their HA pair",
+                &metrics.ha_filled,
+            ),
+            (
+                "too_late_samples",
+                "Samples of a standby that were dropped, covered or not: their series had left the head, or they were outside the out-of-order time window",
+                &metrics.ha_too_late,
+            ),
+            (
+                "failovers",
+                "Changes of the active replica of an HA pair, counted in each shard",
+                &metrics.ha_failovers,
+            ),
+        ] {
+            sub.register(name, help, counter.clone());
+        }
         metrics
     }
 }

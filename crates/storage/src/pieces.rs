@@ -153,9 +153,7 @@ impl BatchPieces {
         for (origin, reference) in self.origins.iter().zip(report.refs) {
             all.refs[*origin] = reference.or(all.refs[*origin]);
         }
-        all.written.samples += report.written.samples;
-        all.written.histograms += report.written.histograms;
-        all.written.exemplars += report.written.exemplars;
+        all.written += report.written;
         for (reason, count) in report.rejected {
             *all.rejected.entry(reason).or_default() += count;
         }
@@ -235,6 +233,7 @@ impl BatchPieces {
                 continue;
             }
             self.origins.push(at);
+            piece.replicas.extend(batch.replicas.get(at).cloned());
             piece.series.push(match (series, self.report.refs[at]) {
                 (ShardSeries::New { labels, .. }, Some(reference)) => {
                     piece.known_check ^= labels.hash128();

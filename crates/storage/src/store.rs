@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use model::seam::{OrderWarning, StorageStatus};
+use model::seam::{HaPairStatus, OrderWarning, StorageStatus};
 use model::{ReplicaId, ShardId, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -229,6 +229,12 @@ impl Store {
     /// What the shards here noticed about out-of-order samples while they led.
     pub fn order_warnings(&self) -> Vec<OrderWarning> {
         self.out_of_order.warnings()
+    }
+
+    /// The HA pairs that wrote to the shards here while they led.
+    pub fn ha_pairs(&self, now_ms: i64) -> Vec<HaPairStatus> {
+        let shards: Vec<_> = self.shards.lock().values().map(|(_, shard)| Arc::clone(shard)).collect();
+        shards.iter().flat_map(|shard| shard.ha_pairs(now_ms)).collect()
     }
 
     /// The meta group's table.

@@ -57,7 +57,7 @@ async fn answer(
     let request = remote_read::decode(&body).map_err(refused)?;
     let (frontend, external) = match asked {
         Some(frontend) => (frontend, Labels::empty()),
-        None => (&state.frontend, (state.external_labels)()),
+        None => (&state.frontend, external_labels(state, &request.queries)),
     };
     let question = Question::new(request.queries, external);
     let options = Options { for_frontend: own, ..Options::of(tenant) };
@@ -65,6 +65,20 @@ async fn answer(
         ResponseKind::Samples => samples(state, frontend, &options, question).await,
         ResponseKind::Chunks => chunks(state, frontend, &options, question).await,
     }
+}
+
+/// The external labels, and the replica label that `queries` select. A Prometheus selects its own external labels, and
+/// would otherwise find none of the series that were stored without that one.
+fn external_labels(state: &ApiState, queries: &[ReadQuery]) -> Labels {
+    let external = (state.external_labels)();
+    let Some(ha) = state.ha.as_ref().map(|peers| peers.config()).filter(|ha| ha.enabled) else {
+        return external;
+    };
+    let selects_replica = |matcher: &&Matcher| {
+        matcher.op() == MatchOp::Equal && ha.replica_labels().any(|name| name == matcher.name())
+    };
+    let replicas = queries.iter().flat_map(|query| &query.matchers).filter(selects_replica);
+    replicas.fold(external, |labels, matcher| labels.with(matcher.name(), matcher.value()))
 }
 
 /// What is asked for. External labels are not stored, and every series that has no such label of its own is shown, and

@@ -18,7 +18,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// The pages: path, and what it is. `app.js` has the same paths, with what draws them.
-pub(crate) const PAGES: [(&str, &str); 14] = [
+pub(crate) const PAGES: [(&str, &str); 15] = [
     ("/graph", "Web UI: queries"),
     ("/cluster", "Web UI: nodes, shards and replicas"),
     ("/regions", "Web UI: regions"),
@@ -30,6 +30,7 @@ pub(crate) const PAGES: [(&str, &str); 14] = [
     ("/service-discovery", "Web UI: service discovery"),
     ("/tsdb-status", "Web UI: TSDB status"),
     ("/rejections", "Web UI: rejected writes"),
+    ("/ha-pairs", "Web UI: HA pairs"),
     ("/config", "Web UI: configuration"),
     ("/flags", "Web UI: flags"),
     ("/status", "Web UI: runtime information"),
@@ -43,7 +44,7 @@ macro_rules! script {
 }
 
 /// The files of the document: path, media type, text.
-const FILES: [(&str, &str, &str); 37] = [
+const FILES: [(&str, &str, &str); 38] = [
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
     ("/favicon.svg", IMAGE, ICON),
     script!("alert.js"),
@@ -71,6 +72,7 @@ const FILES: [(&str, &str, &str); 37] = [
     script!("promql.js"),
     script!("query.js"),
     script!("regions.js"),
+    script!("ha.js"),
     script!("rejections.js"),
     script!("relabel.js"),
     script!("rules.js"),

@@ -87,12 +87,13 @@ async fn accept(
     }
     let mut held = state.writes.take(declared, settings.max_writes_held_bytes, &state.metrics)?;
     let decode = move || decode(protocol, &packed, tenant, &limits, typed);
-    let (DecodedRequest { batch, left_out, bytes }, empty) = if declared as usize > DECODE_ASIDE_BYTES {
+    let (DecodedRequest { mut batch, left_out, bytes }, empty) = if declared as usize > DECODE_ASIDE_BYTES {
         state.writes.decode_aside(decode).await?
     } else {
         decode()?
     };
     held.grow(bytes as u64)?;
+    batch.is_remote_write = true;
     let is_empty = batch.series.is_empty() && batch.metadata.is_empty();
     let mut report = if is_empty { WriteReport::default() } else { state.sink.write(batch).await? };
     for (reason, count) in [

@@ -191,6 +191,7 @@ async fn the_page_comes_with_its_files_and_a_strict_policy() {
         "/service-discovery",
         "/tsdb-status",
         "/rejections",
+        "/ha-pairs",
         "/config",
         "/flags",
         "/status",

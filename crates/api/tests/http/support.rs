@@ -446,6 +446,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         reads: Arc::new(tokio::sync::Semaphore::new(2)),
         writes: WritePermits::default(),
         rejections: Arc::default(),
+        ha: None,
         otlp: Arc::new(Arc::default),
         runtime: Arc::new(|| RuntimeInfo {
             start_ms: NOW,

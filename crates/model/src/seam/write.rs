@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::shared::{Shared, WeakListRef};
-use super::{BoxFuture, FencingToken};
+use super::{BoxFuture, FencingToken, HaReplica};
 use crate::{
     Epoch, Exemplar, Failure, Histogram, LabelError, Labels, LabelsBuilder, MetricMetadata, NodeId, Sample,
     SeriesRef, ShardId, TenantId,
@@ -78,6 +78,8 @@ pub struct WriteBatch {
     pub backfill: bool,
     /// The samples are increments, which the shard leader adds to the running total of their series.
     pub is_delta: bool,
+    /// Set for remote write, the only samples in which HA pairs are deduplicated.
+    pub is_remote_write: bool,
 }
 
 impl WriteBatch {
@@ -99,6 +101,7 @@ impl WriteBatch {
             token: None,
             backfill: false,
             is_delta: false,
+            is_remote_write: false,
         }
     }
 
@@ -194,6 +197,14 @@ pub struct Counts {
     pub histograms: u64,
     /// Exemplars.
     pub exemplars: u64,
+}
+
+impl std::ops::AddAssign for Counts {
+    fn add_assign(&mut self, more: Self) {
+        self.samples += more.samples;
+        self.histograms += more.histograms;
+        self.exemplars += more.exemplars;
+    }
 }
 
 /// Why single samples or series were not stored, though the rest of the request was.
@@ -324,6 +335,8 @@ pub struct ShardBatch {
     pub ends: Vec<(u32, u32)>,
     /// For each series: left out of staleness tracking. Empty = none is.
     pub untracked: Vec<bool>,
+    /// For each series: the replica of an HA pair that sent it. Empty = none did. Older nodes cannot decode a batch with any.
+    pub replicas: Vec<Option<Arc<HaReplica>>>,
     /// Floats.
     pub samples: Vec<Sample>,
     /// Start timestamps of `samples`, or empty.
@@ -357,7 +370,7 @@ pub struct ShardReport {
     pub incarnation: u64,
     /// One ref for each series of the batch, in order; `None` where the series was rejected.
     pub refs: Vec<Option<SeriesRef>>,
-    /// Stored or already there with the same value.
+    /// Stored, already there with the same value, or covered by another replica of an HA pair.
     pub written: Counts,
     /// Rejections: (index of the series, timestamp, reason). Long lists are cut; `rejected` counts all.
     pub rejections: Vec<(u32, i64, RejectReason)>,
@@ -382,6 +395,8 @@ pub enum ShardWriteError {
         /// The node that leads, as far as that replica knows.
         leader: Option<NodeId>,
     },
+    /// A standby of an HA pair has a sample that the active replica has not covered yet: nothing was proposed, send it again.
+    NotCovered,
     /// Not committed, or not known whether it was: retry may succeed.
     Failed(Failure),
 }

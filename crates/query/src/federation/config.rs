@@ -64,4 +64,6 @@ pub struct RegionConfig {
     pub hedge_after: Duration,
     /// For how long a digest of its labels may spare it a question; zero = never.
     pub digest_max_age: Duration,
+    /// If enabled, a Prometheus is read without its replica label, as its remote write is stored.
+    pub ha: model::seam::HaConfig,
 }

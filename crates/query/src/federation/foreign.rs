@@ -184,7 +184,12 @@ impl Store {
         }
     }
 
+    /// The external labels that its series are shown with.
     fn external_labels(&self, tenant: &TenantId) -> Result<ExternalLabels, Failure> {
+        Ok(self.configured_labels(tenant)?.split_replica(&self.link.config.ha).0)
+    }
+
+    fn configured_labels(&self, tenant: &TenantId) -> Result<ExternalLabels, Failure> {
         if self.kind != StoreKind::Prometheus {
             return Ok(ExternalLabels::none());
         }
@@ -281,7 +286,9 @@ impl Store {
 
     /// By remote read: with staleness markers and native histograms.
     fn read(&self, request: &SelectRequest) -> Result<Vec<SeriesData>, Failure> {
-        let matchers = self.external_labels(&request.tenant)?.widened(&request.matchers);
+        let (external, replica) =
+            self.configured_labels(&request.tenant)?.split_replica(&self.link.config.ha);
+        let matchers = external.widened(&request.matchers);
         let body = formats::remote_read::request(request.range, &matchers).map_err(broken)?;
         let headers = vec![
             (CONTENT_TYPE, HeaderValue::from_static(formats::remote_read::SAMPLES_CONTENT_TYPE)),
@@ -300,7 +307,12 @@ impl Store {
         let mut builder = LabelsBuilder::new();
         let mut all = Vec::with_capacity(batch.series.len());
         for series in batch.series.iter() {
-            let labels = batch.labels(series, &mut builder).map_err(broken)?;
+            let mut labels = batch.labels(series, &mut builder).map_err(broken)?;
+            for (name, value) in &replica {
+                if labels.get(name) == Some(value) {
+                    labels = labels.without(name);
+                }
+            }
             if !matches(&request.matchers, &labels) {
                 continue;
             }

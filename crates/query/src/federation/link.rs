@@ -45,7 +45,7 @@ pub(super) struct LinkContext {
 /// The way to one region.
 pub(super) struct Link {
     this: Weak<Self>,
-    config: RegionConfig,
+    pub(super) config: RegionConfig,
     caller: RequestClient,
     pub(super) common: LinkContext,
     pub(super) redactor: Redactor,

@@ -324,6 +324,11 @@ impl Replication {
         self.parts.context.store.set_out_of_order_window(window_ms);
     }
 
+    /// The HA pairs that wrote to the shards that this node leads, or has led.
+    pub fn ha_pairs(&self) -> Vec<model::seam::HaPairStatus> {
+        self.parts.context.store.ha_pairs(self.parts.context.clock.now_ms())
+    }
+
     /// Deletes the samples in `range` of series of `tenant` that match one of `selectors`, in all shards, wherever their
     /// leaders are. After a failure some shards may have deleted; a retry is harmless.
     pub async fn delete_series(

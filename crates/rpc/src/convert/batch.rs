@@ -5,13 +5,18 @@
 //! before ([`super::encoding`]) or labels and key; for each how many floats and whether histograms follow; then the
 //! columns: timestamps against the sample before, floats against the sample before of the same series, starts,
 //! histograms and their starts, exemplars, metadata. A series known by its reference with one float takes about 8 bytes.
+//! Version 2 ends with the HA replicas of the series, as runs: length, flag, cluster labels, name.
 
-use model::seam::{FencingToken, ScrapeMark, ShardBatch, ShardSeries};
+use std::sync::Arc;
+
+use model::seam::{FencingToken, HaReplica, ScrapeMark, ShardBatch, ShardSeries};
 use model::{Epoch, Exemplar, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId};
 
 use super::encoding::{ABSENT, Malformed, WireDecoder, WireEncoder};
 
 const VERSION: u8 = 1;
+/// Used only where it is needed, so that older nodes decode all other batches.
+const VERSION_WITH_REPLICAS: u8 = 2;
 
 const TENANT: u8 = 1;
 const SCRAPE: u8 = 2;
@@ -26,7 +31,7 @@ const DELTA: u8 = 128;
 /// The bytes of `batch`.
 pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     let mut out = WireEncoder(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
-    out.byte(VERSION);
+    out.byte(if batch.replicas.is_empty() { VERSION } else { VERSION_WITH_REPLICAS });
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
     out.byte(
         flag(batch.tenant.is_some(), TENANT)
@@ -107,6 +112,14 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     for metadata in &batch.metadata {
         out.metadata(metadata);
     }
+    for run in batch.replicas.chunk_by(|a, b| a == b) {
+        out.varint(run.len() as u64);
+        out.byte(run[0].is_some().into());
+        if let Some(replica) = &run[0] {
+            out.bytes(replica.pair.as_bytes());
+            out.bytes(replica.name.as_bytes());
+        }
+    }
     out.0
 }
 
@@ -127,8 +140,9 @@ fn samples(out: &mut WireEncoder, batch: &ShardBatch) {
 /// Reads [`encode`]'s bytes back. What it gives adds up: every series has an end, the ends cover all samples, exemplars
 /// point at series.
 pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
+    let has_replicas = bytes.first() == Some(&VERSION_WITH_REPLICAS);
     let mut bytes = WireDecoder(bytes);
-    bytes.version(VERSION)?;
+    bytes.version(if has_replicas { VERSION_WITH_REPLICAS } else { VERSION })?;
     let flags = bytes.byte()?;
     let (ignores_window, is_delta) = (flags & IGNORES_WINDOW != 0, flags & DELTA != 0);
     let mut batch = ShardBatch { ignores_window, is_delta, ..ShardBatch::default() };
@@ -198,8 +212,26 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     for _ in 0..bytes.count(4)? {
         batch.metadata.push(bytes.metadata()?);
     }
+    if has_replicas {
+        replicas(&mut bytes, &mut batch)?;
+    }
     bytes.end()?;
     Ok(batch)
+}
+
+fn replicas(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
+    while batch.replicas.len() < batch.series.len() {
+        let run = bytes.small()? as usize;
+        if run > batch.series.len() - batch.replicas.len() {
+            return Err(Malformed("a batch has more HA replicas than series"));
+        }
+        let replica = match bytes.byte()? {
+            0 => None,
+            _ => Some(Arc::new(HaReplica { pair: labels(bytes.bytes()?)?, name: bytes.text()?.to_owned() })),
+        };
+        batch.replicas.extend(std::iter::repeat_n(replica, run));
+    }
+    Ok(())
 }
 
 fn series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {

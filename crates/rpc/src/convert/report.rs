@@ -17,6 +17,8 @@ const NOT_LEADER: u8 = 3;
 const FAILED: u8 = 4;
 /// Only for a batch of deltas, which older nodes do not send.
 const REPORT_WITH_TOTALS: u8 = 5;
+/// Only in response to a batch of an HA pair, which older nodes do not send.
+const NOT_COVERED: u8 = 6;
 
 const REASONS: [RejectReason; 12] = [
     RejectReason::InvalidLabels,
@@ -54,6 +56,7 @@ pub fn encode(answer: &WriteResponse) -> Vec<u8> {
             out.fixed(leader.map_or(0, |node| node.0));
         }
         Err(ShardWriteError::UnknownRefs) => out.byte(UNKNOWN_REFS),
+        Err(ShardWriteError::NotCovered) => out.byte(NOT_COVERED),
         Err(ShardWriteError::WrongOwner { epoch }) => {
             out.byte(WRONG_OWNER);
             out.varint(epoch.0);
@@ -80,6 +83,7 @@ pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
             Err(ShardWriteError::NotLeader { leader: (leader != 0).then_some(NodeId(leader)) })
         }
         UNKNOWN_REFS => Err(ShardWriteError::UnknownRefs),
+        NOT_COVERED => Err(ShardWriteError::NotCovered),
         WRONG_OWNER => Err(ShardWriteError::WrongOwner { epoch: Epoch(bytes.varint()?) }),
         FAILED => Err(ShardWriteError::Failed(status::decode(bytes.bytes()?)?)),
         _ => return Err(Malformed("unknown response to a batch")),

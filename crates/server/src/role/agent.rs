@@ -182,6 +182,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
         reads: Arc::new(tokio::sync::Semaphore::new(1)),
         writes: WritePermits::default(),
         rejections: Arc::default(),
+        ha: None,
         otlp: {
             let typed = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());

@@ -188,6 +188,8 @@ impl ConfigComparison {
         let labels = loaded.global.external_labels.iter().map(|(name, value)| format!("{name}={value:?}"));
         let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>());
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
+        let ha = &loaded.isobar.ha;
+        let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
             // Its user information is a secret.
@@ -197,6 +199,7 @@ impl ConfigComparison {
                 url.map_or_else(none, |url| if url.contains('@') { digest(url) } else { url.clone() }),
             ),
             ("out-of-order-time-window", store, window.unwrap_or_else(none)),
+            ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
             ("otlp-deltas", true, format!("{:?}", self.delta_mode).to_lowercase()),
             ("rule-files", rule, summary.rule_files.unwrap_or_else(none)),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),

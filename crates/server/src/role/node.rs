@@ -39,10 +39,10 @@ use super::start::{self, OpenedNode};
 use super::statefulset::StatefulSet;
 
 mod interface;
-mod rejections;
 mod reload;
 mod retention;
 mod stop;
+mod write_status;
 
 /// The configuration in force, and how another takes its place.
 struct Configuration {
@@ -57,6 +57,7 @@ struct Configuration {
     scraping: Arc<Scraping>,
     rules: Arc<Rules>,
     sending: Arc<RemoteWriteRole>,
+    ingest: Arc<Ingest>,
     frontend: Frontend,
     regions: query::Regions,
     operator: Operator,
@@ -113,6 +114,8 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let limits = ingest::Limits::default();
     let ingest = Ingest::new(writer, replication.shard_map(), limits, Arc::clone(&clock), &mut registry);
     let ingest = Arc::new(ingest);
+    // Before the first write, which would otherwise be stored with its replica label.
+    ingest.set_ha(&loaded.isobar.ha);
     let (begins, ages_are_known) = tokio::sync::oneshot::channel();
     tokio::spawn(retention::follow(
         Arc::clone(&replication),
@@ -168,6 +171,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         roles,
         current: ArcSwap::from_pointee(loaded),
         applying: tokio::sync::Mutex::default(),
+        ingest: Arc::clone(&ingest),
         agreement,
         readiness,
         scraper: Arc::clone(&scraper),

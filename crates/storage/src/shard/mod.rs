@@ -25,7 +25,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
-use model::seam::{RejectReason, SeriesSource, ShardBatch, ShardReport};
+use model::seam::{HaPairStatus, RejectReason, SeriesSource, ShardBatch, ShardReport};
 use model::{Epoch, Failure, LogIndex, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
 
@@ -263,7 +263,13 @@ impl Shard {
         let state = self.state.read();
         let head = &state.head;
         let mut look_up = SampleLookup::new(self, head, &state.spans);
-        planner.plan(head, batches, now_ms, self.config.max_late_samples, &self.out_of_order, &mut look_up)
+        let shared = (&*self.out_of_order, &self.metrics);
+        planner.plan(head, batches, now_ms, self.config.max_late_samples, shared, &mut look_up)
+    }
+
+    /// The HA pairs that wrote while this replica led.
+    pub(crate) fn ha_pairs(&self, now_ms: i64) -> Vec<HaPairStatus> {
+        self.planner.lock().pairs.status(self.id, now_ms)
     }
 
     /// Whether `RetryAppendsTwice` is on.

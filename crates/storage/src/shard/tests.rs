@@ -6,6 +6,7 @@
 //! | `extras.rs` | histograms, start timestamps, exemplars, metadata |
 //! | `order.rs` | out-of-order samples: the window, staleness markers, interleaving, waiting for a flush |
 //! | `deltas.rs` | running totals of deltas: retries, reordering, failover |
+//! | `pairs.rs` | HA pairs: coverage, failover, and two simulated senders under faults |
 //! | `status.rs` | the TSDB status over several shards |
 //! | `pages.rs` | creation of pages, pages per read, and the page cache |
 //! | `pieces.rs` | large batches in several entries |
@@ -22,6 +23,7 @@ mod fences;
 mod format;
 mod order;
 mod pages;
+mod pairs;
 mod pieces;
 mod present;
 mod refs;

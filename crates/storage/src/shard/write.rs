@@ -1,14 +1,17 @@
-//! The write path. The leader plans batches into one log entry (`planner`, `plan_*`, `decide`); every replica applies it
+//! The write path. The leader plans batches into one log entry (`planner`, `plan_*`, `ha_*`, `decide`); every replica applies it
 //! (`apply`) and seals closed tiles into pages (`seal`).
 
 pub(super) mod apply;
 pub(super) mod apply_write;
 pub(super) mod decide;
+mod ha_pair;
+mod ha_series;
 pub(super) mod lookup;
 pub(super) mod outcome;
 pub(super) mod plan_batch;
 pub(super) mod plan_deltas;
 pub(super) mod plan_extras;
 pub(super) mod plan_order;
+mod plan_pairs;
 pub(super) mod planner;
 pub(super) mod seal;

@@ -18,13 +18,13 @@ use crate::state::{ApiState, SharedState};
 /// Entries of a response.
 const MAX_SHOWN: usize = 500;
 
-/// A node's name, and what [`Rejections::export`] gave there.
-pub type NodeRejections = (String, Result<Vec<u8>, Failure>);
+/// A node's name, and the list that it exported.
+pub type NodeResponse = (String, Result<Vec<u8>, Failure>);
 
 /// The nodes of a cluster.
 pub trait RejectionPeers: Send + Sync {
     /// The rejections of every node, this one too.
-    fn collect(&self) -> BoxFuture<'_, Vec<NodeRejections>>;
+    fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
 impl Rejections {
@@ -49,7 +49,7 @@ impl Rejections {
 }
 
 /// The tenants whose entries are shown; `None` = all entries, also those of requests without a valid tenant.
-fn visible_tenants(
+pub(crate) fn visible_tenants(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<Vec<TenantId>>, ApiError> {

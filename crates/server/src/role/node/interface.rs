@@ -90,7 +90,8 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
             most => most.min(tokio::sync::Semaphore::MAX_PERMITS),
         })),
         writes: WritePermits::default(),
-        rejections: super::rejections::of_cluster(&replication),
+        rejections: super::write_status::rejections(&replication),
+        ha: Some(super::write_status::ha_pairs(&replication, &configuration.ingest)),
         otlp: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             from_config(configuration, move |loaded| {

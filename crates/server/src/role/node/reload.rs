@@ -76,6 +76,7 @@ impl Configuration {
         self.replication.ask_settings(retention::asked(&self.flags, &loaded));
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
         self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
+        self.ingest.set_ha(&loaded.isobar.ha);
         self.operator.want(loaded.isobar.operator.as_ref());
         self.agreement.update(&loaded, &self.rules);
         self.current.store(Arc::new(loaded));

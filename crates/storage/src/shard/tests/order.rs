@@ -170,7 +170,7 @@ fn too_many_late_samples_wait_for_a_flush_and_none_is_rejected() {
 
 #[test]
 fn two_endpoints_of_one_target_may_interleave_their_scrape_reports() {
-    for (name, is_scrape, expected) in [("up", true, 0), ("up", false, 1), ("scrape_errors_total", true, 1)] {
+    for (name, is_scrape, expected) in [("up", true, 0), ("up", false, 0), ("scrape_errors_total", true, 1)] {
         let (store, mut node) = leader(None);
         for (target, second) in [(1, 0), (1, 5), (2, 3)] {
             let mut batch = at(0, 1, [second]);

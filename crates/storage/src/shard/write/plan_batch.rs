@@ -66,7 +66,7 @@ impl Planner {
             order,
             repeated: Counts::default(),
             mark,
-            out: PendingBatch { report, slots },
+            out: PendingBatch { report, slots, ..PendingBatch::default() },
         };
         self.samples.clear();
         let mut from = (0usize, 0usize);

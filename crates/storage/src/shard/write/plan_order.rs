@@ -65,7 +65,7 @@ impl Candidate<'_> {
         }
     }
 
-    fn is_marker(self) -> bool {
+    pub(super) fn is_marker(self) -> bool {
         match self {
             Self::Float(bits) => bits == STALE_NAN_BITS,
             Self::Histogram(histogram) => histogram.is_stale(),
@@ -79,9 +79,9 @@ pub(in crate::shard) struct SeriesOrder {
     /// Its position in the batch.
     at: usize,
     /// Its slot, if the applied state has it.
-    place: Option<SlotId>,
+    pub(super) place: Option<SlotId>,
     /// Timestamp of its newest applied sample.
-    applied: i64,
+    pub(super) applied: i64,
     /// The same with what is planned, and without what a wrong clock put far ahead: apply lets the series go on before that.
     pub(in crate::shard) newest: i64,
     /// `RetryAppendsTwice`.
@@ -120,7 +120,7 @@ impl SeriesOrder {
     }
 
     /// Whether it is one of the gauges that every scrape writes about itself. Two endpoints with the same target labels
-    /// share them, which distorts no rate.
+    /// share them, which distorts no rate. Only the name shows it: remote write and the pieces of a large scrape have no mark.
     fn is_scrape_report(&self, head: &Head) -> bool {
         self.place.is_some_and(|(source, slot)| {
             let labels = head.labels(head.sources[source as usize].slots[slot as usize].series);
@@ -133,9 +133,8 @@ impl SeriesOrder {
 pub(in crate::shard) struct BatchOrder {
     pub(in crate::shard) times: RangeInclusive<i64>,
     pub(in crate::shard) window: Window,
-    /// Deltas may interleave: their sum is right in any order.
-    is_delta: bool,
-    is_scrape: bool,
+    /// The sum of deltas is right in any order, and the standby of an HA pair only fills gaps.
+    may_interleave: bool,
     /// Of all in-order samples.
     newest: i64,
     /// How many samples, and series and timestamp of the first one.
@@ -151,8 +150,8 @@ impl BatchOrder {
         } else {
             work.out_of_order.window(tenant, work.now_ms)
         };
-        let (is_delta, is_scrape) = (batch.is_delta, batch.scrape.is_some());
-        Self { times, window, is_delta, is_scrape, newest: NEVER, anomalies: BTreeMap::new() }
+        let may_interleave = batch.is_delta || work.is_filling;
+        Self { times, window, may_interleave, newest: NEVER, anomalies: BTreeMap::new() }
     }
 
     /// Fails for a timestamp outside the accepted range.
@@ -202,7 +201,7 @@ impl BatchOrder {
         let continues = series.continues(timestamp, lookback, look_up);
         let mut note = |anomaly| self.anomalies.entry(anomaly).or_insert((0, series.at, timestamp)).0 += 1;
         let is_between = continues && !is_marker && series.precedes(timestamp, lookback, look_up);
-        if is_between && !self.is_delta && !(self.is_scrape && series.is_scrape_report(work.head)) {
+        if is_between && !self.may_interleave && !series.is_scrape_report(work.head) {
             note(Anomaly::Interleaved);
         }
         if !self.window.accepts(timestamp, series.newest) {

@@ -18,11 +18,13 @@ use super::lookup::SampleLookup;
 use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasWork;
 use super::plan_order::PlannedTimes;
+use super::plan_pairs::Pairs;
 use crate::entry::{Base, EntryHead, SeriesDef, SlotId, SourceDef, WriteBuilder};
 use crate::head::Head;
 use crate::head::fences::Fences;
 use crate::head::slots::ones;
 use crate::head::source::MAX_SLOTS;
+use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrder;
 use crate::shard::{Plan, PlannedBatch};
 
@@ -49,6 +51,7 @@ pub(crate) struct Planner {
     target_sources: HashMap<u64, BTreeSet<u32>>,
     pub(in crate::shard) samples: Vec<PlanSample>,
     pub(in crate::shard) planned: PlannedTimes,
+    pub(in crate::shard) pairs: Pairs,
     /// Fences that may not be applied yet.
     pub(in crate::shard) fences: Fences,
     /// `RetryAppendsTwice`: what is there already is not recognised.
@@ -70,6 +73,8 @@ pub(in crate::shard) struct PendingBatch {
     pub(in crate::shard) report: ShardReport,
     /// Slot of each series, for naming what apply rejects.
     pub(in crate::shard) slots: Vec<Option<SlotId>>,
+    /// Covered by another replica of an HA pair: reported as written, but not in the entry.
+    pub(in crate::shard) deduplicated: Counts,
 }
 
 #[derive(Clone, Debug)]
@@ -107,13 +112,24 @@ pub(in crate::shard) enum Resolved {
     Unknown,
 }
 
+impl Resolved {
+    pub(super) fn place(self) -> Option<SlotId> {
+        match self {
+            Self::Known { place, .. } | Self::Pending { place, .. } => Some(place),
+            Self::Unknown => None,
+        }
+    }
+}
+
 impl Planner {
     /// Starts anew under `incarnation`.
     pub(in crate::shard) fn begin_term(&mut self, incarnation: u64) {
         let (next_ref, next_source) = (self.next_ref, self.next_source);
         // One may still be on its way through the log.
         let fences = std::mem::take(&mut self.fences);
-        *self = Self { incarnation, next_ref, next_source, fences, ..Self::default() };
+        let mut pairs = std::mem::take(&mut self.pairs);
+        pairs.forget_series();
+        *self = Self { incarnation, next_ref, next_source, fences, pairs, ..Self::default() };
     }
 
     pub(in crate::shard) fn head_of(&mut self, epoch: u64, now_ms: i64) -> EntryHead {
@@ -137,6 +153,7 @@ impl Planner {
             if plan.number != number || outcomes.iter().any(|outcome| outcome.fenced) {
                 // Its samples will never be applied: nothing may wait for them, or be out of order because of them.
                 self.planned = PlannedTimes::default();
+                self.pairs.forget_series();
             }
             if plan.number == number {
                 reports = Some(plan.batches.into_iter().zip(outcomes).map(|(b, o)| b.complete(o)).collect());
@@ -162,13 +179,15 @@ impl Planner {
         batches: &[Arc<ShardBatch>],
         now_ms: i64,
         max_late: usize,
-        out_of_order: &OutOfOrder,
+        (out_of_order, metrics): (&OutOfOrder, &Metrics),
         look_up: &mut SampleLookup<'_>,
     ) -> Plan {
         let entry_head = self.head_of(head.epoch, now_ms);
         let mut work = PlanWork {
             head,
             out_of_order,
+            metrics,
+            is_filling: false,
             plan: entry_head.plan,
             now_ms,
             builder: WriteBuilder::default(),
@@ -185,7 +204,11 @@ impl Planner {
         let mut verdicts = Vec::with_capacity(batches.len());
         let mut pending = Vec::new();
         for batch in batches {
-            let plan = if batch.is_delta { Self::plan_deltas } else { Self::plan_batch };
+            let plan = match (batch.is_delta, batch.replicas.is_empty()) {
+                (true, _) => Self::plan_deltas,
+                (false, false) => Self::plan_pairs,
+                (false, true) => Self::plan_batch,
+            };
             verdicts.push(match plan(self, &mut work, batch, look_up) {
                 Err(error) => PlannedBatch::Refused(error),
                 Ok((batch, false)) => PlannedBatch::Nothing(batch.report),
@@ -428,6 +451,9 @@ impl Planner {
 pub(in crate::shard) struct PlanWork<'a> {
     pub(in crate::shard) head: &'a Head,
     pub(in crate::shard) out_of_order: &'a OutOfOrder,
+    pub(super) metrics: &'a Metrics,
+    /// The batch that is being planned fills gaps in the series of an HA pair.
+    pub(super) is_filling: bool,
     plan: u64,
     pub(in crate::shard) now_ms: i64,
     pub(in crate::shard) builder: WriteBuilder,
@@ -470,7 +496,7 @@ impl PendingBatch {
         // A mark without samples counts too.
         let count = (batch.samples.len() + batch.histograms.len()).max(1);
         report.rejected.insert(RejectReason::Fenced, count as u64);
-        Self { report, slots: Vec::new() }
+        Self { report, ..Self::default() }
     }
 
     pub(in crate::shard) fn reject(&mut self, series: usize, timestamp: i64, reason: RejectReason) {
@@ -490,6 +516,7 @@ impl PendingBatch {
             return self.report;
         }
         self.report.written = outcome.written;
+        self.report.written += self.deduplicated;
         for (place, timestamp, reason) in &outcome.rejected {
             let listed =
                 self.report.rejections.len() < MAX_LISTED || !self.report.rejected.contains_key(reason);

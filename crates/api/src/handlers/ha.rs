@@ -1,0 +1,124 @@
+//! `/api/v1/status/ha`: the HA pairs that write to the cluster, merged from what the leaders of all shards know.
+
+use std::collections::BTreeMap;
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use model::Failure;
+use model::seam::{BoxFuture, HaConfig, HaPairStatus};
+use model::time::format_rfc3339;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::rejections::list::{NodeResponse, visible_tenants};
+use crate::error::ApiError;
+use crate::http::body::success_with;
+use crate::state::SharedState;
+
+/// The nodes of a cluster.
+pub trait HaPeers: Send + Sync {
+    /// The block `isobar.ha` of this node.
+    fn config(&self) -> HaConfig;
+
+    /// What [`export_ha_pairs`] returns on every node, this one too.
+    fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+}
+
+type PairLabels = BTreeMap<String, String>;
+/// Time, former and new active replica.
+type Failover = (i64, Option<String>, String);
+
+/// A [`HaPairStatus`] between nodes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct ShardView {
+    tenant: String,
+    pair: PairLabels,
+    shard: Option<u32>,
+    active: Option<String>,
+    replicas: Vec<(String, i64)>,
+    last_failover: Option<Failover>,
+}
+
+/// Encodes a node's pairs for another node.
+pub fn export_ha_pairs(pairs: Vec<HaPairStatus>) -> Result<Vec<u8>, Failure> {
+    let view = |status: HaPairStatus| ShardView {
+        tenant: status.tenant.to_string(),
+        pair: status.pair.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        shard: status.shard.map(|shard| shard.0),
+        active: status.active,
+        replicas: status.replicas,
+        last_failover: status.last_failover.map(|failover| (failover.at_ms, failover.from, failover.to)),
+    };
+    serde_json::to_vec(&pairs.into_iter().map(view).collect::<Vec<_>>())
+        .map_err(|error| Failure::internal(error.to_string()))
+}
+
+#[derive(Debug, Default)]
+struct MergedPair {
+    /// By shard: when the pair last wrote to it, and its active replica. Former leaders report older times.
+    shards: BTreeMap<u32, (i64, Option<String>)>,
+    replicas: BTreeMap<String, i64>,
+    last_failover: Option<Failover>,
+}
+
+impl MergedPair {
+    fn add(&mut self, view: ShardView) {
+        let seen = view.replicas.iter().map(|(_, seen)| *seen).max().unwrap_or(i64::MIN);
+        if let Some(shard) = view.shard.filter(|shard| self.shards.get(shard).is_none_or(|old| old.0 < seen))
+        {
+            self.shards.insert(shard, (seen, view.active));
+        }
+        for (name, seen) in view.replicas {
+            let last = self.replicas.entry(name).or_insert(seen);
+            *last = seen.max(*last);
+        }
+        self.last_failover = self.last_failover.take().max(view.last_failover);
+    }
+
+    fn to_json(&self, (tenant, labels, deduplicated): &(String, PairLabels, bool)) -> Value {
+        let active_in =
+            |name: &str| self.shards.values().filter(|(_, active)| active.as_deref() == Some(name)).count();
+        let candidates = self.replicas.iter().filter(|(name, _)| active_in(name) > 0);
+        let active = candidates.max_by_key(|(name, seen)| (active_in(name), **seen)).map(|(name, _)| name);
+        let replicas = self.replicas.iter().map(|(name, seen)| {
+            json!({"name": name, "lastSeen": format_rfc3339(*seen), "activeShards": active_in(name)})
+        });
+        let failover = self.last_failover.as_ref();
+        json!({
+            "tenant": tenant, "labels": labels, "deduplicated": deduplicated, "activeReplica": active,
+            "shards": self.shards.len(), "replicas": replicas.collect::<Value>(),
+            "lastFailover": failover.map(|(at, from, to)| json!({"time": format_rfc3339(*at), "from": from, "to": to})),
+        })
+    }
+}
+
+pub(crate) async fn status(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+    let tenants = visible_tenants(&request.into_parts().0, &state)?;
+    let is_visible = |view: &ShardView| {
+        tenants.as_ref().is_none_or(|tenants| tenants.iter().any(|tenant| tenant.as_str() == view.tenant))
+    };
+    let (enabled, nodes) = match &state.ha {
+        Some(peers) => (peers.config().enabled, peers.collect().await),
+        None => (false, Vec::new()),
+    };
+    let (mut pairs, mut warnings) = (BTreeMap::<_, MergedPair>::new(), Vec::new());
+    for (node, exported) in nodes {
+        let decode =
+            |bytes: Vec<u8>| serde_json::from_slice::<Vec<ShardView>>(&bytes).map_err(|e| e.to_string());
+        match exported.map_err(|failure| failure.to_string()).and_then(decode) {
+            Ok(views) => {
+                for view in views.into_iter().filter(is_visible) {
+                    let key = (view.tenant.clone(), view.pair.clone(), view.shard.is_some());
+                    pairs.entry(key).or_default().add(view);
+                }
+            }
+            Err(reason) => warnings.push(format!("the HA pairs of node {node} are missing: {reason}")),
+        }
+    }
+    if pairs.iter().any(|((_, _, deduplicated), pair)| !deduplicated && pair.replicas.len() > 1) {
+        warnings.push("several replicas of a pair are stored side by side, so sums double: set isobar.ha.enabled on every node".into());
+    }
+    let pairs: Value = pairs.iter().map(|(key, pair)| pair.to_json(key)).collect();
+    Ok(success_with(&warnings, |out| out.push_str(&json!({"enabled": enabled, "pairs": pairs}).to_string())))
+}

@@ -1,0 +1,49 @@
+//! Remembers the replicas of HA pairs that write while deduplication is off, to log and to list them.
+
+use std::collections::BTreeMap;
+
+use model::seam::{HaPairStatus, HaReplica};
+use model::{Labels, TenantId};
+use parking_lot::Mutex;
+
+/// Replicas that are remembered; further ones add nothing to the message.
+const MAX_REPLICAS: usize = 1000;
+
+/// When each replica last created a series, by tenant, pair and name.
+#[derive(Debug, Default)]
+pub(crate) struct UnmergedReplicas(Mutex<BTreeMap<(TenantId, Labels, String), i64>>);
+
+impl UnmergedReplicas {
+    pub(crate) fn note(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
+        let mut seen = self.0.lock();
+        let key = (tenant.clone(), replica.pair, replica.name);
+        if let Some(last_ms) = seen.get_mut(&key) {
+            *last_ms = now_ms;
+        } else if seen.len() < MAX_REPLICAS {
+            tracing::warn!(
+                %tenant, pair = ?key.1, replica = key.2,
+                "series have the replica label of an HA pair, but isobar.ha.enabled is off: if two replicas write, sums double"
+            );
+            seen.insert(key, now_ms);
+        }
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    /// One entry for each replica.
+    pub(crate) fn list(&self) -> Vec<HaPairStatus> {
+        let seen = self.0.lock();
+        seen.iter()
+            .map(|((tenant, pair, name), last_ms)| HaPairStatus {
+                tenant: tenant.clone(),
+                pair: pair.clone(),
+                shard: None,
+                active: None,
+                replicas: vec![(name.clone(), *last_ms)],
+                last_failover: None,
+            })
+            .collect()
+    }
+}

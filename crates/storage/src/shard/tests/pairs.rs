@@ -1,0 +1,244 @@
+//! HA pairs: coverage, failover, and two simulated senders under faults.
+
+use std::collections::VecDeque;
+
+use model::seam::HaReplica;
+use proptest::prelude::*;
+
+use super::*;
+
+const SECOND: i64 = 1000;
+
+fn counter(name: &str) -> Labels {
+    Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap()
+}
+
+/// A batch of `replica` with one entry for each sample, as Prometheus sends them. Times are ms after `START`.
+fn sent(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
+    let series: Vec<_> = samples.iter().map(|(_, at, bits)| (0, vec![(START + at, *bits)])).collect();
+    let mut batch = batch(&series, None);
+    batch.series =
+        samples.iter().map(|(name, ..)| ShardSeries::New { labels: counter(name), key: 0 }).collect();
+    let pair = Labels::from_pairs([("cluster", "eu")]).unwrap();
+    batch.replicas = vec![Some(Arc::new(HaReplica { pair, name: replica.into() })); samples.len()];
+    (batch.starts, batch.histogram_starts) = (Vec::new(), Vec::new());
+    batch
+}
+
+impl Node {
+    /// Whether the samples are acknowledged when they arrive at `now`.
+    fn offer(&mut self, replica: &str, now: i64, samples: &[(&str, i64, u64)]) -> bool {
+        self.now = START + now;
+        match self.try_write(sent(replica, samples)) {
+            Ok(report) => {
+                assert!(report.rejected.is_empty(), "{report:?}");
+                assert_eq!(report.written.samples + report.written.histograms, samples.len() as u64);
+                true
+            }
+            Err(ShardWriteError::NotCovered) => false,
+            Err(other) => panic!("{other:?}"),
+        }
+    }
+
+    /// Sends a sample of `x_total`, whose value is its time; times are in seconds.
+    fn scrape(&mut self, replica: &str, now: i64, at: i64) -> bool {
+        self.offer(replica, now * SECOND, &[("x_total", at * SECOND, (at as f64).to_bits())])
+    }
+
+    fn stored(&self, name: &str) -> Vec<(i64, f64)> {
+        let request = request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
+        let (reader, mut data) = (self.shard.reader(), SeriesData::default());
+        assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
+        data.stamps.iter().map(|at| at - START).zip(data.values).collect()
+    }
+
+    fn stored_seconds(&self, name: &str) -> Vec<i64> {
+        self.stored(name).iter().map(|(at, _)| at / SECOND).collect()
+    }
+
+    fn elect(&mut self) {
+        self.incarnation += 1;
+        self.shard.begin_term(self.incarnation);
+    }
+
+    fn active(&self) -> Option<String> {
+        self.shard.ha_pairs(self.now).remove(0).active
+    }
+}
+
+/// `a` has written at 0, 15, 30 and 45 s, and `b` 7 s after each.
+fn steady() -> Node {
+    let mut node = Node::new();
+    for at in [0, 15, 30, 45] {
+        assert!(node.scrape("a", at, at) && node.scrape("b", at + 7, at + 7));
+    }
+    node
+}
+
+#[test]
+fn a_standby_waits_until_it_is_covered_and_is_not_logged() {
+    let mut node = steady();
+    let entries = node.log.len();
+    assert_eq!(entries, 4);
+    assert!(!node.scrape("b", 67, 67));
+    assert!(node.scrape("a", 69, 60) && node.scrape("b", 69, 67));
+    assert_eq!((node.stored_seconds("x_total"), node.log.len()), (vec![0, 15, 30, 45, 60], entries + 1));
+}
+
+#[test]
+fn an_uncommitted_sample_covers_nothing() {
+    let mut node = steady();
+    let sample = |replica, at| Arc::new(sent(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]));
+    let plan = node.shard.plan(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
+    assert!(matches!(
+        plan.verdicts[..],
+        [
+            PlannedBatch::InEntry(0),
+            PlannedBatch::Refused(ShardWriteError::NotCovered),
+            PlannedBatch::Nothing(_)
+        ]
+    ));
+}
+
+#[test]
+fn a_failover_continues_where_the_active_replica_stopped() {
+    let mut node = steady();
+    assert!(!node.scrape("b", 67, 67) && !node.scrape("b", 76, 67) && node.scrape("b", 77, 67));
+    assert!(node.scrape("b", 82, 82));
+    // The backlog of the former one.
+    assert!(node.scrape("a", 90, 60) && node.scrape("a", 90, 75) && node.scrape("a", 90, 90));
+    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82]);
+    let failover = node.shard.ha_pairs(node.now).remove(0).last_failover.unwrap();
+    assert_eq!((failover.at_ms - START, failover.from.as_deref(), &*failover.to), (77_000, Some("a"), "b"));
+}
+
+#[test]
+fn a_delayed_standby_fills_the_gap_once() {
+    let mut node = steady();
+    assert!(node.scrape("a", 150, 150));
+    for (replica, offset) in [("b", 7), ("c", 11), ("b", 7)] {
+        for at in (60..150).step_by(15) {
+            assert!(node.scrape(replica, 151, at + offset));
+        }
+    }
+    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82, 97, 112, 127, 150]);
+}
+
+#[test]
+fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
+    let mut node = steady();
+    node.elect();
+    assert!(node.scrape("b", 53, 52) && !node.scrape("b", 67, 67));
+    assert!(node.scrape("a", 68, 60) && node.scrape("b", 68, 67));
+    assert_eq!((node.stored_seconds("x_total"), node.active()), (vec![0, 15, 30, 45, 60], Some("a".into())));
+}
+
+#[test]
+fn the_standby_writes_a_series_while_only_it_can_scrape_it() {
+    let mut node = steady();
+    assert!(node.offer("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
+    assert!(node.scrape("b", 67, 67) && node.scrape("b", 82, 82));
+    for at in [90, 105, 120] {
+        assert!(node.scrape("a", at, at) && node.scrape("b", at + 7, at + 7));
+    }
+    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60, 67, 82, 105, 120]);
+    assert_eq!(node.active().as_deref(), Some("a"));
+}
+
+#[test]
+fn a_staleness_marker_of_the_standby_ends_nothing() {
+    let mut node = steady();
+    assert!(node.scrape("a", 60, 60) && node.offer("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
+    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60]);
+}
+
+#[test]
+fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
+    let mut node = steady();
+    for at in [60, 75] {
+        assert!(
+            node.offer("a", at * SECOND, &[("y_total", at * SECOND, 0)]) && !node.scrape("b", at + 1, 67)
+        );
+    }
+    assert!(node.offer("a", 78_000, &[("z_total", 78_000, 0)]) && node.scrape("b", 78, 67));
+    assert_eq!((node.stored_seconds("x_total"), node.active()), (vec![0, 15, 30, 45, 67], Some("a".into())));
+}
+
+#[test]
+fn a_standby_replaces_an_active_replica_that_lags() {
+    let mut node = steady();
+    assert!(node.scrape("a", 600, 60) && node.scrape("b", 601, 67) && node.scrape("b", 601, 82));
+    assert_eq!(node.active().as_deref(), Some("b"));
+}
+
+#[test]
+fn histograms_are_deduplicated() {
+    let mut node = Node::new();
+    for at in [0, 15_000, 30_000] {
+        assert!(node.offer("a", at, &[("h", at, HISTOGRAM | 4)]));
+        assert!(node.offer("b", at + 7000, &[("h", at + 7000, HISTOGRAM | 4)]));
+    }
+    assert_eq!(node.stored_seconds("h"), [0, 15, 30]);
+}
+
+/// What happens to a simulated Prometheus for a while.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    /// It neither scrapes nor sends, and loses its queue.
+    Killed,
+    /// The same, but it keeps its queue.
+    Paused,
+    /// It scrapes and does not send.
+    Delayed,
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// One fault in every period, so that some replica scrapes at all times.
+    #[test]
+    fn two_senders_under_faults_make_one_counter(
+        interval in prop::sample::select(vec![5 * SECOND, 15 * SECOND, 60 * SECOND]),
+        (phase, skew) in (0..60_i64, prop::sample::select(vec![-5 * SECOND, 0, 5 * SECOND])),
+        faults in prop::collection::vec((0..2_usize, prop::sample::select(vec![Fault::Killed, Fault::Paused, Fault::Delayed]), 1..200_i64), 6),
+        elections in prop::collection::vec(0..1800_i64, 0..6),
+    ) {
+        let mut node = Node::new();
+        let mut queues = [VecDeque::new(), VecDeque::new()];
+        let (period, end) = (400, 400 * 7);
+        for second in 0..end {
+            let now = second * SECOND;
+            if elections.contains(&second) {
+                node.elect();
+            }
+            for (number, replica) in ["a", "b"].into_iter().enumerate() {
+                let fault = faults.get((second / period) as usize).and_then(|(of, fault, length)| {
+                    (*of == number && (190..190 + length).contains(&(second % period))).then_some(*fault)
+                });
+                let (offset, skew) = if number == 0 { (0, 0) } else { (phase * SECOND, skew) };
+                if (now + offset) % interval == 0 && fault.is_none_or(|fault| fault == Fault::Delayed) {
+                    queues[number].push_back(("x_total", now + skew, (now as f64).to_bits()));
+                }
+                let queue = &mut queues[number];
+                if fault == Some(Fault::Killed) {
+                    queue.clear();
+                }
+                // As with `batch_send_deadline: 5s`, and at most three samples in a request.
+                while fault.is_none() && (second + 2 * number as i64) % 5 == 0 && !queue.is_empty() {
+                    let request: Vec<_> = queue.iter().take(3).copied().collect();
+                    if !node.offer(replica, now, &request) {
+                        break;
+                    }
+                    queue.drain(..request.len());
+                }
+            }
+        }
+        let stored = node.stored("x_total");
+        prop_assert!(stored[0].0 < interval + 5 * SECOND && stored[stored.len() - 1].0 > end * SECOND - 3 * interval - 10 * SECOND);
+        for pair in stored.windows(2) {
+            let distance = pair[1].0 - pair[0].0;
+            prop_assert!(pair[1].1 >= pair[0].1, "a reset: {pair:?}");
+            prop_assert!(distance >= interval * 19 / 20 && distance <= 3 * interval, "a distance of {distance} ms: {pair:?}");
+        }
+    }
+}
