@@ -13,10 +13,12 @@
 //! | `rows.rs` | applying a row to a source: accepted, duplicate, rejected, out of order |
 //! | `targets.rs` | which slots a scrape target feeds, and staleness markers |
 //! | `fences.rs` | which scrapers may no longer write |
+//! | `arrivals.rs` | when imported and other delayed samples arrived |
 //!
 //! Everything here is a function of the log: nothing reads a clock, and no result depends on the order of a hash map.
 //! `shard/persist.rs` describes how it is stored and loaded.
 
+pub(crate) mod arrivals;
 pub(crate) mod exemplars;
 pub(crate) mod extras;
 pub(crate) mod fences;
@@ -117,6 +119,7 @@ pub(crate) struct Head {
     pub(crate) hash: u64,
     /// The shard's clock at the last eviction, until an entry settles it.
     pub(crate) evicted_at: Option<i64>,
+    pub(crate) day_arrivals: arrivals::DayArrivals,
     /// Changes since the last flush.
     pub(crate) changes: Changes,
     /// Sources of the closed tiles, in the order in which these were closed.

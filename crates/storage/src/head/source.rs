@@ -131,6 +131,8 @@ pub(crate) struct Source {
     /// Rows applied so far.
     pub(crate) revision: u64,
     pub(crate) slots: Vec<Slot>,
+    /// By slot, the shard's clock when its last delayed sample arrived. Empty until there is one; not stored.
+    pub(crate) arrivals: Vec<i64>,
     /// Slots of the last row applied, one bit each.
     pub(crate) last_set: Vec<u64>,
     pub(crate) tile: Option<Arc<Tile>>,
@@ -170,6 +172,7 @@ impl Source {
             key,
             revision: 0,
             slots: Vec::new(),
+            arrivals: Vec::new(),
             last_set: Vec::new(),
             tile: None,
             extras: None,
@@ -292,7 +295,7 @@ impl Source {
     pub(crate) fn memory(&self) -> usize {
         size_of::<Self>()
             + self.slots.capacity() * size_of::<Slot>()
-            + self.last_set.capacity() * 8
+            + (self.arrivals.capacity() + self.last_set.capacity()) * 8
             + self.tile.as_ref().map_or(0, |t| t.memory())
             + self.extras.as_ref().map_or(0, |k| k.memory())
             + self

@@ -2,7 +2,7 @@
 //!
 //! A day is *live* until its index is sealed. Queries of that day then use only the sealed index, and series without other
 //! data may be evicted from memory. A later row or page makes the day live again until it is resealed; meanwhile queries use
-//! both its old index and the head.
+//! both its old index and the head. A day is sealed only after it has been quiet (`head/arrivals.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

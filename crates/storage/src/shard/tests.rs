@@ -11,11 +11,13 @@
 //! | `pages.rs` | creation of pages, pages per read, and the page cache |
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
+//! | `arrivals.rs` | eviction and sealing during an import |
 //! | `refs.rs` | refs, epochs, ranges |
 //! | `fences.rs` | scrapes of former owners |
 //! | `corruption.rs` | corrupt records, and a database on disk |
 //! | `format.rs` | the examples of FORMAT.md |
 
+mod arrivals;
 mod corruption;
 mod deltas;
 mod extras;

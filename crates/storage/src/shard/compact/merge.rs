@@ -3,7 +3,7 @@
 //!
 //! None of it changes query results or is part of the replicated state, so each replica does it on its own schedule.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hashbrown::HashSet;
@@ -66,10 +66,7 @@ impl Shard {
         let mut position = self.merging.lock();
         self.seal_closed(usize::MAX, true);
         self.state.write().head.exemplars.trim();
-        let (clock, floor) = {
-            let state = self.state.read();
-            (state.head.clock, state.head.floor)
-        };
+        let floor = self.floor();
         let mut progress = MergeProgress::default();
         std::mem::take(&mut *self.fresh_pages.lock()).iter().for_each(|key| position.add(key));
         self.drop_expired(floor, &mut position)?;
@@ -77,8 +74,11 @@ impl Shard {
             self.look_through(&mut position)?;
             position.looked = true;
         }
-        let is_over =
-            |day: i64| clock >= (day + 1).saturating_mul(DAY_MS).saturating_add(self.config.late_window_ms);
+        // A day that is still being imported would be compacted and sealed again after each flush.
+        let mut days: BTreeSet<i64> = position.waiting.keys().map(|(day, ..)| *day).collect();
+        days.extend(self.days.live());
+        days.retain(|day| self.is_over(*day) && self.state.read().head.is_quiet(*day));
+        let is_over = |day: i64| days.contains(&day);
         let ready: Vec<(i64, u32, u32)> = position
             .waiting
             .iter()

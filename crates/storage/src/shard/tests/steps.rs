@@ -445,6 +445,8 @@ fn ended_days_are_sealed_and_stay_readable() {
     wanted.put(11, late, 5);
     node.write(batch(&[(11, vec![(late, 5)])], None));
     check_reads(&node, &wanted);
+    node.now += crate::head::arrivals::QUIET_MS;
+    node.tick();
     node.shard.flush().unwrap();
     check_reads(&node, &wanted);
     while node.shard.merge_step(1 << 20).unwrap().more {}

@@ -134,6 +134,7 @@ impl Writing<'_> {
             }
         };
         self.check = check;
+        head.note_arrival(row.source, &work.slots, row.timestamp, place.1);
         head.let_go(row.source, &work.slots, row.timestamp, *place);
         let source = &mut head.sources[row.source as usize];
         let cells = (&work.slots[..], &work.values[..]);
@@ -182,6 +183,7 @@ impl Writing<'_> {
                 write.histogram(newest)?;
             check_slot(self.head, id, slot)?;
             self.applied.days.insert(day_of(timestamp));
+            self.head.note_arrival(id, &[slot], timestamp, self.place.1);
             self.head.let_go(id, &[slot], timestamp, self.place);
             let source = &mut self.head.sources[id as usize];
             match apply_histogram(source, (slot, timestamp), histogram, start, self.place) {

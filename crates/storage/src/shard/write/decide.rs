@@ -6,7 +6,7 @@ use model::{Epoch, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use crate::StorageError;
 use crate::entry::Decision;
 use crate::head::Head;
-use crate::head::source::{NEVER, NO_SERIES, Slot};
+use crate::head::source::{NEVER, NO_SERIES};
 use crate::shard::Shard;
 
 impl Shard {
@@ -50,7 +50,7 @@ impl Shard {
 
     /// Leader: an entry that takes series out of the head that had no sample since `idle_before_ms` (at most `limit`), or
     /// one that settles earlier evictions, half a minute after them: before that nothing leaves memory for sure. Empty when
-    /// there is nothing of this to do.
+    /// there is nothing of this to do. Imported samples count from their arrival.
     pub fn plan_evict(&self, idle_before_ms: i64, limit: usize, now_ms: i64) -> Vec<u8> {
         self.plan_evict_ended(idle_before_ms, i64::MIN, limit, now_ms)
     }
@@ -63,24 +63,12 @@ impl Shard {
         limit: usize,
         now_ms: i64,
     ) -> Vec<u8> {
-        let leaves = |slot: &&Slot| {
-            slot.last != NEVER && (slot.last < idle_before_ms || has_ended(slot, ended_before_ms))
-        };
         self.decide(now_ms, |head| {
             if head.is_settling(now_ms) {
                 return Some(Decision::Evict { refs: Vec::new() });
             }
-            let mut refs = Vec::new();
-            'all: for source in &head.sources {
-                for slot in source.slots.iter().filter(leaves) {
-                    if refs.len() >= limit {
-                        break 'all;
-                    }
-                    if slot.series != NO_SERIES && !head.series.is_evicted(slot.series) {
-                        refs.push(head.series.reference(slot.series));
-                    }
-                }
-            }
+            let leaving = inactive(head, idle_before_ms, ended_before_ms).take(limit);
+            let mut refs: Vec<u64> = leaving.map(|sid| head.series.reference(sid)).collect();
             refs.sort_unstable();
             (!refs.is_empty()).then_some(Decision::Evict { refs })
         })
@@ -88,11 +76,7 @@ impl Shard {
 
     /// How many series that take samples ended before `before_ms`.
     pub fn n_ended(&self, before_ms: i64) -> usize {
-        let head = &self.state.read().head;
-        let ended = head.sources.iter().flat_map(|source| &source.slots).filter(|slot| {
-            has_ended(slot, before_ms) && slot.series != NO_SERIES && !head.series.is_evicted(slot.series)
-        });
-        ended.count()
+        inactive(&self.state.read().head, i64::MIN, before_ms).count()
     }
 
     /// Leader: an entry that sets the shard's epoch and its range of placement keys (first and last, both included).
@@ -115,7 +99,20 @@ impl Shard {
     }
 }
 
-/// Whether the newest sample is a staleness marker from before `before_ms`.
-fn has_ended(slot: &Slot, before_ms: i64) -> bool {
-    slot.bits == STALE_NAN_BITS && slot.last < before_ms
+/// The series (positions) that take samples and were last written before `idle_before_ms`, or before `ended_before_ms` if
+/// their newest sample is a staleness marker.
+fn inactive(head: &Head, idle_before_ms: i64, ended_before_ms: i64) -> impl Iterator<Item = u32> + '_ {
+    head.sources.iter().enumerate().flat_map(move |(id, source)| {
+        source.slots.iter().enumerate().filter_map(move |(at, slot)| {
+            let has_ended = slot.bits == STALE_NAN_BITS;
+            let before = if has_ended { idle_before_ms.max(ended_before_ms) } else { idle_before_ms };
+            // The timestamp comes first because it rules out nearly all series at no cost.
+            let is_inactive = slot.last != NEVER
+                && slot.last < before
+                && slot.series != NO_SERIES
+                && !head.series.is_evicted(slot.series)
+                && head.last_written(id, at) < before;
+            is_inactive.then_some(slot.series)
+        })
+    })
 }

@@ -1,0 +1,63 @@
+//! When delayed samples arrived, by the shard's clock. The timestamps of imported samples say nothing about whether their
+//! series or their day is still being written.
+//!
+//! This is not stored and has no effect on apply: only the leader's choice of series to evict and each replica's background
+//! work read it. After a restart a series may be evicted, or a day sealed, once more than necessary.
+
+use std::collections::BTreeMap;
+
+use super::{Head, day_of, is_ahead};
+
+/// A sample that is older than this on arrival is delayed, ms. For the others the timestamp is close enough to the arrival.
+const DELAYED_MS: i64 = 60_000;
+/// A day without delayed samples for this long is quiet, ms.
+pub(crate) const QUIET_MS: i64 = 600_000;
+
+/// The last arrival of a delayed sample, by the day of its timestamp.
+#[derive(Debug, Default)]
+pub(crate) struct DayArrivals(BTreeMap<i64, i64>);
+
+impl Head {
+    /// Records that samples of `slots` with this `timestamp` arrive at `clock`.
+    pub(crate) fn note_arrival(&mut self, source: u32, slots: &[u32], timestamp: i64, clock: i64) {
+        if timestamp >= clock.saturating_sub(DELAYED_MS) {
+            return;
+        }
+        self.day_arrivals.0.insert(day_of(timestamp), clock);
+        let source = &mut self.sources[source as usize];
+        source.arrivals.resize(source.slots.len(), i64::MIN);
+        for slot in slots {
+            source.arrivals[*slot as usize] = clock;
+        }
+    }
+
+    /// Whether no delayed sample of `day` has arrived for [`QUIET_MS`].
+    pub(crate) fn is_quiet(&self, day: i64) -> bool {
+        let arrived = self.day_arrivals.0.get(&day);
+        arrived.is_none_or(|at| self.clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
+    }
+
+    /// When the series of a slot was last written: the timestamp of its newest sample, or the arrival of a delayed one.
+    ///
+    /// The arrival no longer counts once an import has left the series behind. Otherwise the head would hold all series
+    /// that ever existed in the months of history that are imported within the idle timeout.
+    pub(crate) fn last_written(&self, source: usize, slot: usize) -> i64 {
+        let source = &self.sources[source];
+        let last = source.slots[slot].last;
+        match source.arrivals.get(slot) {
+            Some(&arrived) if arrived > last && !is_ahead(arrived, self.clock) => {
+                if self.day_arrivals.has_passed(day_of(last), arrived) { last } else { arrived }
+            }
+            _ => last,
+        }
+    }
+}
+
+impl DayArrivals {
+    /// Whether only later days are written any more than those in which a series could continue, whose newest sample is
+    /// in `day` and `arrived` then.
+    fn has_passed(&self, day: i64, arrived: i64) -> bool {
+        let own = self.0.range(day..=day + 1).map(|(_, at)| *at).fold(arrived, i64::max);
+        self.0.range(day + 2..).any(|(_, at)| *at >= own.saturating_add(QUIET_MS))
+    }
+}
