@@ -153,7 +153,7 @@ impl DataDir {
     fn open_any(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
         let at = || dir.display().to_string();
         std::fs::create_dir_all(dir).map_err(ReplicationError::io(at(), "create"))?;
-        refuse_foreign(dir)?;
+        reject_prometheus_dir(dir)?;
         keep_private(dir)?;
         let lock = lock(dir)?;
         release_reserve(dir)?;
@@ -375,9 +375,12 @@ fn lock(dir: &Path) -> Result<File, ReplicationError> {
     }
 }
 
-/// A folder of Prometheus is not touched.
-fn refuse_foreign(dir: &Path) -> Result<(), ReplicationError> {
+/// Fails, with the command that imports it, if `dir` is a data directory of Prometheus. Changes nothing in it.
+pub fn reject_prometheus_dir(dir: &Path) -> Result<(), ReplicationError> {
     let at = || dir.display().to_string();
+    if !dir.is_dir() {
+        return Ok(());
+    }
     let mut blocks = 0_usize;
     let mut wal = false;
     let mut own = false;
@@ -403,10 +406,21 @@ fn refuse_foreign(dir: &Path) -> Result<(), ReplicationError> {
     Err(refused(
         dir,
         format!(
-            "{what}, which Isobar can neither use in place nor import yet; start with an empty directory \
-             (--storage.tsdb.path=OTHER) and keep the old Prometheus running until its data expires",
+            "{what}, which Isobar cannot use in place. Start the node with an empty directory \
+             (--storage.tsdb.path=OTHER), then import this one with the node's URL:\n\n    \
+             isobar tsdb import --server=URL {}",
+            shell_word(dir)
         ),
     ))
+}
+
+/// `dir` as an argument that can be pasted into a shell in any working directory.
+fn shell_word(dir: &Path) -> String {
+    let path = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
+    if path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
+        return path;
+    }
+    format!("'{}'", path.replace('\'', r"'\''"))
 }
 
 /// Data without a NODE file: somebody lost it, and a new identity would make the data unreadable.

@@ -90,6 +90,8 @@ pub(super) enum ExitReason {
 pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReason> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let start_ms = clock.now_ms();
+    // First: the Prometheus that owns the directory may still hold the port, and a stateless node would open a subdirectory.
+    replication::data_dir::reject_prometheus_dir(&flags.data_dir)?;
     let OpenedNode { enabled, web, listeners, first_seen, mut loaded } = start::open(&mut flags)?;
     let external_path = path_of(&flags.external_url);
     let typed = enabled.engine.type_and_unit_labels;
