@@ -15,7 +15,7 @@ fn run(args: &[&str]) -> Result<(Option<i32>, String, String)> {
 #[test]
 fn every_command_prints_help() -> Result<()> {
     let named = "serve,query,alert,cluster,federation,check,check config,check metrics,check rules,check web-config,test,test rules,\
-                 backfill,backfill rules,tsdb,tsdb salvage,version";
+                 backfill,backfill rules,tsdb,tsdb dump,tsdb salvage,version";
     let mut pending: Vec<String> = named.split(',').map(str::to_owned).collect();
     let mut seen = 0;
     while let Some(command) = pending.pop() {

@@ -54,13 +54,15 @@ struct Backfill {
     files: Vec<PathBuf>,
 }
 
-fn moment(text: &str) -> Result<i64, String> {
+/// Parses a flag in RFC 3339 or Unix seconds.
+pub(crate) fn moment(text: &str) -> Result<i64, String> {
     let seconds = number::parse_float(text).ok().filter(|seconds| seconds.abs() < 9e15);
     let ms = seconds.map(|seconds| (seconds * 1000.0).round() as i64).or_else(|| time::parse_rfc3339(text));
     ms.ok_or_else(|| format!("cannot parse {text:?} to a valid timestamp"))
 }
 
-fn interval(text: &str) -> Result<i64, String> {
+/// Parses a flag that is a positive duration.
+pub(crate) fn interval(text: &str) -> Result<i64, String> {
     let ms = time::parse_duration(text).map_err(|error| error.to_string())?;
     if ms > 0 { Ok(ms) } else { Err("must be positive".to_owned()) }
 }

@@ -5,6 +5,7 @@ pub mod alert;
 pub mod backfill;
 pub mod check;
 pub mod cluster;
+mod dump;
 mod logging;
 pub mod query;
 pub mod rules;
@@ -32,6 +33,7 @@ pub type Serve = fn(ServeFlags) -> anyhow::Result<()>;
 const USAGE: &str = "\
 isobar [serve] [flags]             run a node (isobar serve --help lists the flags)
 isobar query instant SERVER EXPR   evaluate an expression (also: range, series, labels)
+isobar query compare OLD NEW FILE  compare the results of rule files or dashboards on two servers
 isobar alert query                 show alerts (also: silence, routes, add, log, check-config; amtool's arguments)
 isobar cluster status              show nodes, shards, leaders and lag (also: targets, settings, transfer-leader, move,
                                    drain, undrain, rebalance, maintenance, replace, remove, recover, create-secret)
@@ -39,6 +41,8 @@ isobar federation status           show the regions that a node queries, and the
 isobar check config FILE...        check configuration files (also: web-config, rules, metrics)
 isobar test rules FILE...          run unit tests of rules
 isobar backfill rules FILE...      backfill recording rules over a past time range
+isobar tsdb import SOURCE          import the history of Prometheus, Thanos or Mimir
+isobar tsdb dump                   write stored samples as OpenMetrics, from which promtool creates blocks
 isobar tsdb salvage DIR            quarantine corrupt records of a stopped node, so that it starts
 isobar version                     print the version
 
@@ -80,6 +84,7 @@ pub fn run(args: &[String], node: Serve) -> ExitCode {
         "cluster" => cluster::run(rest(2)),
         "federation" => cluster::federation::run(rest(2)),
         "check" => check::run(rest(2)),
+        "tsdb" if args.get(2).is_some_and(|what| what == "dump") => dump::run(rest(3)),
         "tsdb" => tsdb::run(&rest(2)),
         "test" if args.get(2).is_some_and(|what| what == "rules") => rules::test(rest(3)),
         "backfill" if args.get(2).is_some_and(|what| what == "rules") => backfill::run(rest(3)),

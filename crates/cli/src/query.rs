@@ -1,31 +1,26 @@
 //! `isobar query instant|range|series|labels`: queries a server through its HTTP API. Arguments, output and exit codes are
 //! promtool's (`cmd/promtool/query.go`).
 //!
-//! This module has the command line and the requests; `query/print.rs` prints the results.
+//! This module has the command line; `query/client.rs` sends the requests, and `query/print.rs` prints the results.
+//! `isobar query compare`, which promtool lacks, is in `query/compare.rs`.
 
+pub(crate) mod client;
+mod compare;
 mod print;
 
-use std::fmt;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use config::load_client_file;
-use http::header::CONTENT_TYPE;
-use http::{HeaderName, HeaderValue, Method, StatusCode};
+use http::{Method, StatusCode};
 use http_client::api::escape;
-use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
 use model::seam::{Clock, SystemClock};
-use model::text::without_passwords;
 use model::{number, time};
 use promql::quote::printable;
 use serde_json::Value;
 
-/// How long a server may take, as promtool waits.
-const PATIENCE: Duration = Duration::from_secs(120);
+use client::{Client, Form};
 
 /// How far `series` and `labels` look back and ahead when no time is given, ms: 9,999 hours.
 const FAR_MS: i64 = 9_999 * 3_600_000;
@@ -44,13 +39,21 @@ struct QueryCommand {
     #[arg(id = "server_flag", long = "server", value_name = "URL", global = true)]
     _server: Option<String>,
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
     Promql,
     Json,
+}
+
+#[derive(Subcommand, Debug)]
+enum Action {
+    #[command(flatten)]
+    Query(What),
+    /// Compare the results of rule files or dashboards on two servers.
+    Compare(Box<compare::Compare>),
 }
 
 #[derive(Subcommand, Debug)]
@@ -142,7 +145,7 @@ fn with_positional_server(mut args: Vec<String>) -> Vec<String> {
         (None, None) => return args,
     };
     args.drain(at..at + words);
-    let subcommand = args.iter().position(|arg| <What as Subcommand>::has_subcommand(arg));
+    let subcommand = args.iter().position(|arg| <Action as Subcommand>::has_subcommand(arg));
     args.insert(subcommand.map_or(args.len(), |at| at + 1), url);
     args
 }
@@ -150,16 +153,21 @@ fn with_positional_server(mut args: Vec<String>) -> Vec<String> {
 /// Runs the command with the arguments after `query`. Exit codes: 0 done, 1 failed or wrong usage.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: Vec<String>) -> ExitCode {
-    let mut command: QueryCommand = match crate::parse("isobar query", with_positional_server(args), 1) {
+    let command: QueryCommand = match crate::parse("isobar query", with_positional_server(args), 1) {
         Ok(parsed) => parsed,
         Err(code) => return code,
+    };
+    let json = command.format == Format::Json;
+    let mut what = match command.action {
+        Action::Query(what) => what,
+        Action::Compare(compare) => return compare::run(&compare, command.http_config.as_deref(), json),
     };
     let (What::Instant { server, .. }
     | What::Range { server, .. }
     | What::Series { server, .. }
-    | What::Labels { server, .. }) = &mut command.what;
-    server.http_config = command.http_config.take();
-    match crate::block_on(ask(&command, SystemClock::new().now_ms())) {
+    | What::Labels { server, .. }) = &mut what;
+    server.http_config = command.http_config;
+    match crate::block_on(ask(&what, json, SystemClock::new().now_ms())) {
         Ok(answer) => {
             for warning in &answer.warnings {
                 eprintln!("query warning: {}", printable(warning));
@@ -180,10 +188,9 @@ struct Shown {
     warnings: Vec<String>,
 }
 
-async fn ask(command: &QueryCommand, now_ms: i64) -> Result<Shown, String> {
-    let json = command.format == Format::Json;
+async fn ask(what: &What, json: bool, now_ms: i64) -> Result<Shown, String> {
     let mut form = Form::default();
-    let (server, path, method) = match &command.what {
+    let (server, path, method) = match what {
         What::Instant { server, expr, time } => {
             form.add("query", expr);
             let at = optional_time(time.as_deref(), now_ms, "evaluation time")?;
@@ -215,33 +222,20 @@ async fn ask(command: &QueryCommand, now_ms: i64) -> Result<Shown, String> {
             (server, format!("label/{}/values", escape(name)), Method::GET)
         }
     };
-    let answer = server.call(method, &path, &form.0).await?;
+    let answer = Client::new(server)?.call(method, &path, &form).await.map_err(|error| error.message)?;
     let data = answer.get("data").unwrap_or(&Value::Null);
-    let text = match &command.what {
+    let text = match what {
         What::Instant { .. } | What::Range { .. } => print::value(data, json),
         What::Series { .. } => print::series(data, json),
         What::Labels { .. } => print::label_values(data, json),
     };
     // promtool shows warnings of this call alone.
-    let warned = matches!(command.what, What::Labels { .. }).then(|| answer["warnings"].as_array()).flatten();
+    let warned = matches!(what, What::Labels { .. }).then(|| answer["warnings"].as_array()).flatten();
     let warnings = warned.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
     Ok(Shown { text, warnings })
 }
 
-/// Percent-encoded parameters.
-#[derive(Default)]
-struct Form(String);
-
 impl Form {
-    fn add(&mut self, name: &str, value: &str) {
-        if !self.0.is_empty() {
-            self.0.push('&');
-        }
-        self.0.push_str(&escape(name));
-        self.0.push('=');
-        self.0.push_str(&escape(value));
-    }
-
     fn add_selectors(&mut self, selectors: &[String], range: &Range, now_ms: i64) -> Result<(), String> {
         for selector in selectors {
             self.add("match[]", selector);
@@ -254,7 +248,7 @@ impl Form {
     }
 }
 
-fn seconds(ms: i64) -> String {
+pub(crate) fn seconds(ms: i64) -> String {
     number::format_float(ms as f64 / 1000.0)
 }
 
@@ -269,76 +263,14 @@ fn optional_time(text: Option<&str>, default: i64, what: &str) -> Result<i64, St
 }
 
 impl Server {
-    /// The parsed answer, or the message that promtool would print.
-    async fn call(&self, method: Method, path: &str, form: &str) -> Result<Value, String> {
-        let base = self.server.trim_end_matches('/');
-        let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
-        let url = format!("{base}/api/v1/{path}");
-        let (mut status, mut body) = self.send(&method, &url, form).await?;
-        let refused = matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
-        if refused && method == Method::POST {
-            (status, body) = self.send(&Method::GET, &url, form).await?;
-        }
-        let detail = |kind: &str| {
-            let text = String::from_utf8_lossy(&body).trim().to_owned();
-            let kind = format!("{kind}_error: {kind} error: {}", status.as_u16());
-            if text.is_empty() {
-                format!("query error: {kind}")
-            } else {
-                format!("query error: {kind} (detail: {text})")
-            }
-        };
-        if status.is_client_error() && !matches!(status.as_u16(), 400 | 422) {
-            return Err(detail("client"));
-        }
-        if status.is_server_error() {
-            return Err(detail("server"));
-        }
-        let answer: Value = serde_json::from_slice(&body)
-            .map_err(|e| format!("query error: bad_response: {e} (status {})", status.as_u16()))?;
-        if answer["status"] != "success" {
-            let text = |name: &str| answer[name].as_str().unwrap_or("").to_owned();
-            return Err(format!("query error: {}: {}", text("errorType"), text("error")));
-        }
-        Ok(answer)
-    }
-
-    /// Sends the form and gives status and body; the error is promtool's text.
+    /// Sends one form and gives status and body; the error is promtool's text.
     pub(crate) async fn send(
         &self,
         method: &Method,
         url: &str,
         form: &str,
     ) -> Result<(StatusCode, Bytes), String> {
-        let name = if *method == Method::POST { "Post" } else { "Get" };
-        let failed =
-            |why: &dyn fmt::Display| format!("query error: {name} {:?}: {why}", without_passwords(url));
-        let posted = *method == Method::POST;
-        let target = if posted || form.is_empty() { url.to_owned() } else { format!("{url}?{form}") };
-        let form_type = HeaderValue::from_static("application/x-www-form-urlencoded");
-        let mut headers: Vec<_> = posted.then_some((CONTENT_TYPE, form_type)).into_iter().collect();
-        for header in &self.headers {
-            let pair = header.split_once('=').and_then(|(name, value)| {
-                Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))
-            });
-            headers.push(pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))?);
-        }
-        let config = match &self.http_config {
-            None => HttpConfig::default(),
-            Some(file) => load_client_file(file).map_err(|error| error.to_string())?,
-        };
-        let call = OutboundRequest {
-            method: method.clone(),
-            url: &Secret::new(target),
-            headers,
-            body: if posted { Bytes::copy_from_slice(form.as_bytes()) } else { Bytes::new() },
-            answer_limit: usize::MAX,
-            timeout: PATIENCE,
-        };
-        let caller = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
-        let reply = caller.call(call).await.map_err(|error| failed(&error.reason))?;
-        let status = StatusCode::from_u16(reply.status).map_err(|error| failed(&error))?;
-        Ok((status, reply.body.into()))
+        Client::new(self)?.send(method, url, form).await
     }
 }
 
@@ -356,10 +288,10 @@ mod tests {
         let instant = parse(&["instant", "-o", "json", "http://x:9090", "up", "--time=5"]).unwrap();
         assert_eq!(instant.format, Format::Json);
         assert!(
-            matches!(&instant.what, What::Instant { expr, time: Some(t), .. } if expr == "up" && t == "5")
+            matches!(&instant.action, Action::Query(What::Instant { expr, time: Some(t), .. }) if expr == "up" && t == "5")
         );
         let negative = parse(&["instant", "http://x:9090", "-up"]).unwrap();
-        assert!(matches!(&negative.what, What::Instant { expr, .. } if expr == "-up"));
+        assert!(matches!(&negative.action, Action::Query(What::Instant { expr, .. }) if expr == "-up"));
         assert!(
             parse(&["--format=json", "range", "http://x", "up", "--start=1", "--end=2", "--step=15s"])
                 .is_ok()

@@ -58,7 +58,7 @@ fn shown(value: &Value) -> String {
 }
 
 /// JSON whose strings have escapes for all that is not printable, where JSON itself wants fewer.
-fn one_line(value: &Value) -> String {
+pub(super) fn one_line(value: &Value) -> String {
     let mut out = String::new();
     for c in value.to_string().chars() {
         if c == ' ' || is_printable(c) {

@@ -1,0 +1,140 @@
+//! Writes samples as OpenMetrics that promtool reads back exactly, and counts those for which that is impossible.
+//!
+//! There are no `TYPE` lines: with them promtool would rewrite the values of the labels `le` and `quantile`.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use formats::text::write::TextWriter;
+use formats::{NORMAL_NAN, format_float};
+use model::{Histogram, Labels, METRIC_NAME, Sample, is_stale};
+
+/// How many metrics the report names for each kind of loss.
+const NAMED: usize = 10;
+
+/// Samples of one kind that the dump cannot carry.
+#[derive(Default)]
+struct Loss {
+    samples: u64,
+    metrics: BTreeSet<String>,
+}
+
+impl Loss {
+    fn add(&mut self, metric: &str) {
+        self.samples += 1;
+        if !self.metrics.contains(metric) {
+            self.metrics.insert(metric.to_owned());
+        }
+    }
+
+    fn line(&self, what: &str) -> Option<String> {
+        let mut names: Vec<&str> = self.metrics.iter().take(NAMED).map(String::as_str).collect();
+        let more = format!("and {} more", self.metrics.len().saturating_sub(NAMED));
+        if self.metrics.len() > NAMED {
+            names.push(&more);
+        }
+        (self.samples > 0).then(|| format!("{what}: {} ({})", self.samples, names.join(", ")))
+    }
+}
+
+/// One dump.
+pub(super) struct Writer<W> {
+    out: W,
+    samples: u64,
+    markers: Loss,
+    histograms: Loss,
+    before_epoch: Loss,
+    nan_payloads: Loss,
+}
+
+impl<W: Write> Writer<W> {
+    pub(super) fn new(out: W) -> Self {
+        let [markers, histograms, before_epoch, nan_payloads] = Default::default();
+        Self { out, samples: 0, markers, histograms, before_epoch, nan_payloads }
+    }
+
+    /// The number of samples written.
+    pub(super) fn samples(&self) -> u64 {
+        self.samples
+    }
+
+    /// Writes samples of a series, which must be newer than those written for it before.
+    pub(super) fn series(
+        &mut self,
+        labels: &Labels,
+        samples: &[Sample],
+        histograms: &[(i64, Arc<Histogram>)],
+    ) -> io::Result<()> {
+        let name = labels.metric_name();
+        for (_, histogram) in histograms {
+            if histogram.is_stale() { &mut self.markers } else { &mut self.histograms }.add(name);
+        }
+        // Both text formats spell a series alike, so it is cut from a line of the other one.
+        let mut line = TextWriter::new();
+        line.sample(name, labels.iter().filter(|(label, _)| *label != METRIC_NAME), 0.0, None);
+        let line = line.finish();
+        let series = line.rsplit_once(' ').map_or(&*line, |(series, _)| series);
+        for &Sample { timestamp, value } in samples {
+            if is_stale(value) {
+                self.markers.add(name);
+            } else if timestamp < 0 {
+                self.before_epoch.add(name);
+            } else {
+                if value.is_nan() && value.to_bits() != NORMAL_NAN.to_bits() {
+                    self.nan_payloads.add(name);
+                }
+                let (seconds, ms, nudge) = (timestamp / 1000, timestamp % 1000, nudge(timestamp));
+                writeln!(self.out, "{series} {} {seconds}.{ms:03}{nudge}", format_float(value))?;
+                self.samples += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the dump and returns the lines of its report. promtool rejects a dump that was not ended.
+    pub(super) fn finish(mut self) -> io::Result<Vec<String>> {
+        self.out.write_all(b"# EOF\n")?;
+        self.out.flush()?;
+        let lines = [
+            Some(format!(
+                "wrote {} samples; a dump has no exemplars, metadata or start timestamps",
+                self.samples
+            )),
+            self.markers.line("omitted staleness markers, which OpenMetrics cannot carry"),
+            self.histograms.line("omitted native histogram samples, which OpenMetrics cannot carry"),
+            self.before_epoch.line("omitted samples before 1970, which promtool would drop"),
+            self.nan_payloads.line("NaN values written without their payload bits"),
+        ];
+        Ok(lines.into_iter().flatten().collect())
+    }
+}
+
+/// A further digit for a timestamp in seconds. promtool multiplies by 1000 and truncates, so it would read 1.001 as 1000 ms.
+fn nudge(timestamp: i64) -> &'static str {
+    if (timestamp as f64 / 1000.0 * 1000.0) as i64 == timestamp { "" } else { "1" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamps_survive_truncation_and_rounding() {
+        for base in [0, 1_080_000_000_000, 1_790_000_000_000, 2_150_000_000_000] {
+            for timestamp in base..base + 3000 {
+                let text = format!("{}.{:03}{}", timestamp / 1000, timestamp % 1000, nudge(timestamp));
+                let read = text.parse::<f64>().unwrap() * 1000.0;
+                assert_eq!((read as i64, read.round() as i64), (timestamp, timestamp), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_report_names_the_first_metrics() {
+        let mut loss = Loss::default();
+        assert_eq!(loss.line("lost"), None);
+        ('a'..='l').chain(['a']).for_each(|name| loss.add(&name.to_string()));
+        assert_eq!(loss.line("lost").unwrap(), "lost: 13 (a, b, c, d, e, f, g, h, i, j, and 2 more)");
+    }
+}

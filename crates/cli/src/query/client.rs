@@ -1,0 +1,159 @@
+//! A client of Prometheus's HTTP API for the commands. It keeps its connections, and its errors have promtool's texts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use config::load_client_file;
+use http::header::CONTENT_TYPE;
+use http::{HeaderName, HeaderValue, Method, StatusCode};
+use http_client::api::escape;
+use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
+use model::seam::SystemClock;
+use model::text::without_passwords;
+use serde_json::Value;
+
+use super::Server;
+
+/// How long a server may take, as promtool waits.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Percent-encoded parameters.
+#[derive(Default)]
+pub(crate) struct Form(pub(super) String);
+
+impl Form {
+    pub(crate) fn add(&mut self, name: &str, value: &str) {
+        if !self.0.is_empty() {
+            self.0.push('&');
+        }
+        self.0.push_str(&escape(name));
+        self.0.push('=');
+        self.0.push_str(&escape(value));
+    }
+}
+
+/// Why a call of the API has no result.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    /// What promtool would print.
+    pub(crate) message: String,
+    /// The server rejected the query itself, so a retry would fail too.
+    pub(crate) is_rejection: bool,
+}
+
+impl From<String> for ApiError {
+    fn from(message: String) -> Self {
+        Self { message, is_rejection: false }
+    }
+}
+
+/// The client of one server.
+pub(crate) struct Client {
+    base: String,
+    headers: Vec<(HeaderName, HeaderValue)>,
+    http: RequestClient,
+}
+
+impl Client {
+    /// Fails on an invalid header or HTTP configuration file.
+    pub(crate) fn new(server: &Server) -> Result<Self, String> {
+        let base = server.server.trim_end_matches('/');
+        let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+        let mut headers = Vec::new();
+        for header in &server.headers {
+            let pair = header.split_once('=').and_then(|(name, value)| {
+                Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))
+            });
+            headers.push(pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))?);
+        }
+        let config = match &server.http_config {
+            None => HttpConfig::default(),
+            Some(file) => load_client_file(file).map_err(|error| error.to_string())?,
+        };
+        let http = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
+        Ok(Self { base, headers, http })
+    }
+
+    /// The URL of `path` below `/api/v1/`.
+    pub(crate) fn url(&self, path: &str) -> String {
+        format!("{}/api/v1/{path}", self.base)
+    }
+
+    /// The parsed, successful response of the endpoint `path`.
+    pub(crate) async fn call(&self, method: Method, path: &str, form: &Form) -> Result<Value, ApiError> {
+        let url = self.url(path);
+        let (mut status, mut body) = self.send(&method, &url, &form.0).await?;
+        let unsupported = matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
+        if unsupported && method == Method::POST {
+            (status, body) = self.send(&Method::GET, &url, &form.0).await?;
+        }
+        let detail = |kind: &str| {
+            let text = String::from_utf8_lossy(&body).trim().to_owned();
+            let kind = format!("{kind}_error: {kind} error: {}", status.as_u16());
+            if text.is_empty() {
+                format!("query error: {kind}")
+            } else {
+                format!("query error: {kind} (detail: {text})")
+            }
+        };
+        if status.is_client_error() && !matches!(status.as_u16(), 400 | 422) {
+            return Err(detail("client").into());
+        }
+        if status.is_server_error() {
+            return Err(detail("server").into());
+        }
+        let response: Value = serde_json::from_slice(&body)
+            .map_err(|e| format!("query error: bad_response: {e} (status {})", status.as_u16()))?;
+        if response["status"] != "success" {
+            let text = |name: &str| response[name].as_str().unwrap_or("").to_owned();
+            let message = format!("query error: {}: {}", text("errorType"), text("error"));
+            return Err(ApiError { message, is_rejection: status.is_client_error() });
+        }
+        Ok(response)
+    }
+
+    /// Sends a form and returns the status and the body.
+    pub(super) async fn send(
+        &self,
+        method: &Method,
+        url: &str,
+        form: &str,
+    ) -> Result<(StatusCode, Bytes), String> {
+        let posted = *method == Method::POST;
+        let sent = if posted {
+            let form_type = (CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+            self.request(method, url, vec![form_type], Bytes::copy_from_slice(form.as_bytes()), usize::MAX)
+                .await
+        } else {
+            let target = if form.is_empty() { url.to_owned() } else { format!("{url}?{form}") };
+            self.request(method, &target, Vec::new(), Bytes::new(), usize::MAX).await
+        };
+        let name = if posted { "Post" } else { "Get" };
+        sent.map_err(|why| format!("query error: {name} {:?}: {why}", without_passwords(url)))
+    }
+
+    /// Sends any request and returns the status and the body, which is cut after `limit` bytes.
+    pub(crate) async fn request(
+        &self,
+        method: &Method,
+        url: &str,
+        mut headers: Vec<(HeaderName, HeaderValue)>,
+        body: Bytes,
+        limit: usize,
+    ) -> Result<(StatusCode, Bytes), String> {
+        headers.extend(self.headers.iter().cloned());
+        let url = &Secret::new(url.to_owned());
+        let call = OutboundRequest {
+            method: method.clone(),
+            url,
+            headers,
+            body,
+            answer_limit: limit,
+            timeout: TIMEOUT,
+        };
+        let response = self.http.call(call).await.map_err(|error| error.reason)?;
+        let status = StatusCode::from_u16(response.status).map_err(|error| error.to_string())?;
+        Ok((status, response.body.into()))
+    }
+}

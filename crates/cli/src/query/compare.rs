@@ -1,0 +1,351 @@
+//! `isobar query compare OLD NEW FILE...`: evaluates the expressions of rule files and dashboards on two servers, checks
+//! the past of the metrics that they read, and reports the differences.
+//!
+//! | module | content |
+//! |---|---|
+//! | `inputs` | files to expressions |
+//! | `variables` | Grafana's variables |
+//! | `results` | results of range queries, and their differences within tolerances |
+//! | `report` | the output |
+
+mod inputs;
+mod report;
+mod results;
+mod variables;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use http::Method;
+use model::seam::{Clock, SystemClock};
+use model::{METRIC_NAME, MatchOp, Matcher, number, time};
+use promql::ast::Selector;
+use promql::quote::printable;
+use promql::{Expr, ExprKind, ParseOptions};
+
+use super::client::{ApiError, Client, Form};
+use super::{Server, seconds};
+use crate::backfill::{interval, moment};
+use report::{Outcome, Report, Subject};
+use results::{IgnoredLabel, Results, Tolerance};
+
+/// Steps of an expression, unless `--step` is given.
+const STEPS: i64 = 60;
+/// Steps of a metric's past: hourly for the default of `--history`.
+const HISTORY_STEPS: i64 = 360;
+/// The most steps that servers accept.
+const MAX_STEPS: i64 = 11_000;
+
+#[derive(Args, Debug)]
+pub(super) struct Compare {
+    /// URL of the old server.
+    old: String,
+    /// URL of the new server.
+    new: String,
+    /// Rule files, and Grafana dashboards in JSON.
+    #[arg(required = true)]
+    files: Vec<PathBuf>,
+    /// Start (RFC 3339 or unix seconds); defaults to 1 hour before the end.
+    #[arg(long, value_parser = moment)]
+    start: Option<i64>,
+    /// End (RFC 3339 or unix seconds); defaults to 1 minute plus the time tolerance ago.
+    #[arg(long, value_parser = moment)]
+    end: Option<i64>,
+    /// Step; defaults to a sixtieth of the range.
+    #[arg(long, value_name = "DURATION", value_parser = interval)]
+    step: Option<i64>,
+    /// How far before the end to compare the number of series of each metric; 0s disables this.
+    #[arg(long, value_name = "DURATION", default_value = "15d", value_parser = duration)]
+    history: i64,
+    /// Relative difference up to which values are equal.
+    #[arg(long, value_name = "RATIO", default_value = "0.01", value_parser = tolerance)]
+    tolerance: f64,
+    /// Absolute difference up to which values are equal.
+    #[arg(long = "absolute-tolerance", value_name = "NUMBER", default_value = "0", value_parser = tolerance)]
+    absolute_tolerance: f64,
+    /// How much earlier or later the other server may show a value; at least the scrape interval for replicas of a pair.
+    #[arg(long = "time-tolerance", value_name = "DURATION", default_value = "1m", value_parser = duration)]
+    time_tolerance: i64,
+    /// Label to remove from the results of both servers, or only where it has the given value; may be repeated.
+    #[arg(long = "ignore-label", value_name = "NAME[=VALUE]")]
+    ignored: Vec<IgnoredLabel>,
+    /// Value of a dashboard variable, or All; may be repeated.
+    #[arg(long = "var", value_name = "NAME=VALUE", value_parser = variable)]
+    variables: Vec<(String, String)>,
+    /// Header to send to both servers; may be repeated.
+    #[arg(long = "header", value_name = "NAME=VALUE")]
+    headers: Vec<String>,
+    /// Matchers to add to every selector on the old server, such as {cluster="eu"}. Labels matched with = are ignored.
+    #[arg(long = "old.match", value_name = "SELECTOR", value_parser = added_matchers)]
+    old_matchers: Option<AddedMatchers>,
+    /// The same for the new server.
+    #[arg(long = "new.match", value_name = "SELECTOR", value_parser = added_matchers)]
+    new_matchers: Option<AddedMatchers>,
+    /// Header to send to the old server; may be repeated.
+    #[arg(long = "old.header", value_name = "NAME=VALUE")]
+    old_headers: Vec<String>,
+    /// Header to send to the new server; may be repeated.
+    #[arg(long = "new.header", value_name = "NAME=VALUE")]
+    new_headers: Vec<String>,
+    /// Replaces --http.config.file for the old server.
+    #[arg(long = "old.http.config.file", value_name = "FILE")]
+    old_http_config: Option<PathBuf>,
+    /// Replaces --http.config.file for the new server.
+    #[arg(long = "new.http.config.file", value_name = "FILE")]
+    new_http_config: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct AddedMatchers(Vec<Matcher>);
+
+fn added_matchers(text: &str) -> Result<AddedMatchers, String> {
+    let matchers =
+        promql::parse_selector(text, &ParseOptions::default()).map_err(|error| error.to_string())?;
+    if matchers.iter().any(|matcher| matcher.name() == METRIC_NAME) {
+        return Err("must not match the metric name".to_owned());
+    }
+    Ok(AddedMatchers(matchers))
+}
+
+fn duration(text: &str) -> Result<i64, String> {
+    time::parse_duration(text).map_err(|error| error.to_string())
+}
+
+fn tolerance(text: &str) -> Result<f64, String> {
+    let value = number::parse_float(text).ok().filter(|value| value.is_finite() && *value >= 0.0);
+    value.ok_or_else(|| "must be a number that is not negative".to_owned())
+}
+
+fn variable(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("must be of the form name=value")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+/// The times of a range query, ms.
+#[derive(Clone, Copy, Debug)]
+struct Grid {
+    start: i64,
+    end: i64,
+    step: i64,
+}
+
+impl Grid {
+    /// About `steps` steps of whole seconds, the last of them at `end`.
+    fn before(end: i64, length: i64, steps: i64) -> Self {
+        let step = (length / steps / 1000).max(1) * 1000;
+        Self { start: end - length / step * step, end, step }
+    }
+}
+
+/// Runs the command. It succeeds if nothing differs or fails, and at least one expression has equal, non-empty results.
+#[allow(clippy::print_stderr, reason = "this is the command line")]
+pub(super) fn run(command: &Compare, http_config: Option<&Path>, json: bool) -> ExitCode {
+    match crate::block_on(compare(command, http_config, json)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("isobar: {}", printable(&error));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn compare(command: &Compare, http_config: Option<&Path>, json: bool) -> Result<(), String> {
+    let grid = command.grid(SystemClock::new().now_ms())?;
+    let mut inputs = Vec::new();
+    for file in &command.files {
+        let read = inputs::read(file, &command.variables, grid);
+        inputs.extend(read.map_err(|why| format!("{}: {why}", file.display()))?);
+    }
+    let pair = Pair::connect(command, http_config).await?;
+    let mut report = Report::new(json);
+    let (mut compared, mut selectors) = (BTreeSet::new(), BTreeSet::new());
+    let mut metrics = Vec::new();
+    for input in &inputs {
+        match &input.expr {
+            Err(reason) => {
+                report.add(
+                    Subject::Expression,
+                    &input.origin,
+                    &input.text,
+                    Outcome::Skipped(reason.clone()),
+                )?;
+            }
+            Ok(expr) => {
+                let text = expr.to_string();
+                if compared.insert(text.clone()) {
+                    report.add(Subject::Expression, &input.origin, &text, pair.compare(expr, grid).await)?;
+                }
+            }
+        }
+        let new = input.selectors().into_iter().filter(|selector| selectors.insert(selector.clone()));
+        metrics.extend(new.map(|selector| (&input.origin, selector)));
+    }
+    if command.history > 0 {
+        // An alert that fires on neither server hides a missing metric, and so does any recent range a missing past.
+        let past = Grid::before(grid.end, command.history, HISTORY_STEPS);
+        for (origin, selector) in metrics {
+            let text = format!("count by (__name__) ({selector})");
+            let outcome = match inputs::parse(&text) {
+                Ok(expr) => pair.compare(&expr, past).await,
+                Err(reason) => Outcome::Skipped(reason),
+            };
+            report.add(Subject::History, origin, &text, outcome)?;
+        }
+    }
+    report.finish()
+}
+
+impl Compare {
+    fn grid(&self, now: i64) -> Result<Grid, String> {
+        // The newest samples may still be on their way through remote write.
+        let end = self.end.unwrap_or((now - 60_000 - self.time_tolerance) / 1000 * 1000);
+        let start = self.start.unwrap_or(end - 3_600_000);
+        if start > end {
+            return Err("the start time is after the end time".to_owned());
+        }
+        let length = end.saturating_sub(start);
+        match self.step {
+            Some(step) if length / step > MAX_STEPS => {
+                Err(format!("more than {MAX_STEPS} steps; increase --step"))
+            }
+            Some(step) => Ok(Grid { start, end, step }),
+            None => Ok(Grid::before(end, length, STEPS)),
+        }
+    }
+}
+
+/// One of the two servers.
+struct Side {
+    name: &'static str,
+    client: Client,
+    matchers: Vec<Matcher>,
+}
+
+impl Side {
+    /// Evaluates `expr` at the times of `grid` plus `shift`; the points have the times of `grid`.
+    async fn query(
+        &self,
+        expr: &Expr,
+        grid: Grid,
+        shift: i64,
+        ignored: &[IgnoredLabel],
+    ) -> Result<Results, ApiError> {
+        let mut expr = expr.clone();
+        each_selector(&mut expr, &mut |selector| selector.matchers.extend(self.matchers.iter().cloned()));
+        let mut form = Form::default();
+        form.add("query", &expr.to_string());
+        form.add("start", &seconds(grid.start + shift));
+        form.add("end", &seconds(grid.end + shift));
+        form.add("step", &seconds(grid.step));
+        let response = self.client.call(Method::POST, "query_range", &form).await;
+        let results = response.and_then(|response| {
+            Results::parse(&response["data"], shift, ignored)
+                .ok_or_else(|| "the response is not a matrix".to_owned().into())
+        });
+        results.map_err(|error| ApiError {
+            message: format!("{} server: {}", self.name, error.message),
+            ..error
+        })
+    }
+}
+
+/// Both servers, and what counts as equal between them.
+struct Pair {
+    old: Side,
+    new: Side,
+    ignored: Vec<IgnoredLabel>,
+    tolerance: Tolerance,
+    time_tolerance: i64,
+}
+
+impl Pair {
+    /// Fails unless both servers respond to a query.
+    async fn connect(command: &Compare, http_config: Option<&Path>) -> Result<Self, String> {
+        let side = |name,
+                    url: &str,
+                    file: Option<&Path>,
+                    headers: &[String],
+                    added: Option<&AddedMatchers>| {
+            let http_config = file.or(http_config).map(Path::to_owned);
+            let server =
+                Server { http_config, server: url.to_owned(), headers: [&command.headers, headers].concat() };
+            let client = Client::new(&server).map_err(|why| format!("{name} server: {why}"))?;
+            Ok::<_, String>(Side { name, client, matchers: added.cloned().unwrap_or_default().0 })
+        };
+        let old = side(
+            "old",
+            &command.old,
+            command.old_http_config.as_deref(),
+            &command.old_headers,
+            command.old_matchers.as_ref(),
+        )?;
+        let new = side(
+            "new",
+            &command.new,
+            command.new_http_config.as_deref(),
+            &command.new_headers,
+            command.new_matchers.as_ref(),
+        )?;
+        let probe = inputs::parse("vector(1)")?;
+        let mut ignored = command.ignored.clone();
+        for side in [&old, &new] {
+            side.query(&probe, Grid { start: 0, end: 0, step: 1000 }, 0, &[])
+                .await
+                .map_err(|error| error.message)?;
+            let selected = side.matchers.iter().filter(|matcher| matcher.op() == MatchOp::Equal);
+            ignored.extend(selected.map(|matcher| IgnoredLabel::with_value(matcher.name(), matcher.value())));
+        }
+        let tolerance = Tolerance { relative: command.tolerance, absolute: command.absolute_tolerance };
+        Ok(Self { old, new, ignored, tolerance, time_tolerance: command.time_tolerance })
+    }
+
+    async fn query(&self, expr: &Expr, grid: Grid, shift: i64) -> Result<(Results, Results), Outcome> {
+        let (old, new) = tokio::join!(
+            self.old.query(expr, grid, shift, &self.ignored),
+            self.new.query(expr, grid, shift, &self.ignored)
+        );
+        match (old, new) {
+            (Ok(old), Ok(new)) => Ok((old, new)),
+            (Err(old), Err(new)) if old.is_rejection && new.is_rejection && shift == 0 => {
+                Err(Outcome::Skipped(format!("both servers reject it: {}; {}", old.message, new.message)))
+            }
+            (Err(old), Err(new)) => Err(Outcome::Failed(format!("{}; {}", old.message, new.message))),
+            (Err(error), Ok(_)) | (Ok(_), Err(error)) => Err(Outcome::Failed(error.message)),
+        }
+    }
+
+    async fn compare(&self, expr: &Expr, grid: Grid) -> Outcome {
+        let compared = async {
+            let (mut old, mut new) = self.query(expr, grid, 0).await?;
+            if old.is_empty() && new.is_empty() {
+                return Ok(Outcome::Empty);
+            }
+            let mut differences = results::differences(&old, &new, self.tolerance);
+            if !differences.is_empty() && self.time_tolerance > 0 {
+                for shift in [-self.time_tolerance, self.time_tolerance] {
+                    let (near_old, near_new) = self.query(expr, grid, shift).await?;
+                    old.add_nearby(near_old);
+                    new.add_nearby(near_new);
+                }
+                differences = results::differences(&old, &new, self.tolerance);
+            }
+            Ok(match differences.is_empty() {
+                // Series at the edge of the range are tolerated, but they show no agreement.
+                true if old.is_empty() || new.is_empty() => Outcome::Empty,
+                true => Outcome::Equal,
+                false => Outcome::Different(differences),
+            })
+        };
+        compared.await.unwrap_or_else(|outcome| outcome)
+    }
+}
+
+fn each_selector(expr: &mut Expr, change: &mut impl FnMut(&mut Selector)) {
+    match &mut expr.kind {
+        ExprKind::Selector(selector) => change(selector),
+        ExprKind::Matrix(matrix) => change(&mut matrix.selector),
+        _ => expr.children_mut().into_iter().for_each(|child| each_selector(child, change)),
+    }
+}

@@ -1,0 +1,132 @@
+//! Reads the expressions of rule files and Grafana dashboards.
+
+use std::path::Path;
+
+use model::METRIC_NAME;
+use promql::ast::{Extended, Modifiers, Selector};
+use promql::quote::quote;
+use promql::{Expr, ParseOptions, ValueType};
+use serde_json::Value;
+
+use super::Grid;
+use super::variables::Variables;
+
+/// A rule, or a query of a panel.
+pub(super) struct Input {
+    /// The file and the place in it.
+    pub(super) origin: String,
+    /// The expression as it is written there.
+    pub(super) text: String,
+    /// What to evaluate, or why it is skipped.
+    pub(super) expr: Result<Expr, String>,
+    /// The metric that a recording rule writes.
+    record: Option<String>,
+}
+
+impl Input {
+    /// Selectors of the series that it reads or records, without ranges and offsets.
+    pub(super) fn selectors(&self) -> Vec<String> {
+        let read = self.expr.iter().flat_map(Expr::selectors).map(|(selector, _)| {
+            Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() }
+                .to_string()
+        });
+        let recorded = self.record.iter().map(|name| match parse(name) {
+            Ok(expr) if matches!(expr.selectors()[..], [(selector, _)] if selector.name == *name) => {
+                name.clone()
+            }
+            _ => format!("{{{METRIC_NAME}={}}}", quote(name)),
+        });
+        read.chain(recorded).collect()
+    }
+}
+
+/// Whether a feature is enabled is for the servers to decide.
+fn options() -> ParseOptions {
+    ParseOptions { experimental_functions: true, fill_modifiers: true, ..ParseOptions::default() }
+}
+
+/// Parses an expression that a range query can evaluate.
+pub(super) fn parse(text: &str) -> Result<Expr, String> {
+    let expr = promql::parse(text, &options()).map_err(|error| error.to_string())?;
+    match expr.value_type() {
+        ValueType::Scalar | ValueType::Vector => Ok(expr),
+        other => Err(format!("a range query cannot evaluate a {}", other.documented())),
+    }
+}
+
+/// The expressions of `file`. `overrides` are the values of dashboard variables from the command line.
+pub(super) fn read(file: &Path, overrides: &[(String, String)], grid: Grid) -> Result<Vec<Input>, String> {
+    let (text, name) = (ruler::read_text(file)?, file.display().to_string());
+    // A rule file may be JSON too.
+    let inputs = match serde_json::from_str::<Value>(&text) {
+        Ok(json) if json.get("groups").is_none() => {
+            // Grafana's API wraps a dashboard.
+            let dashboard = json.get("dashboard").unwrap_or(&json);
+            let mut inputs = Vec::new();
+            read_panels(dashboard, &name, &Variables::of(dashboard, overrides, grid), &mut inputs);
+            inputs
+        }
+        Err(error) if file.extension().is_some_and(|extension| extension == "json") => {
+            return Err(format!("invalid JSON: {error}"));
+        }
+        _ => read_rules(&text, &name)?,
+    };
+    if inputs.is_empty() {
+        return Err("found neither rules nor dashboard panels with queries".to_owned());
+    }
+    Ok(inputs)
+}
+
+fn read_rules(text: &str, file: &str) -> Result<Vec<Input>, String> {
+    // Lenient, because the files of Thanos and Mimir have fields of their own.
+    let rules = ruler::parse(text, true, &options()).map_err(|errors| errors.join("; "))?;
+    let inputs = rules.groups.iter().flat_map(|group| {
+        group.rules.iter().map(|rule| Input {
+            origin: format!("{file}: group {:?}, rule {:?}", group.name, rule.name()),
+            text: rule.expr.clone(),
+            expr: parse(&rule.expr),
+            record: Some(rule.record.clone()).filter(|name| !name.is_empty()),
+        })
+    });
+    Ok(inputs.collect())
+}
+
+/// Adds the queries of the panels in `parent`: a dashboard, or a row of the old or the current schema.
+fn read_panels(parent: &Value, file: &str, variables: &Variables, inputs: &mut Vec<Input>) {
+    for panel in ["rows", "panels"].into_iter().filter_map(|key| parent[key].as_array()).flatten() {
+        let title = panel["title"].as_str().or(panel["libraryPanel"]["name"].as_str()).unwrap_or("");
+        let origin = format!("{file}: panel {title:?}");
+        // Grafana saves placeholders as the targets of panels that run no query.
+        let has_queries = !matches!(panel["type"].as_str(), Some("row" | "text"));
+        let targets = panel["targets"].as_array().filter(|_| has_queries).map_or(&[][..], Vec::as_slice);
+        if targets.is_empty() && panel.get("libraryPanel").is_some() {
+            let expr = Err("the queries of a library panel are not in the file".to_owned());
+            inputs.push(Input { origin: origin.clone(), text: String::new(), expr, record: None });
+        }
+        for (position, target) in (1..).zip(targets) {
+            let id = target["refId"].as_str().map_or_else(|| format!("{position}"), str::to_owned);
+            let text = target["expr"].as_str().unwrap_or("").trim();
+            let source = target["datasource"]["type"].as_str().or(panel["datasource"]["type"].as_str());
+            let expr = match source.filter(|kind| !is_promql_source(kind)) {
+                Some(kind) => Err(format!("its data source is of type {kind}")),
+                None if text.is_empty() => Err("it has no PromQL expression".to_owned()),
+                None => variables.resolve(text),
+            };
+            inputs.push(Input {
+                origin: format!("{origin}, query {id}"),
+                text: text.to_owned(),
+                expr,
+                record: None,
+            });
+        }
+        read_panels(panel, file, variables, inputs);
+    }
+}
+
+/// Whether a type of data source may take PromQL. `datasource` is the type of a panel with mixed sources.
+fn is_promql_source(kind: &str) -> bool {
+    kind.contains("prometheus")
+        || kind.starts_with("victoriametrics-metrics")
+        || kind.starts_with('$')
+        || kind == "datasource"
+}

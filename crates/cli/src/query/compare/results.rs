@@ -1,0 +1,364 @@
+//! The results of a range query on one server, and their differences from those of another.
+//!
+//! Replicas scrape at different times, so a point is also equal if it lies between the values that the other server has
+//! shortly before and after, and may be missing if that server has it then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use model::number::{format_float, parse_float};
+use model::time::format_rfc3339;
+use promql::quote::quote;
+use serde_json::Value;
+
+/// The relative tolerance that always applies: the order of floating-point additions differs between servers.
+const ROUNDING: f64 = 1e-9;
+
+/// The labels of a series in a result.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SeriesLabels(pub(super) BTreeMap<String, String>);
+
+impl fmt::Display for SeriesLabels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let others = self.0.iter().filter(|(name, _)| *name != model::METRIC_NAME);
+        let pairs: Vec<String> = others.map(|(name, value)| format!("{name}={}", quote(value))).collect();
+        write!(f, "{}{{{}}}", self.0.get(model::METRIC_NAME).map_or("", String::as_str), pairs.join(", "))
+    }
+}
+
+/// A label that is removed from results: with any value, or with one.
+#[derive(Clone, Debug)]
+pub(super) struct IgnoredLabel {
+    name: String,
+    value: Option<String>,
+}
+
+impl IgnoredLabel {
+    pub(super) fn with_value(name: &str, value: &str) -> Self {
+        Self { name: name.to_owned(), value: Some(value.to_owned()) }
+    }
+}
+
+impl From<String> for IgnoredLabel {
+    fn from(text: String) -> Self {
+        match text.split_once('=') {
+            Some((name, value)) => Self::with_value(name, value),
+            None => Self { name: text, value: None },
+        }
+    }
+}
+
+/// How much equal values may differ.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tolerance {
+    pub(super) relative: f64,
+    pub(super) absolute: f64,
+}
+
+impl Tolerance {
+    fn is_close(self, a: f64, b: f64) -> bool {
+        if !a.is_finite() || !b.is_finite() {
+            return a == b || a.is_nan() && b.is_nan();
+        }
+        (a - b).abs() <= self.absolute.max(self.relative.max(ROUNDING) * a.abs().max(b.abs()))
+    }
+
+    /// Whether `value` is close to one of `others`, or between two of them.
+    fn is_among(self, value: f64, others: &[f64]) -> bool {
+        let finite = || others.iter().filter(|other| other.is_finite());
+        others.iter().any(|other| self.is_close(value, *other))
+            || finite().any(|other| *other < value) && finite().any(|other| *other > value)
+    }
+}
+
+#[derive(Debug)]
+enum Point {
+    Float(f64),
+    /// The count, the sum and the buckets of a native histogram, by name.
+    Histogram(BTreeMap<String, f64>),
+}
+
+impl Point {
+    fn histogram(json: &Value) -> Option<Self> {
+        let mut parts = BTreeMap::from([
+            ("count".to_owned(), number(&json["count"])?),
+            ("sum".to_owned(), number(&json["sum"])?),
+        ]);
+        for bucket in json["buckets"].as_array().into_iter().flatten() {
+            // Rounded, because servers compute the boundaries.
+            let name = format!("bucket {:.6e} to {:.6e}", number(&bucket[1])?, number(&bucket[2])?);
+            *parts.entry(name).or_default() += number(&bucket[3])?;
+        }
+        Some(Self::Histogram(parts))
+    }
+
+    /// The names of its numbers; that of a float is empty.
+    fn parts(&self) -> Vec<&str> {
+        match self {
+            Self::Float(_) => vec![""],
+            Self::Histogram(parts) => parts.keys().map(String::as_str).collect(),
+        }
+    }
+
+    /// `None` if `part` belongs to the other kind of point.
+    fn get(&self, part: &str) -> Option<f64> {
+        match self {
+            Self::Float(value) => part.is_empty().then_some(*value),
+            Self::Histogram(parts) => (!part.is_empty()).then(|| parts.get(part).copied().unwrap_or(0.0)),
+        }
+    }
+}
+
+fn number(json: &Value) -> Option<f64> {
+    parse_float(json.as_str()?).ok()
+}
+
+/// The points of a series, by time.
+#[derive(Debug, Default)]
+struct Series {
+    points: BTreeMap<i64, Point>,
+    /// Those evaluated a little earlier and later.
+    nearby: BTreeMap<i64, Vec<Point>>,
+}
+
+impl Series {
+    fn around(&self, time: i64) -> impl Iterator<Item = &Point> {
+        self.points.get(&time).into_iter().chain(self.nearby.get(&time).into_iter().flatten())
+    }
+}
+
+/// The series of a result by their compared labels, and then by all labels: several may differ only in ignored ones.
+#[derive(Debug, Default)]
+pub(super) struct Results(BTreeMap<SeriesLabels, BTreeMap<SeriesLabels, Series>>);
+
+impl Results {
+    /// Reads the `data` of a response and subtracts `shift` from its times; `None` if it is not a valid matrix.
+    pub(super) fn parse(data: &Value, shift: i64, ignored: &[IgnoredLabel]) -> Option<Self> {
+        if data["resultType"] != "matrix" {
+            return None;
+        }
+        let mut results = Self::default();
+        for json in data["result"].as_array().into_iter().flatten() {
+            let all: BTreeMap<String, String> = serde_json::from_value(json["metric"].clone()).ok()?;
+            let mut compared = all.clone();
+            compared.retain(|name, value| {
+                !ignored
+                    .iter()
+                    .any(|label| label.name == *name && label.value.as_ref().is_none_or(|only| only == value))
+            });
+            let series =
+                results.0.entry(SeriesLabels(compared)).or_default().entry(SeriesLabels(all)).or_default();
+            for pair in ["values", "histograms"].into_iter().filter_map(|key| json[key].as_array()).flatten()
+            {
+                let point = if pair[1].is_object() {
+                    Point::histogram(&pair[1])?
+                } else {
+                    Point::Float(number(&pair[1])?)
+                };
+                series
+                    .points
+                    .insert(((pair[0].as_f64()? * 1000.0).round() as i64).checked_sub(shift)?, point);
+            }
+        }
+        Some(results)
+    }
+
+    /// Whether it has no points at the compared times.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.values().flat_map(BTreeMap::values).all(|series| series.points.is_empty())
+    }
+
+    /// Adds the results of the same query at slightly different times.
+    pub(super) fn add_nearby(&mut self, other: Self) {
+        for (compared, group) in other.0 {
+            let known = self.0.entry(compared).or_default();
+            for (all, series) in group {
+                let nearby = &mut known.entry(all).or_default().nearby;
+                series
+                    .points
+                    .into_iter()
+                    .for_each(|(time, point)| nearby.entry(time).or_default().push(point));
+            }
+        }
+    }
+
+    fn group(&self, labels: &SeriesLabels) -> Vec<&Series> {
+        self.0.get(labels).into_iter().flat_map(BTreeMap::values).collect()
+    }
+}
+
+/// One difference in one series.
+#[derive(Debug)]
+pub(super) struct Difference {
+    pub(super) series: SeriesLabels,
+    /// The server that alone has the series.
+    pub(super) only_on: Option<&'static str>,
+    pub(super) text: String,
+}
+
+/// All differences, those of series that one server lacks first.
+pub(super) fn differences(old: &Results, new: &Results, tolerance: Tolerance) -> Vec<Difference> {
+    let mut found = Vec::new();
+    for labels in old.0.keys().chain(new.0.keys()).collect::<BTreeSet<_>>() {
+        let (old, mut new) = (old.group(labels), new.group(labels));
+        if old.iter().chain(&new).all(|series| series.points.is_empty()) {
+            continue;
+        }
+        let mut add = |only_on, text| found.push(Difference { series: labels.clone(), only_on, text });
+        match (old.len(), new.len()) {
+            (_, 0) => add(Some("old"), "missing on the new server".to_owned()),
+            (0, _) => add(Some("new"), "missing on the old server".to_owned()),
+            (on_old, on_new) if on_old != on_new => {
+                add(
+                    None,
+                    format!(
+                        "{on_old} series on the old server and {on_new} on the new one differ only in ignored labels"
+                    ),
+                );
+            }
+            _ => {
+                let mut unmatched = Vec::new();
+                for series in old {
+                    match new.iter().position(|other| point_differences(series, other, tolerance).is_empty())
+                    {
+                        Some(at) => drop(new.remove(at)),
+                        None => unmatched.push(series),
+                    }
+                }
+                let texts = unmatched
+                    .into_iter()
+                    .zip(new)
+                    .flat_map(|(old, new)| point_differences(old, new, tolerance));
+                texts.for_each(|text| add(None, text));
+            }
+        }
+    }
+    found.sort_by_key(|difference| difference.only_on.is_none());
+    found
+}
+
+fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<String> {
+    let mut texts = Vec::new();
+    for (has, lacks, name) in [(old, new, "new"), (new, old, "old")] {
+        let missing: Vec<i64> =
+            has.points.keys().copied().filter(|time| lacks.around(*time).next().is_none()).collect();
+        if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
+            let (first, last) = (format_rfc3339(*first), format_rfc3339(*last));
+            texts.push(format!(
+                "{} of {} points are missing on the {name} server, from {first} to {last}",
+                missing.len(),
+                has.points.len()
+            ));
+        }
+    }
+    let (mut compared, mut unequal) = (0, Vec::new());
+    for (&time, a) in &old.points {
+        let Some(b) = new.points.get(&time) else { continue };
+        compared += 1;
+        let is_among = |point: &Point, other: &Series, part: &str| {
+            let others: Vec<f64> = other.around(time).filter_map(|point| point.get(part)).collect();
+            point.get(part).is_some_and(|value| tolerance.is_among(value, &others))
+        };
+        let mut parts = a.parts().into_iter().chain(b.parts());
+        unequal.extend(
+            parts
+                .find(|part| !is_among(a, new, part) && !is_among(b, old, part))
+                .map(|part| (time, part, a, b)),
+        );
+    }
+    if let Some((time, part, a, b)) = unequal.first() {
+        let values = match (a.get(part), b.get(part)) {
+            (Some(a), Some(b)) => format!("{part} old {}, new {}", format_float(a), format_float(b)),
+            _ => "a float on one server, a histogram on the other".to_owned(),
+        };
+        texts.push(format!(
+            "{} of {compared} points differ, first at {}: {}",
+            unequal.len(),
+            format_rfc3339(*time),
+            values.trim_start()
+        ));
+    }
+    texts
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const PERCENT: Tolerance = Tolerance { relative: 0.01, absolute: 0.0 };
+
+    /// Series with a value of the ignored label `replica`, and a point each second unless it is `_`.
+    fn results(series: &[(&str, &str)]) -> Results {
+        let series = series.iter().map(|(replica, values)| {
+            let values: Vec<_> = values.split(' ').enumerate().filter(|(_, value)| *value != "_").collect();
+            json!({"metric": {"replica": replica}, "values": values})
+        });
+        let data = json!({"resultType": "matrix", "result": series.collect::<Vec<_>>()});
+        Results::parse(&data, 0, &["replica".to_owned().into()]).unwrap()
+    }
+
+    fn texts(old: &Results, new: &Results) -> Vec<String> {
+        differences(old, new, PERCENT).into_iter().map(|difference| difference.text).collect()
+    }
+
+    #[test]
+    fn values_are_equal_within_the_tolerance() {
+        for (old, new, is_equal) in [
+            ("100", "101", true),
+            ("100", "102", false),
+            ("NaN", "NaN", true),
+            ("NaN", "1", false),
+            ("+Inf", "+Inf", true),
+            ("+Inf", "1e308", false),
+            ("+Inf", "-Inf", false),
+            ("0", "1e-12", false),
+        ] {
+            assert_eq!(
+                texts(&results(&[("a", old)]), &results(&[("b", new)])).is_empty(),
+                is_equal,
+                "{old} {new}"
+            );
+        }
+        assert!(Tolerance { relative: 0.0, absolute: 0.5 }.is_close(0.0, 0.5));
+    }
+
+    #[test]
+    fn nearby_points_excuse_a_shift_but_not_a_gap_or_another_value() {
+        let (old, mut new) = (results(&[("a", "10 20 30 40 50")]), results(&[("b", "_ 15 60 _ _")]));
+        new.add_nearby(results(&[("b", "_ 5 50 _ _")]));
+        new.add_nearby(results(&[("b", "15 25 70 _ _")]));
+        assert_eq!(
+            texts(&old, &new),
+            [
+                "2 of 5 points are missing on the new server, from 1970-01-01T00:00:03Z to 1970-01-01T00:00:04Z",
+                "1 of 2 points differ, first at 1970-01-01T00:00:02Z: old 30, new 60"
+            ]
+        );
+    }
+
+    #[test]
+    fn series_that_differ_only_in_ignored_labels_are_not_merged() {
+        let two = results(&[("a", "1"), ("b", "2")]);
+        assert!(texts(&two, &results(&[("c", "2"), ("d", "1")])).is_empty());
+        assert_eq!(texts(&two, &results(&[("c", "1"), ("d", "1")])).len(), 1);
+        assert!(texts(&results(&[("a", "1")]), &two)[0].starts_with("1 series on the old server and 2"));
+    }
+
+    #[test]
+    fn histograms_are_compared_by_bucket() {
+        let histogram = |low: &str, high: &str| {
+            let value =
+                json!({"count": "3", "sum": "5", "buckets": [[0, "1", "2", low], [0, "2", "4", high]]});
+            let data =
+                json!({"resultType": "matrix", "result": [{"metric": {}, "histograms": [[0, value]]}]});
+            Results::parse(&data, 0, &[]).unwrap()
+        };
+        assert!(texts(&histogram("1", "2"), &histogram("1", "2")).is_empty());
+        assert!(texts(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2"));
+        assert!(
+            texts(&histogram("1", "2"), &results(&[("a", "3")]))[0].ends_with("a histogram on the other")
+        );
+    }
+}
