@@ -16,8 +16,8 @@ use crate::endpoints::{
 };
 use crate::handlers::alertmanager::forward::at_holder;
 use crate::handlers::{
-    admin, alertmanager, backfill, cluster, explain, features, federate, management, notifications, otlp,
-    query, read, region, rule_files, rules, search, status, targets, ui, unimplemented, write,
+    admin, alertmanager, backfill, cluster, explain, features, federate, import, management, notifications,
+    otlp, query, read, region, rule_files, rules, search, status, targets, ui, unimplemented, write,
 };
 use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;
@@ -234,7 +234,7 @@ const NONE: &[Parameter] = &[];
 /// Paths that answer 503 while the node starts or stops.
 fn gated() -> RouteTable {
     let table = queries(RouteTable::under(""));
-    let table = writes(table);
+    let table = import::paths(writes(table));
     let table = states(table);
     let table = rules_and_alerts(table);
     admins(table)

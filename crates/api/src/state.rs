@@ -21,6 +21,7 @@ use crate::http::web::WebSource;
 use crate::metrics::ApiMetrics;
 
 pub use rules::{AlertingLeaseHolder, Namespaces, RuleStore, Rules};
+pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
 
 /// The state, as a handler takes it.
@@ -200,6 +201,8 @@ pub struct RuntimeInfo {
     pub threads: usize,
     /// Retention, as text: `15d`.
     pub retention: String,
+    /// The oldest timestamp that the retention accepts now, ms.
+    pub retention_floor: Option<i64>,
 }
 
 /// Whether a node serves.

@@ -1,5 +1,7 @@
-//! `isobar tsdb salvage DIR`: makes a stopped node's corrupt data directory usable again. Exit codes: 0 success or no
-//! corruption, 1 failure, 2 usage error.
+//! `isobar tsdb`: its usage, and `salvage DIR`, which makes a stopped node's corrupt data directory usable again. Exit codes:
+//! 0 success or no corruption, 1 failure, 2 usage error.
+
+mod import;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -7,16 +9,23 @@ use std::process::ExitCode;
 use replication::{Replication, ReplicationConfig};
 
 const USAGE: &str = "\
-Usage: isobar tsdb salvage DIR
+Usage: isobar tsdb import [OPTIONS] SOURCE
+       isobar tsdb dump [OPTIONS]
+       isobar tsdb salvage DIR
 
-Makes the data directory DIR of a stopped node usable again after corruption: reads all data, quarantines corrupt
-records, and lists the discarded data. Changes nothing if there is no corruption.
+import   Imports history from Prometheus, Thanos or Mimir, and verifies it. See isobar tsdb import --help.
+dump     Writes the samples of a server as OpenMetrics. See isobar tsdb dump --help.
+salvage  Makes the data directory DIR of a stopped node usable again after corruption: reads all data, quarantines
+         corrupt records, and lists the discarded data. Changes nothing if there is no corruption.
 ";
 
 /// Runs `isobar tsdb` with the arguments after it.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: &[String]) -> ExitCode {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
+    if words.first() == Some(&"import") {
+        return import::run(args[1..].to_vec());
+    }
     if words.iter().any(|word| matches!(*word, "--help" | "-h")) || words == ["help"] {
         print!("{USAGE}");
         return ExitCode::SUCCESS;

@@ -5,12 +5,13 @@
 //! allocated is bounded by the size of the input and by [`RequestLimits`]; no input makes it panic.
 //!
 //! Reading order: [`remote_write`] (over [`snappy`] and the protobuf reader in `wire`), [`text`], [`protobuf`],
-//! [`otlp`] (over [`gzip`]), [`buckets`] (layouts of native histograms), [`negotiate`].
+//! [`otlp`] (over [`gzip`]), [`buckets`] (layouts of native histograms), [`negotiate`], [`tsdb`] (Prometheus's blocks), [`import`].
 
 pub mod buckets;
 pub mod expose;
 mod float;
 pub mod gzip;
+pub mod import;
 mod limits;
 pub mod negotiate;
 pub mod otlp;
@@ -20,6 +21,7 @@ pub mod remote_write;
 mod series_text;
 pub mod snappy;
 pub mod text;
+pub mod tsdb;
 mod wire;
 mod wire_write;
 

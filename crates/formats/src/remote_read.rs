@@ -9,6 +9,7 @@ mod bits;
 mod chunks;
 mod client;
 mod request;
+mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -17,8 +18,9 @@ use model::seam::SeriesData;
 use model::{Histogram, Labels};
 
 pub use chunks::{Chunk, ChunkKind, chunks};
-pub use client::{request, series};
+pub use client::{request, series, streamed_request};
 pub use request::{MAX_MATCHERS, MAX_QUERIES, ReadQuery, ReadRequest, ResponseKind, decode};
+pub use stream::{ChunkedSeries, read_frame};
 
 use crate::wire_write::{WireWriter, zigzag};
 

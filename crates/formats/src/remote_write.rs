@@ -6,7 +6,7 @@
 //! senders, is in [`encode`].
 
 pub mod encode;
-mod histogram;
+pub(crate) mod histogram;
 mod symbols;
 mod v1;
 mod v2;

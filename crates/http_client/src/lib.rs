@@ -36,7 +36,7 @@ pub use error::ClientError;
 pub use redact::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,
 };
-pub use request_client::{CallError, OutboundRequest, OutboundResponse, RequestClient};
+pub use request_client::{CallError, OutboundRequest, OutboundResponse, RequestClient, StreamedResponse};
 pub use secret::{REDACTED, Secret, Source, redacted_address};
 pub use tls_client::TlsClient;
 pub use url::Url;

@@ -53,6 +53,30 @@ pub struct OutboundResponse {
     pub body: Vec<u8>,
 }
 
+/// A response whose body is read piece by piece.
+#[derive(Debug)]
+pub struct StreamedResponse {
+    /// The status.
+    pub status: u16,
+    /// The headers.
+    pub headers: HeaderMap,
+    body: hyper::body::Incoming,
+    timeout: Duration,
+}
+
+impl StreamedResponse {
+    /// The next piece of the body; `None` at its end. Fails if the body breaks off or stalls.
+    pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
+        match tokio::time::timeout(self.timeout, self.body.frame()).await {
+            Ok(Some(frame)) => {
+                Ok(Some(frame.map_err(|failed| chain(&failed))?.into_data().unwrap_or_default()))
+            }
+            Ok(None) => Ok(None),
+            Err(_) => Err(format!("the response stalled for {:?}", self.timeout)),
+        }
+    }
+}
+
 /// Why there is no answer. Its text names the server but neither path nor query: those of webhooks are secrets.
 #[derive(Debug)]
 pub struct CallError {
@@ -105,6 +129,23 @@ impl RequestClient {
         let (reply, credentials) = self.exchange(call, true).await?;
         let values = credentials.iter().flat_map(|credentials| credentials.0.values());
         Ok((reply, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
+    }
+
+    /// As [`RequestClient::call`], for a body of any length. The timeout applies to the head and to each piece, and
+    /// `answer_limit` does not apply.
+    pub async fn stream(&self, call: OutboundRequest<'_>) -> Result<StreamedResponse, String> {
+        let OutboundRequest { method, url, headers, body, timeout, .. } = call;
+        let url = Url::parse(url.expose())?;
+        let ask = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
+        let response = tokio::time::timeout(timeout, self.session.ask(ask)).await;
+        match response.map_err(|_| format!("no response within {timeout:?}"))? {
+            Ok(response) => {
+                let (head, body) = response.into_parts();
+                Ok(StreamedResponse { status: head.status.as_u16(), headers: head.headers, body, timeout })
+            }
+            Err(AskError::Client(failed)) => Err(failed.to_string()),
+            Err(AskError::Failed { reason, .. }) => Err(reason),
+        }
     }
 
     async fn exchange(

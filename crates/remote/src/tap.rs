@@ -27,7 +27,9 @@ impl Tap {
 impl SampleSink for Tap {
     /// With a store, its answer counts: what it has taken, and the disk did not take for the receivers, is lost to these alone.
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        let intake = self.remote.intake.load_full().filter(|_| batch.tenant == self.tenant);
+        // Endpoints reject old samples, and months of them would delay or displace the live ones in the queue.
+        let intake =
+            self.remote.intake.load_full().filter(|_| batch.tenant == self.tenant && !batch.backfill);
         match (&self.store, intake) {
             (Some(store), None) => store.write(batch),
             (None, None) => Box::pin(async {

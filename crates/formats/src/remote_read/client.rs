@@ -12,6 +12,21 @@ use crate::{DecodeError, RequestLimits, snappy};
 /// # Errors
 /// The request is too long to compress.
 pub fn request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+    snappy::compress(&query(range, matchers).out)
+}
+
+/// As [`request`], for a stream of chunks if the server can send one.
+///
+/// # Errors
+/// The request is too long to compress.
+pub fn streamed_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+    let mut writer = query(range, matchers);
+    // STREAMED_XOR_CHUNKS, then SAMPLES.
+    writer.packed(2, [1, 0]);
+    snappy::compress(&writer.out)
+}
+
+fn query(range: TimeRange, matchers: &[Matcher]) -> WireWriter {
     let mut writer = WireWriter::default();
     writer.message(1, |query| {
         query.number(1, range.after.saturating_add(1) as u64);
@@ -30,7 +45,7 @@ pub fn request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, Decode
             });
         }
     });
-    snappy::compress(&writer.out)
+    writer
 }
 
 /// The series of the compressed answer to one query; decompressed it has at most `limit` bytes.

@@ -11,7 +11,7 @@ use crate::{DecodeError, check_limit};
 const MAX_BUCKETS: usize = 65_536;
 
 /// The histogram in `wire`, its timestamp and its start timestamp (0 = unknown).
-pub(super) fn decode(mut wire: Wire<'_>) -> Result<(Histogram, i64, i64), DecodeError> {
+pub(crate) fn decode(mut wire: Wire<'_>) -> Result<(Histogram, i64, i64), DecodeError> {
     let mut out = Histogram { integer: true, ..Histogram::default() };
     let (mut timestamp, mut start) = (0, 0);
     let (mut positive, mut negative) = (Buckets::default(), Buckets::default());

@@ -136,6 +136,8 @@ fn runtime_info(
     Arc::new(move || {
         let (reload_success, last_config_ms) = configuration.state.get();
         let retention = configuration.replication.retention_words();
-        RuntimeInfo { reload_success, last_config_ms, retention, ..process.clone() }
+        let retention_floor =
+            Some(configuration.replication.horizon().floor).filter(|floor| *floor > i64::MIN);
+        RuntimeInfo { reload_success, last_config_ms, retention, retention_floor, ..process.clone() }
     })
 }

@@ -1,0 +1,235 @@
+//! Finds the blocks of a directory, and decides from their `meta.json` and markers which to import and with which labels.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use formats::tsdb::Meta;
+use model::time::{format_duration, format_rfc3339};
+use model::{Labels, TimeRange};
+
+use super::selection::series_text;
+use super::source::intersection;
+
+/// The names that the guides of Thanos, Mimir and the Prometheus Operator give replica labels.
+pub(super) const REPLICA_LABELS: [&str; 6] = [
+    "replica",
+    "prometheus_replica",
+    "__replica__",
+    "receive_replica",
+    "rule_replica",
+    "thanos_ruler_replica",
+];
+
+const META: &str = "meta.json";
+const DELETION_MARK: &str = "deletion-mark.json";
+
+/// A block to import.
+#[derive(Clone, Debug)]
+pub(super) struct Block {
+    pub(super) dir: PathBuf,
+    pub(super) meta: Meta,
+    /// Its external labels without replica labels and internal ones.
+    pub(super) external: Labels,
+    /// Its replica labels.
+    pub(super) replica: Labels,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    /// By external labels, replica and id.
+    pub(super) blocks: Vec<Block>,
+    /// Decisions that lose nothing.
+    pub(super) notes: Vec<String>,
+    /// Samples that the directory has and the import will lack.
+    pub(super) omissions: Vec<String>,
+}
+
+/// An error that names the file.
+pub(super) fn in_file<E: Display>(path: &Path) -> impl Fn(E) -> String + '_ {
+    move |error| format!("{}: {error}", path.display())
+}
+
+fn exists(path: &Path) -> Result<bool, String> {
+    path.try_exists().map_err(in_file(path))
+}
+
+/// Sorted.
+fn entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
+    let listed = std::fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = listed.map_err(in_file(dir))?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Unfinished blocks have a suffix such as `.tmp-for-creation` after their id.
+fn is_block(dir: &Path) -> Result<bool, String> {
+    let name = name(dir);
+    let is_id =
+        name.len() == 26 && name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
+    Ok(dir.is_dir() && (is_id || !name.contains(".tmp") && exists(&dir.join(META))?))
+}
+
+fn block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
+    if exists(&source.join(META))? || exists(&source.join("index"))? {
+        return Ok(vec![source.to_owned()]);
+    }
+    let mut dirs = Vec::new();
+    for dir in entries(source)? {
+        if is_block(&dir)? {
+            dirs.push(dir);
+        }
+    }
+    Ok(dirs)
+}
+
+/// The blocks of `source` that overlap `range`.
+pub(super) fn find(source: &Path, replica_labels: &[String], range: TimeRange) -> Result<Catalog, String> {
+    let mut catalog = Catalog::default();
+    let (mut downsampled, mut newest) = (Vec::new(), None);
+    let dirs = block_dirs(source)?;
+    for dir in &dirs {
+        // Mimir has a copy of each mark in one directory.
+        let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", name(dir)));
+        let is_marked = exists(&dir.join(DELETION_MARK))? || exists(&global_mark)?;
+        let block = if is_marked { None } else { Some(read_block(dir, replica_labels)?) };
+        let Some(block) = block.filter(|block| !block.meta.is_deletable) else {
+            catalog.notes.push(format!("skipping block {}: it is marked for deletion", name(dir)));
+            continue;
+        };
+        newest = newest.max(Some(block.meta.max_time));
+        if intersection(range, TimeRange::closed(block.meta.min_time, block.meta.max_time)).is_some() {
+            if block.meta.resolution == 0 { &mut catalog.blocks } else { &mut downsampled }.push(block);
+        }
+    }
+    catalog.blocks.sort_by(|a, b| (&a.external, &a.replica, &a.dir).cmp(&(&b.external, &b.replica, &b.dir)));
+    for block in &downsampled {
+        catalog.skip_downsampled(block);
+    }
+    catalog.check_tenants(source)?;
+    catalog.note_labels();
+    if newest.is_none_or(|newest| newest <= range.until) {
+        catalog.omissions.extend(head_warning(source, newest)?);
+    }
+    if dirs.is_empty() {
+        return Err(no_blocks(source, catalog.omissions.first())?);
+    }
+    Ok(catalog)
+}
+
+fn read_block(dir: &Path, replica_labels: &[String]) -> Result<Block, String> {
+    let path = dir.join(META);
+    let json = std::fs::read(&path).map_err(|error| {
+        format!(
+            "{}: {error}; if the block is an unfinished upload, move it out of the directory",
+            path.display()
+        )
+    })?;
+    let meta = Meta::parse(&json).map_err(in_file(&path))?;
+    let labels = Labels::from_pairs(&meta.labels).map_err(in_file(&path))?;
+    let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
+    // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its series.
+    let external = labels.filtered(|name| !is_replica(name) && !name.starts_with("__"));
+    Ok(Block { dir: dir.to_owned(), meta, external, replica: labels.filtered(is_replica) })
+}
+
+impl Catalog {
+    fn skip_downsampled(&mut self, block: &Block) {
+        let Meta { min_time, max_time, resolution, .. } = block.meta;
+        let mut raw: Vec<&Meta> =
+            self.blocks.iter().filter(|raw| raw.external == block.external).map(|raw| &raw.meta).collect();
+        raw.sort_by_key(|meta| meta.min_time);
+        // A block begins with its first sample, which is a little after the end of the block before.
+        let extend = |covered: i64, meta: &&Meta| match meta.min_time.saturating_sub(covered) {
+            ..=formats::import::LOOKBACK_MS => covered.max(meta.max_time),
+            _ => covered,
+        };
+        let skipping = format!(
+            "skipping block {}: it is downsampled to {}",
+            name(&block.dir),
+            format_duration(resolution)
+        );
+        if raw.iter().fold(min_time, extend) >= max_time {
+            self.notes.push(format!("{skipping}, and raw blocks cover its time range"));
+        } else {
+            let (from, to) = (format_rfc3339(min_time), format_rfc3339(max_time));
+            self.omissions.push(format!("{skipping}, and raw blocks do NOT cover all of {from} to {to}"));
+        }
+    }
+
+    fn check_tenants(&self, source: &Path) -> Result<(), String> {
+        let tenants: BTreeSet<&String> =
+            self.blocks.iter().filter_map(|block| block.meta.labels.get("__org_id__")).collect();
+        if tenants.len() > 1 {
+            return Err(in_file(source)(format!(
+                "blocks of several tenants, {tenants:?}: import each on its own"
+            )));
+        }
+        Ok(())
+    }
+
+    fn note_labels(&mut self) {
+        for blocks in self.blocks.chunk_by(|a, b| a.external == b.external) {
+            let replicas: BTreeSet<&Labels> = blocks.iter().map(|block| &block.replica).collect();
+            let mut note = format!("{} block{}", blocks.len(), if blocks.len() == 1 { "" } else { "s" });
+            if !blocks[0].external.is_empty() {
+                note += &format!(" with the external labels {}", series_text(&blocks[0].external));
+            }
+            if replicas.iter().any(|replica| !replica.is_empty()) {
+                let names: Vec<String> = replicas.into_iter().map(series_text).collect();
+                note += &format!(", of the replicas {} in order of preference", names.join(", "));
+            }
+            self.notes.push(note);
+        }
+    }
+}
+
+/// The warning for a data directory whose WAL has samples after `newest`, the end of its blocks.
+fn head_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, String> {
+    let wal = source.join("wal");
+    if !exists(&wal)? {
+        return Ok(None);
+    }
+    let mut last_write = None;
+    for path in entries(&wal)? {
+        let file = path.metadata().map_err(in_file(&path))?;
+        if file.len() > 0 {
+            last_write = last_write.max(Some(file.modified().map_err(in_file(&path))?));
+        }
+    }
+    let Some(last_write) = last_write else { return Ok(None) };
+    let until = format_rfc3339(
+        last_write.duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64 + 1) * 1000,
+    );
+    let missing = match newest.map(format_rfc3339) {
+        Some(from) => format!("the samples from {from} to {until}"),
+        None => format!("all samples, up to {until},"),
+    };
+    Ok(Some(format!(
+        "{missing} are only in the WAL of {} and are NOT imported. To get them, import a snapshot (POST \
+         /api/v1/admin/tsdb/snapshot, with --web.enable-admin-api), or Prometheus's /api/v1/read URL with --start and --end",
+        source.display()
+    )))
+}
+
+/// The error for a directory without blocks.
+fn no_blocks(source: &Path, head: Option<&String>) -> Result<String, String> {
+    let mut nested = Vec::new();
+    for dir in entries(source)? {
+        // Only a hint, so a directory such as lost+found that cannot be listed is no error.
+        if block_dirs(&dir).is_ok_and(|blocks| !blocks.is_empty()) {
+            nested.push(name(&dir));
+        }
+    }
+    let hint = match head {
+        Some(head) => format!("; {head}"),
+        None if nested.is_empty() => String::new(),
+        None => format!("; these subdirectories have some, import each on its own: {}", nested.join(", ")),
+    };
+    Ok(in_file(source)(format!("no TSDB blocks found{hint}")))
+}

@@ -1,0 +1,64 @@
+//! The progress file: the timestamp up to which one particular import has been acknowledged.
+//!
+//! It only saves time, since repeating an import is harmless and the verification does not rely on it. So it is not synced,
+//! and one of another import, or a truncated one, is not used.
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use aws_lc_rs::digest::{SHA256, digest};
+
+pub(super) struct Checkpoint {
+    path: PathBuf,
+    /// A hash of source, selection and server; these may include passwords.
+    id: String,
+}
+
+impl Checkpoint {
+    pub(super) fn new(path: Option<PathBuf>, identity: &str) -> Self {
+        let hash = digest(&SHA256, identity.as_bytes());
+        let id: String = hash.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+        Self { path: path.unwrap_or_else(|| format!("isobar-import-{id}.progress").into()), id }
+    }
+
+    fn error(&self, problem: impl fmt::Display) -> String {
+        format!("{self}: {problem}; choose another file with --progress-file")
+    }
+
+    pub(super) fn load(&self) -> Result<Option<i64>, String> {
+        let text = match std::fs::read_to_string(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            other => other.map_err(|error| self.error(error))?,
+        };
+        match text.strip_suffix('\n').unwrap_or("").split(' ').collect::<Vec<_>>()[..] {
+            ["isobar-import", id, timestamp] if id == self.id => {
+                timestamp.parse().map(Some).map_err(|e| self.error(e))
+            }
+            _ if text.is_empty() || text.starts_with("isobar-import ") => {
+                eprintln!(
+                    "starting from the beginning: {self} is incomplete, or of another source, selection or server"
+                );
+                Ok(None)
+            }
+            _ => Err(self.error("not a progress file")),
+        }
+    }
+
+    pub(super) fn save(&self, timestamp: i64) -> Result<(), String> {
+        let mut temporary = self.path.clone().into_os_string();
+        temporary.push(".tmp");
+        let written = std::fs::write(&temporary, format!("isobar-import {} {timestamp}\n", self.id));
+        written.and_then(|()| std::fs::rename(&temporary, &self.path)).map_err(|error| self.error(error))
+    }
+
+    pub(super) fn remove(&self) -> Result<(), String> {
+        std::fs::remove_file(&self.path).map_err(|error| format!("removing {self}: {error}"))
+    }
+}
+
+impl fmt::Display for Checkpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.display().fmt(f)
+    }
+}

@@ -1,0 +1,80 @@
+//! The pass of `--dry-run`: reads and checks all selected chunks, and counts.
+
+use std::collections::HashSet;
+
+use model::time::format_rfc3339;
+use model::{Labels, TimeRange};
+
+use super::progress::Progress;
+use super::selection::series_text;
+use super::source::{Plan, Source, union};
+
+/// The most hashes of series that are kept.
+const MAX_HASHES: usize = 1 << 21;
+
+/// Counts distinct hashes: exactly up to a limit, and beyond it from the fraction 2^−`level` of them.
+#[derive(Default)]
+struct DistinctCount {
+    hashes: HashSet<u64>,
+    level: u32,
+}
+
+impl DistinctCount {
+    fn add(&mut self, hash: u64, limit: usize) {
+        if hash.trailing_zeros() >= self.level && self.hashes.insert(hash) && self.hashes.len() > limit {
+            self.level += 1;
+            self.hashes.retain(|hash| hash.trailing_zeros() >= self.level);
+        }
+    }
+
+    fn count(&self) -> usize {
+        self.hashes.len() << self.level
+    }
+}
+
+pub(super) fn run(source: &mut dyn Source, plan: &Plan) -> Result<(), String> {
+    let mut progress = Progress::new("reading", plan);
+    let (mut series, mut samples, mut histograms) = (DistinctCount::default(), 0, 0);
+    let (mut range, mut common): (Option<TimeRange>, Option<Labels>) = (None, None);
+    for window in &plan.windows {
+        progress.begin(window);
+        source.read(window.range, &mut |data, work| {
+            progress.advance(work, data.stamps.len());
+            let Some((first, last)) = data.stamps.first().zip(data.stamps.last()) else { return Ok(()) };
+            let own = TimeRange::closed(*first, *last);
+            range = Some(range.map_or(own, |known| union(known, own)));
+            series.add(data.labels.hash128() as u64, MAX_HASHES);
+            (samples, histograms) = (samples + data.stamps.len(), histograms + data.histograms.len());
+            let shared = common.get_or_insert_with(|| data.labels.clone());
+            *shared = shared.filtered(|name| shared.get(name) == data.labels.get(name));
+            Ok(())
+        })?;
+    }
+    progress.finish();
+    let (range, common) = range.zip(common).ok_or(super::source::NOTHING_SELECTED)?;
+    println!("series:        {}{}", if series.level > 0 { "about " } else { "" }, series.count());
+    println!("samples:       {samples}, of which {histograms} are native histograms");
+    println!("time range:    {} to {}", format_rfc3339(range.after + 1), format_rfc3339(range.until));
+    println!("common labels: {}", series_text(&common));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn series_are_counted_exactly_and_then_estimated() {
+        let count = |series: u32| {
+            let mut distinct = DistinctCount::default();
+            for number in (0..series).chain(0..series) {
+                distinct
+                    .add(Labels::from_pairs([("a", number.to_string())]).unwrap().hash128() as u64, 2_000);
+            }
+            assert!(distinct.hashes.len() <= 2_000);
+            distinct.count()
+        };
+        assert_eq!(count(2_000), 2_000);
+        assert!((18_000..22_000).contains(&count(20_000)));
+    }
+}

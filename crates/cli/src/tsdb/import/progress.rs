@@ -1,0 +1,110 @@
+//! Reports the progress of a pass over the source on standard error, with the time remaining.
+
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use model::time::{format_duration, format_rfc3339};
+use tokio::time::Instant;
+
+use super::source::{Plan, Window};
+
+/// How often a terminal's line is rewritten, and how often a log gets a new one.
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct Progress {
+    activity: &'static str,
+    total: u64,
+    done: u64,
+    /// `done` at the end of the current window.
+    window_end: u64,
+    /// The start of the current window.
+    position: i64,
+    samples: u64,
+    started: Instant,
+    shown: Instant,
+    is_terminal: bool,
+}
+
+impl Progress {
+    pub(super) fn new(activity: &'static str, plan: &Plan) -> Self {
+        let (total, now) = (plan.windows.iter().map(|window| window.work).sum(), Instant::now());
+        let is_terminal = std::io::stderr().is_terminal();
+        Self {
+            activity,
+            total,
+            done: 0,
+            window_end: 0,
+            position: 0,
+            samples: 0,
+            started: now,
+            shown: now,
+            is_terminal,
+        }
+    }
+
+    pub(super) fn begin(&mut self, window: &Window) {
+        (self.done, self.position) = (self.window_end, window.range.after + 1);
+        self.window_end += window.work;
+    }
+
+    pub(super) fn advance(&mut self, work: u64, samples: usize) {
+        self.done = (self.done + work).min(self.window_end);
+        self.samples += samples as u64;
+        if self.shown.elapsed() >= if self.is_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL } {
+            self.shown = Instant::now();
+            // The cursor returns to the start of the line, so that any other message overwrites it.
+            eprint!(
+                "{}{}",
+                self.line(self.started.elapsed()),
+                if self.is_terminal { "\x1b[K\r" } else { "\n" }
+            );
+        }
+    }
+
+    fn line(&self, elapsed: Duration) -> String {
+        let fraction = self.done as f64 / self.total.max(1) as f64;
+        let remaining = match self.done {
+            0 => "unknown time".to_owned(),
+            _ => format_duration((elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000),
+        };
+        format!(
+            "{}: {:.0}%, at {}, {} samples, {:.0} samples/s, {remaining} remaining",
+            self.activity,
+            (fraction * 100.0).floor(),
+            format_rfc3339(self.position),
+            self.samples,
+            self.samples as f64 / elapsed.as_secs_f64(),
+        )
+    }
+
+    /// Ends the pass, and returns how long it took.
+    pub(super) fn finish(self) -> Duration {
+        if self.is_terminal {
+            eprint!("\x1b[K");
+        }
+        self.started.elapsed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::TimeRange;
+
+    use super::*;
+
+    #[test]
+    fn the_time_remaining_follows_from_the_work_done() {
+        let window = |work| Window { range: TimeRange::closed(0, 9), work };
+        let plan = Plan { windows: vec![window(10), window(90)] };
+        let mut progress = Progress::new("importing", &plan);
+        progress.begin(&plan.windows[0]);
+        assert!(progress.line(Duration::from_secs(1)).ends_with("unknown time remaining"));
+        progress.begin(&plan.windows[1]);
+        progress.advance(15, 6_000);
+        assert_eq!(
+            progress.line(Duration::from_secs(60)),
+            "importing: 25%, at 1970-01-01T00:00:00Z, 6000 samples, 100 samples/s, 3m remaining"
+        );
+    }
+}

@@ -1,0 +1,58 @@
+//! The pass that writes: sends each window, and records it in the progress file once all of it is acknowledged.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use formats::import::Series;
+use promql::quote::printable;
+
+use super::batches::Pipeline;
+use super::checkpoint::Checkpoint;
+use super::client::{Client, Stored};
+use super::progress::Progress;
+use super::source::{Plan, Source};
+
+pub(super) fn run(
+    source: &mut dyn Source,
+    plan: &Plan,
+    pipeline: &Pipeline<'_>,
+    client: &Arc<Client>,
+    checkpoint: &Checkpoint,
+) -> Result<(), String> {
+    let Some(first) = plan.windows.first() else { return Ok(()) };
+    // Fails before anything is sent if the file is not writable.
+    checkpoint.save(first.range.after)?;
+    let mut progress = Progress::new("importing", plan);
+    let (mut written, mut skipped, mut rejected) = (0, 0, BTreeMap::<String, u64>::new());
+    let request = |batch: Vec<Series>| {
+        let client = Arc::clone(client);
+        async move { client.store(&batch).await }
+    };
+    for window in &plan.windows {
+        progress.begin(window);
+        let done = |stored: Stored| {
+            (written, skipped) = (written + stored.written, skipped + stored.skipped);
+            for (reason, samples, example) in stored.rejected {
+                if !rejected.contains_key(&reason) {
+                    eprintln!(
+                        "{}",
+                        printable(&format!("warning: the server rejects samples ({reason}): {example}"))
+                    );
+                }
+                *rejected.entry(reason).or_default() += samples;
+            }
+        };
+        let sent = pipeline.window(source, window.range, &mut progress, request, done);
+        sent.map_err(|error| format!("{error}. The same command resumes the import"))?;
+        checkpoint.save(window.range.until)?;
+    }
+    let seconds = progress.finish().as_secs_f64();
+    println!(
+        "imported {written} samples in {seconds:.1} s ({:.0} samples/s); the server already had {skipped}",
+        written as f64 / seconds
+    );
+    for (reason, samples) in rejected {
+        println!("the server rejected {samples} samples: {}", printable(&reason));
+    }
+    Ok(())
+}

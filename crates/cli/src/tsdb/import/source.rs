@@ -1,0 +1,128 @@
+//! What blocks and remote read have in common: a plan of time windows, and the series of a window.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+
+use model::seam::SeriesData;
+use model::{Labels, TimeRange};
+
+/// The range of Prometheus's smallest blocks. Windows are aligned, so none crosses midnight UTC.
+pub(super) const WINDOW_MS: i64 = 2 * super::HOUR_MS;
+
+/// The most windows of a chunk or a remote read: about a century.
+const MAX_WINDOWS: i64 = 500_000;
+
+pub(super) const NOTHING_SELECTED: &str = "the source has no samples that match --match, --start and --end";
+
+/// Takes the samples of one series in a window, and the work of the plan that they account for.
+pub(super) type Emit<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
+
+pub(super) trait Source {
+    /// A text that differs between sources.
+    fn identity(&self) -> String;
+
+    /// Finds the windows that may have selected samples. Comes before any read.
+    fn survey(&mut self) -> Result<Plan, String>;
+
+    /// Emits the selected series of `range`, those of a target one after the other.
+    fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String>;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Window {
+    pub(super) range: TimeRange,
+    /// In a unit of the source's choice.
+    pub(super) work: u64,
+}
+
+/// Windows, oldest first.
+#[derive(Clone, Debug)]
+pub(super) struct Plan {
+    pub(super) windows: Vec<Window>,
+}
+
+impl Plan {
+    /// The part after `timestamp`.
+    pub(super) fn after(&self, timestamp: i64) -> Self {
+        let mut windows = self.windows.clone();
+        windows.retain(|window| window.range.until > timestamp);
+        if let Some(first) = windows.first_mut() {
+            first.range.after = first.range.after.max(timestamp);
+        }
+        Self { windows }
+    }
+}
+
+/// Builds a plan.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// By the number of the window.
+    work: BTreeMap<i64, u64>,
+    range: Option<TimeRange>,
+}
+
+impl Survey {
+    /// Counts a unit of work in each window of `range`, which is not empty.
+    pub(super) fn add(&mut self, range: TimeRange) -> Result<(), String> {
+        let (first, last) = ((range.after + 1).div_euclid(WINDOW_MS), range.until.div_euclid(WINDOW_MS));
+        if last - first > MAX_WINDOWS {
+            return Err("a time range is longer than a century".to_owned());
+        }
+        for window in first..=last {
+            *self.work.entry(window).or_default() += 1;
+        }
+        self.range = Some(self.range.map_or(range, |known| union(known, range)));
+        Ok(())
+    }
+
+    pub(super) fn finish(self) -> Result<Plan, String> {
+        let all = self.range.ok_or(NOTHING_SELECTED)?;
+        let window = |(number, work): (i64, u64)| {
+            let start = number.saturating_mul(WINDOW_MS);
+            let range = intersection(all, TimeRange::closed(start, start.saturating_add(WINDOW_MS - 1)))?;
+            Some(Window { range, work })
+        };
+        Ok(Plan { windows: self.work.into_iter().filter_map(window).collect() })
+    }
+}
+
+pub(super) fn union(a: TimeRange, b: TimeRange) -> TimeRange {
+    TimeRange { after: a.after.min(b.after), until: a.until.max(b.until) }
+}
+
+pub(super) fn intersection(a: TimeRange, b: TimeRange) -> Option<TimeRange> {
+    Some(TimeRange { after: a.after.max(b.after), until: a.until.min(b.until) })
+        .filter(|both| both.after < both.until)
+}
+
+/// The order in which series are sent. Storage keeps the series of a target together, and the server looks up those of a batch
+/// by the labels that they have in common, so those of a metric must be neighbours too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SeriesKey {
+    target: u32,
+    metric: u32,
+    /// Not a `u128`, whose alignment would waste a third of an entry.
+    series: [u64; 2],
+}
+
+impl SeriesKey {
+    pub(super) fn of(labels: &Labels) -> Self {
+        let series = labels.hash128();
+        Self {
+            target: target_of(labels),
+            metric: hash(labels.metric_name()),
+            series: [(series >> 64) as u64, series as u64],
+        }
+    }
+}
+
+/// A hash of the target of a series.
+pub(super) fn target_of(labels: &Labels) -> u32 {
+    hash((labels.get("job"), labels.get("instance")))
+}
+
+fn hash(value: impl Hash) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish() as u32
+}

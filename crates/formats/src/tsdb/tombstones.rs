@@ -1,0 +1,49 @@
+//! The file `tombstones`: the time ranges that were deleted from the series of a block.
+
+use model::TimeRange;
+
+use super::file::{Fields, ReadBuffer};
+use super::{BlockError, Problem, corrupt};
+
+const MAGIC: u32 = 0x0130_ba30;
+const HEADER_BYTES: usize = 5;
+
+/// Series id, first and last deleted timestamp; sorted.
+#[derive(Debug, Default)]
+pub struct Tombstones(Vec<(u64, i64, i64)>);
+
+impl Tombstones {
+    /// Checks and parses the whole file.
+    pub fn parse(file: &[u8]) -> Result<Self, BlockError> {
+        match ReadBuffer::new(file.len() as u64, 0).version(&file, MAGIC)? {
+            1 => {}
+            other => {
+                return Err(BlockError::Unsupported { what: "tombstones version", number: other.into() });
+            }
+        }
+        Self::parse_body(&file[HEADER_BYTES..]).map_err(corrupt(HEADER_BYTES as u64))
+    }
+
+    fn parse_body(rest: &[u8]) -> Result<Self, Problem> {
+        let (body, checksum) = rest.split_last_chunk().ok_or("the file ends too early")?;
+        if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
+            return Err("checksum mismatch");
+        }
+        let (mut fields, mut all) = (Fields(body), Vec::new());
+        while !fields.0.is_empty() {
+            all.push((fields.unsigned()?, fields.signed()?, fields.signed()?));
+        }
+        all.sort_unstable();
+        Ok(Self(all))
+    }
+
+    /// Whether a timestamp is in `range`, and not deleted from series `id`.
+    pub fn survivors(&self, id: u64, range: TimeRange) -> impl Fn(i64) -> bool + '_ {
+        let rest = &self.0[self.0.partition_point(|stone| stone.0 < id)..];
+        let own = &rest[..rest.partition_point(|stone| stone.0 == id)];
+        move |timestamp| {
+            range.contains(timestamp)
+                && !own.iter().any(|(_, first, last)| (*first..=*last).contains(&timestamp))
+        }
+    }
+}
