@@ -7,6 +7,7 @@
 //! | file | decoders |
 //! |---|---|
 //! | `outside.rs` | input from targets, senders and readers |
+//! | `blocks.rs` | TSDB blocks, streamed remote read, requests of an import |
 //! | `text.rs` | PromQL, selectors, expressions, numbers and times, relabelling |
 //! | `go.rs` | YAML and templates |
 //! | `columns.rs` | columns of chunks |
@@ -17,6 +18,7 @@
 //! The last three, and the seeds that the encoders make, need nearly all of the product: the feature `whole` (on unless
 //! switched off) has them. Without it a fuzzer is built in a few minutes.
 
+mod blocks;
 mod columns;
 mod go;
 mod outside;
@@ -61,6 +63,12 @@ const SMALL: &[Target] = &[
     target("remote_write_v1", outside::remote_write_v1),
     target("remote_write_v2", outside::remote_write_v2),
     target("remote_read", outside::remote_read),
+    target("remote_read_frame", blocks::frame),
+    target("tsdb_chunk", blocks::chunk),
+    target("tsdb_index", blocks::index),
+    target("tsdb_tombstones", blocks::tombstones),
+    target("tsdb_meta", blocks::meta),
+    target("import_request", blocks::request),
     target("otlp_protobuf", outside::otlp_protobuf),
     target("otlp_json", outside::otlp_json),
     target("snappy", outside::snappy),

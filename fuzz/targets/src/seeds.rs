@@ -123,6 +123,24 @@ fn entry() -> Vec<u8> {
     entry
 }
 
+/// A frame's message and a request of an import, with floats and a histogram.
+fn imports() -> [Vec<u8>; 2] {
+    let series = |stamps: [i64; 4]| SeriesData {
+        labels: labels(&[("__name__", "h")]),
+        stamps: stamps.to_vec(),
+        values: vec![1.0, model::stale_nan(), 0.0, 2.5],
+        histograms: vec![(2, Arc::new(histogram()))],
+        starts: vec![0, 5, 5, 7],
+    };
+    let (mut frame, chunks) = (Vec::new(), formats::remote_read::chunks(&series([10, 20, 30, 41])));
+    formats::remote_read::put_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
+    let header = model::varint::read(&frame).expect("a length").1 + 4;
+    let range = model::TimeRange::closed(0, 99);
+    let request = [[10, 20, 30, 41], [10, 25, 30, 60]]
+        .map(|stamps| formats::import::Series { range, data: series(stamps) });
+    [frame.split_off(header), formats::import::encode(&request)]
+}
+
 /// For each target that needs bytes: its name, and what of it and the bytes are.
 pub fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     let mut all: Vec<(&str, &str, Vec<u8>)> = Vec::new();
@@ -131,6 +149,17 @@ pub fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     }
     all.push(("chunk_round_trip", "distances", [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat()));
     all.push(("chunk_round_trip", "bits", [&[0u8; 1][..], &f64::NAN.to_le_bytes(), &[7; 24]].concat()));
+    let [frame, request] = imports();
+    all.push(("remote_read_frame", "three_chunks", frame));
+    all.push(("import_request", "two_series", request));
+    all.push((
+        "tsdb_index",
+        "two_chunks",
+        b"\x0a\0\0\0\x03\0\x01a\x02bc\x01\x01\x02\x02\x14\x05\x08\x01\x05\x20".to_vec(),
+    ));
+    all.push(("tsdb_tombstones", "two_ranges", vec![1, 2, 8, 1, 20, 40]));
+    let meta = r#"{"version":1,"ulid":"x","minTime":1,"maxTime":2,"thanos":{"labels":{"a":"b"},"downsample":{"resolution":0}}}"#;
+    all.push(("tsdb_meta", "thanos", meta.into()));
     all.push(("page", "two_series", page()));
     all.push(("index", "three_series", stored::some_index()));
     all.push(("entry", "write", entry()));
