@@ -87,7 +87,7 @@ fn a_standby_waits_until_it_is_covered_and_is_not_logged() {
 
 #[test]
 fn an_uncommitted_sample_covers_nothing() {
-    let mut node = steady();
+    let node = steady();
     let sample = |replica, at| Arc::new(sent(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]));
     let plan = node.shard.plan(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
     assert!(matches!(
