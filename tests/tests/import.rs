@@ -45,7 +45,7 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
     let Some(binary) = peer("prometheus") else { return Ok(()) };
     let (dir, start) = (tempfile::tempdir()?, midnight() - 4 * HOUR);
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
-    let expected = contents(&prometheus.address, None)?;
+    let expected = history::contents(&prometheus)?;
     drop(prometheus);
 
     let mut cluster = Cluster::start(Options::new(1))?;
@@ -96,7 +96,7 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
     ensure_equal(&expected, &contents(&cluster.node(other)?.address, None)?)?;
 
     cluster.wait_whole(PATIENCE)?;
-    let repeated = format!("the server already had {}", count(&expected));
+    let repeated = format!("skipped {} where", count(&expected));
     import(dir.path(), &server, &args, 0, &["imported 0 samples", &repeated, "Verified."])?;
     ensure_equal(&expected, &contents(&cluster.node(leader)?.address, None)?)?;
     ensure!(cluster.panics().is_empty());
@@ -108,7 +108,7 @@ fn remote_read_start_timestamps_and_history_behind_live_samples() -> Result<()> 
     let Some(binary) = peer("prometheus") else { return Ok(()) };
     let (dir, start) = (tempfile::tempdir()?, midnight() - 4 * HOUR);
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
-    let (dir, snapshot, expected) = (dir.path(), text(&snapshot)?, contents(&prometheus.address, None)?);
+    let (dir, snapshot, expected) = (dir.path(), text(&snapshot)?, history::contents(&prometheus)?);
     let counts =
         [format!("series:        {}\n", expected.len()), format!("samples:       {},", count(&expected))];
     import(dir, "unused", &["--dry-run", snapshot], 0, &[&counts[0], &counts[1], &format_rfc3339(start)])?;
@@ -296,7 +296,7 @@ fn live_writes_of_the_other_replica_are_kept_and_reported_and_nothing_is_forward
     live("recorded", &evaluated)?;
 
     let accept = format!("--live-since={}", format_rfc3339(scraped[0]));
-    let counts = "has 99 samples of these series that the source lacks, and 99 with another value. It kept them, and left out 100";
+    let counts = "has at least 98 samples of these series that the source lacks, and 99 with another value. It kept them, and left out 100";
     import(dir, &node.address, &["blocks"], 3, &["OTHER SAMPLES", counts, "no gaps", &accept])?;
     let later = format!("--live-since={}", format_rfc3339(scraped[1]));
     import(dir, &node.address, &[&later, "--verify-only", "blocks"], 3, &[&accept])?;

@@ -10,7 +10,7 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, stale_nan};
 use tests::remote_write::Series;
 
-use crate::support::{HOUR, MINUTE, Prometheus, subdirectories, write};
+use crate::support::{self, Bits, Contents, HOUR, MINUTE, Prometheus, subdirectories, write};
 
 const INTERVAL: i64 = 15_000;
 const STEPS: i64 = 10 * HOUR / INTERVAL;
@@ -138,6 +138,17 @@ fn samples(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
 /// Sends half an hour at a time, since Prometheus rejects what is older than an hour.
 pub(crate) fn send(address: &str, start: i64, job: &str, steps: Range<i64>) -> Result<()> {
     steps.step_by(120).try_for_each(|step| write(address, None, &samples(start, job, step..step + 120)))
+}
+
+/// What Prometheus has stored. Its response with samples turns -0 into 0, which the series `special` never has.
+pub(crate) fn contents(prometheus: &Prometheus) -> Result<Contents> {
+    let mut all = support::contents(&prometheus.address, None)?;
+    let special = all.iter_mut().filter(|(labels, _)| labels.metric_name() == "special");
+    for bits in special.flat_map(|(_, samples)| samples.values_mut()).filter(|bits| **bits == Bits::Float(0))
+    {
+        *bits = Bits::Float((-0f64).to_bits());
+    }
+    Ok(all)
 }
 
 /// The steps of the job `starts`.

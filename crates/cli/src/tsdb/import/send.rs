@@ -48,7 +48,7 @@ pub(super) fn run(
     }
     let seconds = progress.finish().as_secs_f64();
     println!(
-        "imported {written} samples in {seconds:.1} s ({:.0} samples/s); the server already had {skipped}",
+        "imported {written} samples in {seconds:.1} s ({:.0} samples/s); skipped {skipped} where the server had samples",
         written as f64 / seconds
     );
     for (reason, samples) in rejected {

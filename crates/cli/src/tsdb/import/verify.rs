@@ -162,7 +162,7 @@ fn explain(total: &Tally, live_since: Option<i64>) {
     println!("{identical} of {} samples are identical on the server.", total.source.samples);
     if let Some(first) = first_other.map(format_rfc3339) {
         println!(
-            "From {first} on, the server has {extra} samples of these series that the source lacks, and {conflicting} with \
+            "From {first} on, the server has at least {extra} samples of these series that the source lacks, and {conflicting} with \
              another value. It kept them, and left out {covered} of the source's samples next to them. The first is of {}.",
             series_text(&total.other_example)
         );

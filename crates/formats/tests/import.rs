@@ -1,0 +1,119 @@
+//! The decoders and comparisons of an import. `tests/tests/import.rs` checks them against Prometheus itself.
+
+use std::sync::Arc;
+
+use formats::import::{self, Comparison, Digest, Series};
+use formats::remote_read::{chunks, put_frames, read_frame};
+use formats::tsdb::{MAX_DECODED_CHUNK, decode_chunk};
+use formats::{RequestLimits, snappy};
+use model::histogram::{ResetHint, Span};
+use model::seam::SeriesData;
+use model::{Histogram, TimeRange, stale_nan};
+use proptest::prelude::*;
+
+/// Samples of the value 1, at timestamps in seconds.
+fn ones(seconds: impl IntoIterator<Item = i64>) -> SeriesData {
+    let stamps: Vec<i64> = seconds.into_iter().map(|second| second * 1000).collect();
+    SeriesData { values: vec![1.0; stamps.len()], stamps, ..SeriesData::default() }
+}
+
+fn whole(data: SeriesData) -> Series {
+    Series { range: TimeRange::ALL, data }
+}
+
+fn digest(data: &SeriesData) -> Digest {
+    Digest::of(data, TimeRange::ALL)
+}
+
+fn histogram(count: u32, integer: bool) -> Histogram {
+    let (count, positive_spans) = (f64::from(count), vec![Span { offset: -3, length: 1 }]);
+    Histogram { integer, count, positive_spans, positive_buckets: vec![count], ..Histogram::default() }
+}
+
+proptest! {
+    #[test]
+    fn samples_survive_frames_and_requests(
+        samples in prop::collection::vec((1..40u32, any::<u64>(), prop::option::of(any::<(u32, bool)>())), 1..300),
+    ) {
+        let mut data = SeriesData::default();
+        for (width, bits, kind) in samples {
+            data.histograms.extend(kind.map(|(count, integer)| (data.stamps.len() as u32, Arc::new(histogram(count, integer)))));
+            data.stamps.push(data.stamps.last().unwrap_or(&-1_000_000) + 1 + (bits >> (64 - width)) as i64);
+            data.values.push(if kind.is_some() { 0.0 } else { f64::from_bits(bits) });
+        }
+        let mut frame = Vec::new();
+        put_frames(&mut frame, &[], &chunks(&data), 0, usize::MAX);
+        prop_assert!(read_frame(&frame[..frame.len() - 1]).unwrap().is_none());
+        let (series, length) = read_frame(&frame).unwrap().unwrap();
+        let decoded = series[0].decode(MAX_DECODED_CHUNK, TimeRange::ALL).unwrap();
+        prop_assert_eq!((length, digest(&decoded)), (frame.len(), digest(&data)));
+
+        let request = snappy::compress(&import::encode(&[whole(decoded)])).unwrap();
+        let received = import::decode(&snappy::decompress(&request, 0).unwrap(), &RequestLimits::default()).unwrap();
+        prop_assert_eq!(digest(&received[0].data), digest(&data));
+    }
+}
+
+#[test]
+fn unknown_encodings_and_invalid_requests_are_errors() {
+    let unknown = decode_chunk(255, &[], 0, &|_| true, &mut SeriesData::default());
+    assert_eq!(unknown.unwrap_err().to_string(), "chunk encoding 255 is not supported");
+    for invalid in [
+        whole(ones([2, 1])),
+        whole(SeriesData { values: Vec::new(), ..ones([1]) }),
+        whole(SeriesData { starts: vec![1], ..ones([1, 2]) }),
+        whole(SeriesData { histograms: vec![(1, Arc::default())], ..ones([1]) }),
+        Series { range: TimeRange::closed(0, 999), data: ones([1]) },
+    ] {
+        assert!(import::decode(&import::encode(&[invalid]), &RequestLimits::default()).is_err());
+    }
+}
+
+#[test]
+fn a_digest_covers_all_of_a_sample_but_its_reset_hint() {
+    let with = |histogram: Histogram| SeriesData { histograms: vec![(0, Arc::new(histogram))], ..ones([1]) };
+    let hinted = |reset_hint| with(Histogram { reset_hint, ..histogram(1, true) });
+    let different = [
+        ones([1]),
+        ones([2]),
+        SeriesData { labels: model::Labels::from_pairs([("a", "b")]).unwrap(), ..ones([1]) },
+        SeriesData { starts: vec![5], ..ones([1]) },
+        SeriesData { values: vec![f64::NAN], ..ones([1]) },
+        SeriesData { values: vec![stale_nan()], ..ones([1]) },
+        with(histogram(1, false)),
+        with(histogram(2, true)),
+        hinted(ResetHint::Unknown),
+        hinted(ResetHint::Gauge),
+    ];
+    let checksums: std::collections::BTreeSet<u64> =
+        different.iter().map(|data| digest(data).checksum).collect();
+    assert_eq!(checksums.len(), different.len());
+    assert_eq!(digest(&hinted(ResetHint::Unknown)), digest(&hinted(ResetHint::NotReset)));
+}
+
+#[test]
+fn only_the_regular_samples_of_another_scraper_cover() {
+    let remaining = |stored: SeriesData| {
+        let mut series = whole(ones((0..1000).step_by(100)));
+        import::remove_stored(&mut series, &stored);
+        series.data.stamps.iter().map(|timestamp| timestamp / 100_000).collect::<Vec<_>>()
+    };
+    assert_eq!(remaining(ones([0, 100, 500])), [2, 3, 4, 6, 7, 8, 9], "an earlier attempt");
+    assert_eq!(remaining(ones([250, 350, 750, 850])), [0, 1, 5, 6], "a scraper with an outage");
+    assert_eq!(remaining(ones([250])).len(), 10, "a single sample");
+    assert_eq!(remaining(ones([250, 650])).len(), 10, "samples far apart");
+}
+
+#[test]
+fn a_marker_that_storage_drops_is_not_missing() {
+    let series = whole(SeriesData { values: vec![1.0, stale_nan()], ..ones([0, 15]) });
+    let identical = Comparison { identical: 1, ..Comparison::default() };
+    assert_eq!(
+        import::compare(&series, &ones([0, 315])),
+        Comparison { covered: 1, first_other: Some(315_000), ..identical }
+    );
+    assert_eq!(
+        import::compare(&series, &ones([0, 316])),
+        Comparison { missing: 1, first_missing: Some(15_000), ..identical }
+    );
+}
