@@ -64,9 +64,11 @@ impl Progress {
 
     fn line(&self, elapsed: Duration) -> String {
         let fraction = self.done as f64 / self.total.max(1) as f64;
-        let remaining = match self.done {
-            0 => "unknown time".to_owned(),
-            _ => format_duration((elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000),
+        // Before that, the scan of the first indexes would dominate the estimate.
+        let remaining = if fraction < 0.001 {
+            "unknown time".to_owned()
+        } else {
+            format_duration((elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000)
         };
         format!(
             "{}: {:.0}%, at {}, {} samples, {:.0} samples/s, {remaining} remaining",
