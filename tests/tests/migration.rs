@@ -158,7 +158,11 @@ fn the_prometheus_guide_moves_a_pair_in_and_back() -> Result<()> {
     let home = dir.join("a");
     std::fs::write(home.join("alertmanager.yml"), "{route: {receiver: team}, receivers: [{name: team}]}")?;
     let flags = ["--config.file=alertmanager.yml", "--storage.path=am", "--cluster.listen-address="];
-    let mut command = Command::new(&binaries[2]);
+    // Debian's reads its templates from /usr/share.
+    let share = Path::new(&binaries[2]).parent().context("a directory")?.with_file_name("share");
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--map-root-user", "sh", "-c", "mount --bind \"$0\" /usr/share && exec \"$@\""]);
+    command.arg(share).arg(&binaries[2]);
     command.args(flags).arg(format!("--web.listen-address={old_alertmanager}"));
     running.push(Helper(command.current_dir(&home).stderr(Stdio::null()).spawn()?));
     std::fs::create_dir(home.join("dashboards"))?;
