@@ -1,5 +1,7 @@
 //! HA pairs: real Prometheus servers under faults, and the settings, status and tenants with a scripted sender.
 
+#![allow(clippy::disallowed_methods, reason = "it polls real processes")]
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -41,7 +43,7 @@ fn shift_timestamps(message: &mut [u8], depth: usize, shift: i64) {
             at += 8;
             continue;
         }
-        let (number, length) = model::varint::read(&message[at..]).unwrap();
+        let (number, length) = model::varint::read(&message[at..]).expect("a varint");
         if (depth, field) == (2, 2) {
             let shifted = number.wrapping_add_signed(shift);
             for (index, byte) in message[at..at + length].iter_mut().enumerate() {
@@ -82,7 +84,7 @@ impl Replica {
             if cut.load(Ordering::Relaxed) {
                 return (503, "cut off".into());
             }
-            let mut body = snap::raw::Decoder::new().decompress_vec(packed).unwrap();
+            let mut body = snap::raw::Decoder::new().decompress_vec(packed).expect("snappy");
             shift_timestamps(&mut body, 0, skew_ms);
             let node = &nodes[turn.fetch_add(1, Ordering::Relaxed) % nodes.len()];
             let mut client = Client::new(node).with_patience(Duration::from_secs(30));

@@ -1,5 +1,7 @@
 //! Follows `docs/get-started/migrate/prometheus.md` with a real HA pair: its code blocks are the configuration and the commands.
 
+#![allow(clippy::disallowed_methods, reason = "it polls real processes, and extends their PATH")]
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -233,16 +235,19 @@ fn the_prometheus_guide_moves_a_pair_in_and_back() -> Result<()> {
     reload(isobar, &config, &format!("{settled}{job}{labels}"))?;
     reload_pair("")?;
     for (_, address) in &pair {
-        expect(address, "absent(orders_total)", None)?;
+        expect(address, "absent_over_time(orders_total[2s])", None)?;
     }
-    expect(isobar, &format!("timestamp(orders_total) > {}", now_ms() as f64 / 1e3), None)?;
+    let stopped_ms = now_ms();
+    expect(isobar, &format!("timestamp(orders_total) > {}", stopped_ms as f64 / 1e3), None)?;
     expect(isobar, is_whole, None)?;
-    let moved_ms = Some(now_ms());
+    let moved_ms = now_ms();
 
-    // And back.
+    // And back. Only Isobar has samples in this range.
+    let range = format!("[{}ms]", moved_ms - stopped_ms);
+    let is_read = format!("count(last_over_time(orders_total{range})) == 1");
     reload_pair(&format!("{job}{remote_read}"))?;
     for (_, address) in &pair {
-        expect(address, "count(orders_total) == 1 and sum(db_lag_seconds) == 901", moved_ms)?;
+        expect(address, &is_read, Some(moved_ms))?;
         expect(address, "sum(db_lag_seconds) == 901", past_ms)?;
     }
     Ok(())
