@@ -125,6 +125,8 @@ fn remote_read_start_timestamps_and_history_behind_live_samples() -> Result<()> 
     let series =
         expected.keys().map(|labels| Series { labels: labels.clone(), ..Series::default() }.float(live, 1.0));
     write(&node.address, None, &series.collect::<Vec<_>>())?;
+    // Prometheus 3.16 panics on a read whose range ends within a tombstone. The snapshot keeps them.
+    prometheus.admin("clean_tombstones")?;
     let url = format!("http://{}/api/v1/read", prometheus.address);
     let range = [format!("--start={}", start / 1000), format!("--end={}", start / 1000 + 11 * 3600)];
     import(dir, &node.address, &[&url], 2, &["requires --start and --end"])?;
