@@ -15,8 +15,14 @@ Usage: isobar tsdb import [OPTIONS] SOURCE
 
 import   Imports history from Prometheus, Thanos or Mimir, and verifies it. See isobar tsdb import --help.
 dump     Writes the samples of a server as OpenMetrics. See isobar tsdb dump --help.
-salvage  Makes the data directory DIR of a stopped node usable again after corruption: reads all data, quarantines
-         corrupt records, and lists the discarded data. Changes nothing if there is no corruption.
+salvage  Makes a corrupt data directory usable again. See isobar tsdb salvage --help.
+";
+
+const SALVAGE_USAGE: &str = "\
+Usage: isobar tsdb salvage DIR
+
+Makes the data directory DIR of a stopped node usable again after corruption: reads all data, quarantines
+corrupt records, and lists the discarded data. Changes nothing if there is no corruption.
 ";
 
 /// Runs `isobar tsdb` with the arguments after it.
@@ -27,7 +33,7 @@ pub fn run(args: &[String]) -> ExitCode {
         return import::run(args[1..].to_vec());
     }
     if words.iter().any(|word| matches!(*word, "--help" | "-h")) || words == ["help"] {
-        print!("{USAGE}");
+        print!("{}", if words[0] == "salvage" { SALVAGE_USAGE } else { USAGE });
         return ExitCode::SUCCESS;
     }
     let wrong = |what: &str| {

@@ -1,5 +1,5 @@
 //! What `isobar tsdb import` and a server exchange: requests with series, the [`Digest`] that both compute of samples, and
-//! the [comparison](compare) of a source's samples with the stored ones.
+//! the [comparison](mod@compare) of a source's samples with the stored ones.
 //!
 //! A request is this protobuf message in a snappy block. Unlike remote write it has columns, and the time range that each
 //! series was read for.

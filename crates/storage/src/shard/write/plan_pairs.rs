@@ -23,6 +23,8 @@ const FORGET_MS: i64 = 24 * 3_600_000;
 const EVICTED_MS: i64 = 120_000;
 /// Series whose schedule shows a new leader whether their sender was the active replica.
 const SCHEDULE_VOTES: usize = 32;
+/// Shortest time between two log lines about dropped samples, ms.
+const LOG_INTERVAL_MS: i64 = 60_000;
 
 /// What a leader remembers of HA pairs.
 #[derive(Debug, Default)]
@@ -31,6 +33,8 @@ pub(in crate::shard) struct Pairs {
     pairs: HashMap<(TenantId, Labels), (u64, PairState)>,
     /// By source and slot.
     series: Vec<Vec<SeriesState>>,
+    /// When dropped samples were last logged.
+    logged_ms: Option<i64>,
 }
 
 impl Pairs {
@@ -158,6 +162,10 @@ impl Planner {
         metrics.ha_deduplicated.inc_by(dropped.samples + dropped.histograms - dedup.too_late);
         metrics.ha_filled.inc_by(dedup.filled);
         metrics.ha_too_late.inc_by(dedup.too_late);
+        if dedup.too_late > 0 && self.pairs.logged_ms.is_none_or(|at| work.now_ms - at >= LOG_INTERVAL_MS) {
+            self.pairs.logged_ms = Some(work.now_ms);
+            report_too_late(batch, dedup.too_late);
+        }
         pending.deduplicated = dropped;
         if !is_in_entry {
             pending.report.written += dropped;
@@ -334,6 +342,16 @@ fn samples_of(batch: &ShardBatch, at: usize) -> impl Iterator<Item = (usize, i64
         let (timestamp, histogram) = batch.histograms.get(number)?;
         Some((batch.samples.len() + number, *timestamp, Candidate::Histogram(histogram)))
     }))
+}
+
+fn report_too_late(batch: &ShardBatch, samples: u64) {
+    tracing::warn!(
+        tenant = batch.tenant.as_ref().map(TenantId::as_str),
+        replica = ?batch.replicas.iter().flatten().next(),
+        samples,
+        "dropped samples of a lagging HA replica that are too old to fill a gap; \
+         isobar_ha_too_late_samples_total counts all of them"
+    );
 }
 
 fn report_failover(work: &PlanWork<'_>, batch: &ShardBatch, replica: &HaReplica, pair: &PairState) {
