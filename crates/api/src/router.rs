@@ -1,5 +1,7 @@
 //! The router. No path that clients of Prometheus, Alertmanager or Mimir call returns 404.
 
+mod parameters;
+
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -10,10 +12,7 @@ use axum::{Router, middleware};
 use http::request::Parts;
 use http::{StatusCode, header};
 
-use crate::endpoints::{
-    CHANGE, Endpoint, GET, POST, Parameter, READ, ResponseMedia, RouteTable, in_path, openapi, optional,
-    required,
-};
+use crate::endpoints::{CHANGE, Endpoint, GET, POST, READ, ResponseMedia, RouteTable, openapi, optional};
 use crate::handlers::alertmanager::forward::at_holder;
 use crate::handlers::{
     admin, alertmanager, backfill, cluster, explain, features, federate, import, management, notifications,
@@ -23,6 +22,11 @@ use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;
 use crate::http::{guard, layers};
 use crate::state::{ApiState, Settings};
+use parameters::{
+    BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPRESSION, ID, INSTANT, JOURNAL, LIMIT, METADATA, MOVE,
+    NAMES, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RELABEL, RULES, SEARCH, SEARCH_VALUES, SELECT,
+    SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER, VALUES,
+};
 
 /// The whole HTTP interface over `state`.
 pub fn router(state: ApiState) -> Router {
@@ -101,135 +105,6 @@ where
 {
     post(handler.clone()).put(handler)
 }
-
-const INSTANT: &[Parameter] = &[
-    required("query", "up"),
-    optional("time", "1700000000"),
-    optional("timeout", "30s"),
-    optional("limit", "10"),
-    optional("lookback_delta", "5m"),
-    optional("stats", "all"),
-    optional("max_staleness", "30s"),
-    optional("partial_response", "true"),
-];
-const RANGE: &[Parameter] = &[
-    required("query", "up"),
-    required("start", "1699999000"),
-    required("end", "1700000000"),
-    required("step", "15s"),
-    optional("timeout", "30s"),
-    optional("limit", "10"),
-    optional("lookback_delta", "5m"),
-    optional("stats", "all"),
-    optional("max_staleness", "30s"),
-    optional("partial_response", "true"),
-];
-const EXPRESSION: &[Parameter] = &[required("query", "sum(up)")];
-const EXEMPLARS: &[Parameter] = &[
-    required("query", "up"),
-    optional("start", "1699999000"),
-    optional("end", "1700000000"),
-    optional("own", "true"),
-];
-const OWN: &[Parameter] = &[optional("own", "true")];
-const SERIES: &[Parameter] = &[
-    required("match[]", "up"),
-    optional("start", "1699999000"),
-    optional("end", "1700000000"),
-    optional("limit", "10"),
-    optional("partial_response", "true"),
-];
-const NAMES: &[Parameter] = &[
-    optional("match[]", "up"),
-    optional("start", "1699999000"),
-    optional("end", "1700000000"),
-    optional("limit", "10"),
-    optional("partial_response", "true"),
-];
-const VALUES: &[Parameter] = &[
-    in_path("name", "job"),
-    optional("match[]", "up"),
-    optional("start", "1699999000"),
-    optional("end", "1700000000"),
-    optional("limit", "10"),
-    optional("partial_response", "true"),
-];
-const METADATA: &[Parameter] = &[
-    optional("metric", "up"),
-    optional("limit", "10"),
-    optional("limit_per_metric", "1"),
-    optional("partial_response", "true"),
-];
-const SEARCH: &[Parameter] = &[
-    optional("search[]", "u"),
-    optional("match[]", "up"),
-    optional("fuzz_alg", "subsequence"),
-    optional("fuzz_threshold", "10"),
-    optional("case_sensitive", "true"),
-    optional("include_score", "true"),
-    optional("sort_by", "alpha"),
-    optional("sort_dir", "asc"),
-    optional("start", "1699999000"),
-    optional("end", "1700000000"),
-    optional("limit", "10"),
-    optional("batch_size", "100"),
-    optional("include_metadata", "true"),
-];
-const SEARCH_VALUES: &[Parameter] = &[
-    required("label", "job"),
-    optional("search[]", "x"),
-    optional("match[]", "up"),
-    optional("fuzz_alg", "subsequence"),
-    optional("fuzz_threshold", "10"),
-    optional("case_sensitive", "true"),
-    optional("include_score", "true"),
-    optional("sort_by", "alpha"),
-    optional("sort_dir", "asc"),
-    optional("start", "1699999000"),
-    optional("end", "1700000000"),
-    optional("limit", "10"),
-    optional("batch_size", "100"),
-];
-const TARGETS: &[Parameter] =
-    &[optional("state", "any"), optional("scrapePool", "x"), optional("own", "true")];
-const TARGETS_METADATA: &[Parameter] =
-    &[optional("match_target", "{job=\"x\"}"), optional("metric", "up"), optional("limit", "10")];
-const RELABEL: &[Parameter] = &[required("scrapePool", "x"), required("labels", "{\"a\":\"b\"}")];
-const POOL: &[Parameter] = &[required("scrapePool", "x")];
-const RULES: &[Parameter] = &[
-    optional("type", "alert"),
-    optional("rule_name[]", "x"),
-    optional("rule_group[]", "x"),
-    optional("file[]", "x"),
-    optional("match[]", "{a=\"b\"}"),
-    optional("exclude_alerts", "true"),
-    optional("group_limit", "10"),
-    optional("group_next_token", ""),
-    optional("own", "true"),
-];
-const LIMIT: &[Parameter] = &[optional("limit", "10")];
-const DELETE_SERIES: &[Parameter] =
-    &[required("match[]", "up"), optional("start", "1699999000"), optional("end", "1700000000")];
-const SNAPSHOT: &[Parameter] = &[optional("skip_head", "false")];
-const JOURNAL: &[Parameter] =
-    &[optional("limit", "10"), optional("search", "slack"), optional("failed", "true")];
-const BACKFILL: &[Parameter] = &[
-    required("rules", "groups: []"),
-    required("start", "1700000000"),
-    required("end", "1700000060"),
-    optional("interval", "1m"),
-    optional("file", "rules.yml"),
-];
-const ID: &[Parameter] = &[in_path("id", "1")];
-const SELECT: &[Parameter] = &[required("match[]", "up")];
-const PROFILE: &[Parameter] = &[in_path("path", "pprof/heap")];
-const SETTINGS: &[Parameter] = &[optional("replication-factor", "3")];
-const TRANSFER: &[Parameter] = &[required("shard", "1"), required("node", "n1")];
-const NODE: &[Parameter] = &[required("node", "n2")];
-const MOVE: &[Parameter] = &[required("shard", "1"), required("from", "n1"), required("to", "n2")];
-const DRAIN: &[Parameter] = &[required("node", "n2"), optional("fewer_zones", "true")];
-const REBALANCE: &[Parameter] = &[optional("dry_run", "true")];
-const NONE: &[Parameter] = &[];
 
 /// Paths that answer 503 while the node starts or stops.
 fn gated() -> RouteTable {
