@@ -1,3 +1,5 @@
+//! Tests of the YAML reader: values, error messages and positions.
+
 use super::*;
 
 fn json(text: &str, version: Version) -> String {
