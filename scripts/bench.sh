@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|import|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|ha|import|all]   (default: all)
 #   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
 #   scrape   1,000 targets by stores and agents of all three; results in benchmark-scrape.json (TARGETS=N)
 #   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
+#   ha       remote write with and without the deduplication of HA pairs; results in benchmark-ha.json
 #   import   isobar tsdb import beside remote write, with a block of Prometheus 3; results in benchmark-import.json
 # Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the results of `peers`,
 # QUERIES what the names of the queries contain that it times, and TURNS how often it writes alone and beside queries.
@@ -12,14 +13,12 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | rules | scrape | regions | import | all) ;; *) sed -n '2,10p' "$0" >&2; exit 2 ;; esac
+case $what in peers | cluster | rules | scrape | regions | ha | import | all) ;; *) sed -n '2,11p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
-if [ "$what" != cluster ] && [ "$what" != regions ] && [ "$what" != import ]; then
-    prometheus=${PROM_BIN:-$(scripts/peers.sh prometheus prometheus)}
-fi
+case $what in peers | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/peers.sh prometheus prometheus)} ;; esac
 case $what in peers | scrape | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
@@ -37,6 +36,9 @@ if [ "$what" = scrape ] || [ "$what" = all ]; then
 fi
 if [ "$what" = regions ] || [ "$what" = all ]; then
     "$target/federation" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-20}"
+fi
+if [ "$what" = ha ] || [ "$what" = all ]; then
+    "$target/ha-cost" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"
 fi
 if [ "$what" = import ] || [ "$what" = all ]; then
     "$target/import-rate" --isobar "$target/isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" \

@@ -78,12 +78,17 @@ pub struct Generator {
 impl Generator {
     /// A generator at its first step.
     pub fn new(shape: &Shape) -> Self {
+        Self::with_labels(shape, &[])
+    }
+
+    /// The same, with these `external` labels on every series.
+    pub fn with_labels(shape: &Shape, external: &[(&str, &str)]) -> Self {
         let mut noise = Noise(shape.seed | 1);
         let targets = (shape.series / SERIES_PER_TARGET).max(1);
         let mut series = Vec::with_capacity(targets * SERIES_PER_TARGET);
         for target in 0..targets {
             for number in 0..SERIES_PER_TARGET {
-                series.push(make_series(target, number, &mut noise));
+                series.push(make_series(target, number, external, &mut noise));
             }
         }
         Self { shape: shape.clone(), series, noise, step: 0 }
@@ -146,7 +151,7 @@ impl Series {
     }
 }
 
-fn make_series(target: usize, number: usize, noise: &mut Noise) -> Series {
+fn make_series(target: usize, number: usize, external: &[(&str, &str)], noise: &mut Noise) -> Series {
     let (name, extra, kind) = match number {
         0..20 => {
             let method = ["GET", "POST", "PUT", "DELETE"][number % 4];
@@ -207,6 +212,7 @@ fn make_series(target: usize, number: usize, noise: &mut Noise) -> Series {
         ("region", ["eu-west-1", "us-east-1"][target % 2].to_owned()),
     ];
     pairs.extend(extra);
+    pairs.extend(external.iter().map(|(name, value)| (*name, (*value).to_owned())));
     pairs.sort();
     let mut labels = Vec::new();
     for (name, value) in &pairs {

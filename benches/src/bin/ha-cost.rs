@@ -1,0 +1,81 @@
+//! What the deduplication of HA pairs costs a pair, and what it costs a sender without a replica label.
+//!
+//! Usage: `ha-cost --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`. Each run measures every case on a fresh node.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use benches::generate::{Generator, Request, Shape};
+use benches::http::{Client, encoded};
+use benches::options::Options;
+use benches::process::Server;
+use benches::send::send;
+use serde_json::{Value, json};
+
+const ADDRESS: &str = "127.0.0.1:19471";
+const CONNECTIONS: usize = 4;
+
+/// The steps of one sender for each of `labels`, in turns. Each scrapes a second after the one before it.
+fn steps(shape: &Shape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
+    let sender = |(offset, label): (i64, &(&str, &str))| {
+        Generator::with_labels(
+            &Shape { start_ms: shape.start_ms + offset * 1000, ..shape.clone() },
+            &[*label],
+        )
+    };
+    let mut senders: Vec<_> = (0..).zip(labels).map(sender).collect();
+    (0..labels.len()).cycle().map_while(|turn| senders[turn].next_step()).collect()
+}
+
+fn measure(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request>]) -> Result<Value> {
+    std::fs::create_dir_all(dir)?;
+    std::fs::write(dir.join("isobar.yml"), json!({"isobar": {"ha": {"enabled": is_enabled}}}).to_string())?;
+    let args = [
+        format!("--config.file={}", dir.join("isobar.yml").display()),
+        format!("--storage.tsdb.path={}", dir.join("data").display()),
+        format!("--web.listen-address={ADDRESS}"),
+        "--cluster.listen-address=127.0.0.1:0".to_owned(),
+    ];
+    let node = Server::start(binary, &args, ADDRESS, "/-/ready", &dir.join("log"))?;
+    let before = node.cpu_seconds()?;
+    let sent = send(ADDRESS, "/api/v1/write", steps, CONNECTIONS)?;
+    node.settle(1.0)?;
+    let (cpu, memory) = (node.cpu_seconds()? - before, node.memory("RssAnon")?);
+    let path = format!("/api/v1/query?query={}", encoded("sum(count_over_time({cluster='bench'}[1d]))"));
+    let stored: Value = serde_json::from_slice(&Client::new(ADDRESS).request("GET", &path, &[], &[])?.1)?;
+    let stored: u64 =
+        stored["data"]["result"][0]["value"][1].as_str().context("the stored samples")?.parse()?;
+    node.kill()?;
+    std::fs::remove_dir_all(dir)?;
+    Ok(json!({
+        "received": sent.samples, "stored": stored, "cpu_seconds": (cpu * 100.0).round() / 100.0,
+        "anonymous_mib": memory >> 20,
+    }))
+}
+
+#[allow(clippy::print_stdout, reason = "the report goes to standard output")]
+fn main() -> Result<()> {
+    let mut isobar = None;
+    let Options { shape, runs, out } = Options::read(40, "benchmark-ha.json", |flag, value| {
+        flag == "--isobar" && isobar.replace(value.to_owned()).is_none()
+    })?;
+    let isobar = isobar.context("--isobar is required")?;
+    let single = steps(&shape, &[("environment", "a")]);
+    let pair = steps(&shape, &[("__replica__", "a"), ("__replica__", "b")]);
+    let dir = std::env::temp_dir().join(format!("isobar-bench-ha-{}", std::process::id()));
+    let mut results = Vec::new();
+    for _ in 0..runs {
+        for (case, is_enabled, steps) in [
+            ("one sender, off", false, &single),
+            ("one sender, on", true, &single),
+            ("pair, off", false, &pair),
+            ("pair, on", true, &pair),
+        ] {
+            let mut result = measure(&isobar, &dir, is_enabled, steps)?;
+            println!("{case:<16} {result}");
+            result["case"] = case.into();
+            results.push(result);
+        }
+    }
+    Ok(std::fs::write(out, serde_json::to_string_pretty(&results)?)?)
+}
