@@ -4,6 +4,7 @@
 pub(super) mod apply;
 pub(super) mod apply_write;
 pub(super) mod decide;
+mod ha_churn;
 mod ha_pair;
 mod ha_series;
 pub(super) mod lookup;

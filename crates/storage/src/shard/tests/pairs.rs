@@ -103,13 +103,13 @@ fn an_uncommitted_sample_covers_nothing() {
 #[test]
 fn a_failover_continues_where_the_active_replica_stopped() {
     let mut node = steady();
-    assert!(!node.scrape("b", 67, 67) && !node.scrape("b", 76, 67) && node.scrape("b", 77, 67));
+    assert!(!node.scrape("b", 67, 67) && !node.scrape("b", 77, 67) && node.scrape("b", 78, 67));
     assert!(node.scrape("b", 82, 82));
     // The backlog of the former one.
     assert!(node.scrape("a", 90, 60) && node.scrape("a", 90, 75) && node.scrape("a", 90, 90));
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82]);
     let failover = node.shard.ha_pairs(node.now).remove(0).last_failover.unwrap();
-    assert_eq!((failover.at_ms - START, failover.from.as_deref(), &*failover.to), (77_000, Some("a"), "b"));
+    assert_eq!((failover.at_ms - START, failover.from.as_deref(), &*failover.to), (78_000, Some("a"), "b"));
 }
 
 #[test]
@@ -134,6 +134,15 @@ fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
 }
 
 #[test]
+fn a_new_leader_does_not_double_the_only_sample_of_a_series() {
+    let mut node = Node::new();
+    assert!(node.scrape("a", 0, 0));
+    node.elect();
+    assert!([3, 18, 33].into_iter().all(|at| node.scrape("b", at, at)));
+    assert_eq!(node.stored_seconds("x_total"), [0, 18, 33]);
+}
+
+#[test]
 fn the_standby_writes_a_series_while_only_it_can_scrape_it() {
     let mut node = steady();
     assert!(node.offer("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
@@ -143,13 +152,6 @@ fn the_standby_writes_a_series_while_only_it_can_scrape_it() {
     }
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60, 67, 82, 105, 120]);
     assert_eq!(node.active().as_deref(), Some("a"));
-}
-
-#[test]
-fn a_staleness_marker_of_the_standby_ends_nothing() {
-    let mut node = steady();
-    assert!(node.scrape("a", 60, 60) && node.offer("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
-    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60]);
 }
 
 #[test]
@@ -179,6 +181,74 @@ fn histograms_are_deduplicated() {
         assert!(node.offer("b", at + 7000, &[("h", at + 7000, HISTOGRAM | 4)]));
     }
     assert_eq!(node.stored_seconds("h"), [0, 15, 30]);
+}
+
+#[test]
+fn of_replicas_that_wait_for_each_other_in_two_shards_the_first_name_wins() {
+    let (mut of_a, mut of_b) = (steady(), Node::new());
+    assert!([7, 22, 37].into_iter().all(|at| of_b.scrape("b", at, at)));
+    assert!(!of_a.scrape("b", 67, 67) && !of_b.scrape("a", 67, 60));
+    assert!(!of_a.scrape("b", 77, 67) && of_b.scrape("a", 77, 60));
+    assert!(of_a.scrape("a", 77, 60) && of_a.scrape("b", 78, 67));
+    assert_eq!([of_a.active(), of_b.active()], [Some("a".into()), Some("a".into())]);
+}
+
+#[test]
+fn a_series_that_only_the_standby_has_begins_with_its_second_sample() {
+    let mut node = steady();
+    for at in [60, 75, 90] {
+        let of_b = (at + 7) * SECOND;
+        assert!(node.scrape("a", at, at));
+        for _retry in 0..2 {
+            assert!(node.offer("b", of_b, &[("own", of_b, 0), ("x_total", of_b, 0)]));
+        }
+    }
+    assert_eq!(node.stored_seconds("own"), [82, 97]);
+}
+
+/// The target exposes `old`, from `change` on `new`, and a minute later `old` again. The active replica dies at `death`.
+fn replace_series(change: i64, death: i64) -> Node {
+    let exposed = |at| if (change..change + 60).contains(&at) { "new" } else { "old" };
+    let (mut node, mut next) = (Node::new(), [("a", 0), ("b", 7)]);
+    for now in 0..240 {
+        for (replica, at) in
+            next.iter_mut().filter(|(replica, at)| *at <= now && (*replica == "b" || now < death))
+        {
+            let mut scrape = vec![(exposed(*at), *at * SECOND, 0), ("up", *at * SECOND, 0)];
+            if exposed(*at - 15) != exposed(*at) {
+                scrape.push((exposed(*at - 15), *at * SECOND, STALE_NAN_BITS));
+            }
+            if node.offer(replica, now * SECOND, &scrape) {
+                *at += 15;
+            }
+        }
+    }
+    node
+}
+
+#[test]
+fn a_series_and_its_successor_are_never_live_together() {
+    // The standby is the first to scrape a change at 50 s, the active replica one at 55 s.
+    for (change, death) in
+        [50, 55].into_iter().flat_map(|at| [20, 35, 46, 61, 106, 999].map(|death| (at, death)))
+    {
+        let node = replace_series(change, death);
+        assert_eq!(node.active().as_deref(), Some(if death < 240 { "b" } else { "a" }));
+        let stored = [node.stored("old"), node.stored("new")];
+        for at in (0..240).map(|at| at * SECOND) {
+            let newest = stored.iter().filter_map(|samples| samples.iter().rfind(|sample| sample.0 <= at));
+            let live = newest.filter(|sample| !sample.1.is_nan()).count();
+            assert_eq!(live, 1, "at {at}, change at {change}, death at {death}: {stored:?}");
+        }
+    }
+}
+
+#[test]
+fn the_marker_of_a_failed_scrape_of_the_standby_is_never_stored() {
+    let mut node = steady();
+    assert!(node.scrape("a", 60, 60) && node.offer("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
+    assert!([75, 90, 105].into_iter().all(|at| node.scrape("a", at, at)));
+    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60, 75, 90, 105]);
 }
 
 /// What happens to a simulated Prometheus for a while.

@@ -5,8 +5,13 @@
 
 use model::seam::HaFailover;
 
+use super::ha_churn::DeferredMarkers;
+
 /// How long a standby waits for the active replica, ms: twice Prometheus's default `batch_send_deadline`.
 pub(super) const FAILOVER_MS: i64 = 10_000;
+/// How much longer it waits if its name sorts after the active one's, ms. Replicas that are active in different shards can
+/// wait for each other. The first name then wins, where otherwise they might swap shards.
+const TIE_BREAK_MS: i64 = 1000;
 /// An active replica whose samples arrive later than this counts as absent, ms.
 const MAX_LAG_MS: i64 = 60_000;
 /// How long after a change that does not apply, ms: after an outage both replicas lag.
@@ -29,6 +34,7 @@ pub(super) struct PairState {
     pub(super) watermark: i64,
     /// When a standby first had to wait since the active replica last wrote.
     stalled_ms: Option<i64>,
+    pub(super) markers: DeferredMarkers,
 }
 
 impl PairState {
@@ -41,13 +47,15 @@ impl PairState {
             heard_ms: now_ms,
             watermark: i64::MIN,
             stalled_ms: None,
+            markers: DeferredMarkers::default(),
         }
     }
 
-    /// Forgets the active replica, which another leader may have changed, and keeps what the status shows.
+    /// Forgets the active replica, which another leader may have changed, and keeps the markers and what the status shows.
     pub(super) fn begin_term(&mut self, now_ms: i64) {
         let (replicas, last_failover) = (std::mem::take(&mut self.replicas), self.last_failover.take());
-        *self = Self { replicas, last_failover, ..Self::new(now_ms) };
+        *self =
+            Self { replicas, last_failover, markers: std::mem::take(&mut self.markers), ..Self::new(now_ms) };
     }
 
     pub(super) fn is_active(&self, replica: &str) -> bool {
@@ -86,10 +94,12 @@ impl PairState {
     /// Records that a standby's sample at `timestamp` is not covered; returns whether the standby takes over.
     pub(super) fn stall(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
         let stalled_ms = *self.stalled_ms.get_or_insert(now_ms);
+        let is_second = self.active.as_deref().is_some_and(|active| active < replica);
+        let timeout = if is_second { FAILOVER_MS + TIE_BREAK_MS } else { FAILOVER_MS };
         // An old sample has waited in its sender's queue. Otherwise every shard and pair would add its own wait.
         let is_overdue =
-            now_ms - stalled_ms >= FAILOVER_MS || now_ms.saturating_sub(timestamp) >= 2 * FAILOVER_MS;
-        if !is_overdue || now_ms - self.heard_ms < FAILOVER_MS {
+            now_ms - stalled_ms >= timeout || now_ms.saturating_sub(timestamp) >= 2 * FAILOVER_MS;
+        if !is_overdue || now_ms - self.heard_ms < timeout {
             return false;
         }
         self.last_failover =

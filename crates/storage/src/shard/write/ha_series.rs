@@ -22,7 +22,9 @@ use crate::head::source::{NEVER, StoredSample};
 pub(super) type ReplicaHash = u32;
 
 /// The longest scrape interval, ms, and the one assumed while none is known.
-const MAX_INTERVAL_MS: i64 = 300_000;
+pub(super) const MAX_INTERVAL_MS: i64 = 300_000;
+/// Prometheus's default scrape interval, ms.
+const DEFAULT_INTERVAL_MS: i64 = 60_000;
 /// [`SeriesState::covered_from`] of a series whose newest sample is a staleness marker.
 const ENDED: i64 = i64::MAX;
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
@@ -53,6 +55,10 @@ impl SeriesState {
     pub(super) fn created(writer: ReplicaHash, first: i64, has_ended: bool) -> Self {
         let covered_from = if has_ended { ENDED } else { first };
         Self { is_loaded: true, writer, writer_since: first, covered_from, ..Self::default() }
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.covered_from == ENDED
     }
 
     /// The median of the spacings, which neither a missed scrape nor a hurried one after a pause changes.
@@ -128,7 +134,17 @@ impl PairSeries {
 
     /// Whether its writer has ended it, and so is not expected to cover more.
     pub(super) fn has_ended(&self) -> bool {
-        self.state.covered_from == ENDED
+        self.state.has_ended()
+    }
+
+    /// Whether a sample at `timestamp` begins it again. One that follows the end sooner replaces a failed scrape instead.
+    pub(super) fn begins_again(&self, timestamp: i64) -> bool {
+        self.has_ended() && self.state.interval().is_some_and(|interval| timestamp > self.newest + interval)
+    }
+
+    /// A time just before the scrape that follows one at `timestamp`.
+    pub(super) fn before_next_scrape(&self, timestamp: i64) -> i64 {
+        timestamp + self.state.interval().map_or(0, |_| self.state.min_distance())
     }
 
     pub(super) fn is_written_by(&self, replica: ReplicaHash) -> bool {
@@ -147,9 +163,13 @@ impl PairSeries {
         if self.state.writer == replica && timestamp >= self.state.writer_since {
             return self.continue_writing(is_active, timestamp, is_marker);
         }
-        // Most likely the second sample of a series that is older than this leader.
-        let is_second = is_active && self.state.writer == 0 && self.state.interval().is_none();
-        if self.newest == NEVER || is_second && timestamp > self.newest {
+        // The second sample of a series that is older than this leader. A closer one may be the other replica's first.
+        let is_second = is_active
+            && self.state.writer == 0
+            && self.state.interval().is_none()
+            && timestamp >= self.newest.saturating_add(DEFAULT_INTERVAL_MS);
+        let is_end = is_active && is_marker && !self.has_ended();
+        if self.newest == NEVER || (is_second || is_end) && timestamp > self.newest {
             return self.take_over(replica, timestamp, is_marker);
         }
         self.learn_interval(replica, timestamp);

@@ -5,11 +5,12 @@
 
 use std::ops::Range;
 
-use hashbrown::HashMap;
-use model::seam::{Counts, HaPairStatus, HaReplica, ShardBatch, ShardWriteError};
-use model::{Labels, ShardId, TenantId};
+use hashbrown::{HashMap, HashSet};
+use model::seam::{Counts, HaPairStatus, HaReplica, ShardBatch, ShardSeries, ShardWriteError};
+use model::{Labels, STALE_NAN_BITS, Sample, SeriesRef, ShardId, TenantId};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::ha_churn::{DeferredMarker, FirstSamples};
 use super::ha_pair::{FAILOVER_MS, PairState};
 use super::ha_series::{PairSeries, ReplicaHash, SeriesState, Verdict};
 use super::lookup::SampleLookup;
@@ -23,6 +24,8 @@ const FORGET_MS: i64 = 24 * 3_600_000;
 const EVICTED_MS: i64 = 120_000;
 /// Series whose schedule shows a new leader whether their sender was the active replica.
 const SCHEDULE_VOTES: usize = 32;
+/// Deferred markers that follow a batch beyond one for each of its series, so that they add little to its entry.
+const EXTRA_MARKERS: usize = 100;
 /// Shortest time between two log lines about dropped samples, ms.
 const LOG_INTERVAL_MS: i64 = 60_000;
 
@@ -33,6 +36,7 @@ pub(in crate::shard) struct Pairs {
     pairs: HashMap<(TenantId, Labels), (u64, PairState)>,
     /// By source and slot.
     series: Vec<Vec<SeriesState>>,
+    firsts: FirstSamples,
     /// When dropped samples were last logged.
     logged_ms: Option<i64>,
 }
@@ -104,6 +108,8 @@ struct Deduplication<'b> {
     is_dropped: Vec<bool>,
     /// For each series: another replica writes it, so its exemplars are dropped too.
     is_foreign: Vec<bool>,
+    /// Replica and timestamp of the scrapes that have a covered sample.
+    covered: HashSet<(ReplicaHash, i64)>,
     filled: u64,
     too_late: u64,
 }
@@ -125,6 +131,7 @@ impl Planner {
             created: Vec::new(),
             is_dropped: vec![false; batch.samples.len() + batch.histograms.len()],
             is_foreign: vec![false; batch.series.len()],
+            covered: HashSet::new(),
             filled: 0,
             too_late: 0,
         };
@@ -173,9 +180,57 @@ impl Planner {
         Ok((pending, is_in_entry))
     }
 
+    /// Plans the deferred markers of the pairs of `after` whose series the active replica has moved on without, as a batch
+    /// of their own.
+    pub(super) fn plan_deferred_markers(
+        &mut self,
+        work: &mut PlanWork<'_>,
+        after: &ShardBatch,
+        look_up: &mut SampleLookup<'_>,
+    ) -> Option<PendingBatch> {
+        let (head, tenant) = (work.head, after.tenant.as_ref()?);
+        let mut due = Vec::new();
+        for replica in after.replicas.chunk_by(|a, b| a == b).filter_map(|run| run[0].as_ref()) {
+            let Some((_, pair)) = self.pairs.pairs.get_mut(&(tenant.clone(), replica.pair.clone())) else {
+                continue;
+            };
+            let markers = std::iter::from_fn(|| pair.markers.pop(pair.watermark.saturating_sub(FAILOVER_MS)));
+            due.extend(markers.take(after.series.len() + EXTRA_MARKERS - due.len()));
+        }
+        let mut batch = ShardBatch::default();
+        for DeferredMarker { timestamp, reference, newest, replica } in due {
+            let Some(sid) = head.series.by_ref(reference) else { continue };
+            let place = head.series.place(sid);
+            let order = self.series_order(work, 0, Some(place), true);
+            let mut series = PairSeries::new(self.pairs.series(place), &order, head, look_up);
+            if series.newest == newest && !series.has_ended() {
+                series.take_over(replica, timestamp, true);
+                self.pairs.set_series(place, series.state);
+                batch.known_check ^= head.series.hash128(sid);
+                batch.series.push(ShardSeries::Known(SeriesRef(reference)));
+                batch.samples.push(Sample { timestamp, value: f64::from_bits(STALE_NAN_BITS) });
+                batch.ends.push((batch.samples.len() as u32, 0));
+            }
+        }
+        if batch.series.is_empty() {
+            return None;
+        }
+        (batch.tenant, batch.epoch, batch.incarnation) =
+            (Some(tenant.clone()), after.epoch, self.incarnation);
+        (batch.min_timestamp, batch.max_timestamp) = (after.min_timestamp, after.max_timestamp);
+        match self.plan_batch(work, &batch, look_up) {
+            Ok((planned, is_in_entry)) => is_in_entry.then_some(planned),
+            Err(error) => {
+                tracing::warn!(%tenant, ?error, "failed to store the staleness markers of an HA standby");
+                self.pairs.forget_series();
+                None
+            }
+        }
+    }
+
     /// Judges adjacent series of one replica; false if a sample has to wait.
     fn judge_run(
-        &self,
+        &mut self,
         work: &PlanWork<'_>,
         dedup: &mut Deduplication<'_>,
         (replica, pair): (&HaReplica, &mut PairState),
@@ -200,21 +255,68 @@ impl Planner {
 
         let hash = (xxh3_64(name.as_bytes()) as ReplicaHash).max(1);
         let mut is_active = pair.is_active(name);
-        for at in run {
+        // Live series come first, because they show which scrapes are covered.
+        let (live, others): (Vec<_>, Vec<_>) = run.partition(|at| {
+            dedup.resolved[*at].place().is_some_and(|place| !self.pairs.series(place).has_ended())
+        });
+        for at in live.into_iter().chain(others) {
             let Some(mut series) = self.pair_series(work, dedup, at, look_up) else {
                 let evicted_before =
                     if is_active { i64::MIN } else { pair.watermark.saturating_sub(EVICTED_MS) };
-                dedup.judge_unknown(at, (hash, is_active), valid(at), evicted_before);
+                let mut samples = valid(at).peekable();
+                if let ShardSeries::New { labels, .. } = &batch.series[at]
+                    && let Some((number, ..)) = samples.next_if(|&(_, timestamp, _)| {
+                        dedup.covered.contains(&(hash, timestamp))
+                            && self.pairs.firsts.is_first(
+                                (hash, &batch.tenant, labels),
+                                timestamp,
+                                work.now_ms,
+                            )
+                    })
+                {
+                    dedup.is_dropped[number] = true;
+                }
+                dedup.judge_unknown(at, (hash, is_active), samples, evicted_before);
                 continue;
             };
+            let resolved = dedup.resolved[at];
             for (number, timestamp, value) in valid(at) {
+                if series.begins_again(timestamp)
+                    && dedup.covered.contains(&(hash, timestamp))
+                    && self.pairs.firsts.is_first(
+                        (hash, resolved.place(), series.newest),
+                        timestamp,
+                        work.now_ms,
+                    )
+                {
+                    dedup.is_dropped[number] = true;
+                    continue;
+                }
                 match series.judge((hash, is_active), (timestamp, value), work.head, look_up) {
                     Verdict::Store => {}
                     Verdict::Fill if dedup.order.window.accepts(timestamp, series.newest) => {
                         dedup.filled += 1
                     }
                     Verdict::Fill => dedup.drop_too_late(number),
-                    Verdict::Drop => dedup.is_dropped[number] = true,
+                    Verdict::Drop => {
+                        dedup.is_dropped[number] = true;
+                        if !is_active {
+                            dedup.covered.insert((hash, timestamp));
+                        }
+                        if let Resolved::Known { reference, .. } = resolved
+                            && value.is_marker()
+                            && timestamp > series.newest
+                            && !series.has_ended()
+                        {
+                            let (timestamp, newest) = (series.before_next_scrape(timestamp), series.newest);
+                            pair.markers.insert(DeferredMarker {
+                                timestamp,
+                                reference,
+                                newest,
+                                replica: hash,
+                            });
+                        }
+                    }
                     Verdict::Undecided => return false,
                     Verdict::Uncovered => {
                         // The active replica has moved on without this series.
@@ -231,7 +333,7 @@ impl Planner {
                 }
             }
             dedup.is_foreign[at] = !series.is_written_by(hash);
-            if let Some(place) = dedup.resolved[at].place() {
+            if let Some(place) = resolved.place() {
                 dedup.series.insert(place, series);
             }
         }

@@ -212,9 +212,11 @@ impl Planner {
             verdicts.push(match plan(self, &mut work, batch, look_up) {
                 Err(error) => PlannedBatch::Refused(error),
                 Ok((batch, false)) => PlannedBatch::Nothing(batch.report),
-                Ok((batch, true)) => {
-                    pending.push(batch);
-                    PlannedBatch::InEntry(pending.len() - 1)
+                Ok((planned, true)) => {
+                    let position = pending.len();
+                    pending.push(planned);
+                    pending.extend(self.plan_deferred_markers(&mut work, batch, look_up));
+                    PlannedBatch::InEntry(position)
                 }
             });
         }

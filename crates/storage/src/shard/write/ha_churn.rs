@@ -1,0 +1,82 @@
+//! Keeps the series of an HA pair from overlapping their successors, as when a label of an info metric changes.
+//!
+//! Half of the time the standby scrapes such a change first. That scrape is covered, so it must neither begin the new series
+//! ([`FirstSamples`]) nor end the old one. But if the active replica fails before its own scrape, the standby's staleness
+//! marker is the only one ([`DeferredMarkers`]).
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, Hash};
+
+use hashbrown::{DefaultHashBuilder, HashMap};
+
+use super::ha_series::{MAX_INTERVAL_MS, ReplicaHash};
+
+/// Series in one generation of [`FirstSamples`], which then takes about 1 MiB.
+const GENERATION: usize = 50_000;
+
+/// The timestamps at which standbys first offered series that were not live.
+#[derive(Debug, Default)]
+pub(super) struct FirstSamples {
+    hasher: DefaultHashBuilder,
+    current: HashMap<u64, i64>,
+    previous: HashMap<u64, i64>,
+    rotated_ms: i64,
+}
+
+impl FirstSamples {
+    /// Whether this is the first sample of `series`, or a retry of it. False if there is no room to recognise the second one.
+    pub(super) fn is_first(&mut self, series: impl Hash, timestamp: i64, now_ms: i64) -> bool {
+        let key = self.hasher.hash_one(series);
+        if let Some(first) = self.current.get(&key).or_else(|| self.previous.get(&key)) {
+            return *first == timestamp;
+        }
+        if self.current.len() >= GENERATION {
+            if now_ms.abs_diff(self.rotated_ms) < 2 * MAX_INTERVAL_MS.unsigned_abs() {
+                return false;
+            }
+            (self.previous, self.rotated_ms) = (std::mem::take(&mut self.current), now_ms);
+        }
+        self.current.insert(key, timestamp);
+        true
+    }
+}
+
+/// A standby's staleness marker that is stored unless another sample of its series arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DeferredMarker {
+    /// Just before the standby's next scrape, with which a successor begins.
+    pub(super) timestamp: i64,
+    pub(super) reference: u64,
+    /// Timestamp of the series' newest sample when the marker arrived.
+    pub(super) newest: i64,
+    pub(super) replica: ReplicaHash,
+}
+
+/// Those of one pair, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct DeferredMarkers(BTreeSet<DeferredMarker>);
+
+impl DeferredMarkers {
+    pub(super) fn insert(&mut self, marker: DeferredMarker) {
+        self.0.insert(marker);
+    }
+
+    /// Removes the oldest one, if its timestamp is at most `until`.
+    pub(super) fn pop(&mut self, until: i64) -> Option<DeferredMarker> {
+        if self.0.first()?.timestamp <= until { self.0.pop_first() } else { None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_series_makes_no_second_sample_look_like_a_first() {
+        let (mut firsts, now) = (FirstSamples::default(), 1 << 40);
+        let mut count =
+            |at, now| (0..3 * GENERATION).filter(|series| firsts.is_first(series, at, now)).count();
+        assert_eq!((count(1, now), count(2, now + MAX_INTERVAL_MS)), (2 * GENERATION, 0));
+        assert!(firsts.is_first("later", 3, now + 2 * MAX_INTERVAL_MS));
+    }
+}
