@@ -9,6 +9,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_tim
 use tests::cluster::{PATIENCE, command, is_whole, leaders, spawn, status};
 use tests::node::Node;
 use tests::oracle::Writer;
+use tests::remote_write::{self, Series, Version, body_v1};
 
 use super::{Site, send, sites, waits_for};
 
@@ -135,12 +136,18 @@ fn a_certificate_that_has_run_out_stops_no_shard() -> Result<()> {
     nodes[0].eventually(PATIENCE, "b leads a shard", leads)?;
     authority.certify(folder.path(), "b", -1)?;
     nodes[1].wait_for("reloaded the peer certificate files")?;
-    let mut writer = Writer::new(1, 60);
-    // Nothing was written yet, so this needs new connections. It may be refused.
-    let _ = writer.send(&nodes[0].address);
+    // The connections for requests may be open since the start. Those for large entries are not, so this needs a new one.
+    let now = SystemClock::new().now_ms();
+    let series =
+        |n| Series::of(&[("__name__", "large"), ("instance", &format!("{n:0>100}"))]).float(now, 1.0);
+    let body = body_v1(&(0..6000).map(series).collect::<Vec<_>>());
+    let response =
+        remote_write::send(&mut nodes[0].client().with_patience(PATIENCE), Version::V1, None, &body)?;
+    ensure!(matches!(response.status, 204 | 503), "{} {}", response.status, response.text);
     nodes[0].eventually(PATIENCE, "others lead", |node| {
         Ok(leaders(node)?.is_some_and(|all| !all.contains(&b)).then_some(()))
     })?;
+    let mut writer = Writer::new(1, 60);
     for node in [&nodes[0], &nodes[2]] {
         send(&mut writer, &node.address, 5)?;
         writer.check(node)?;
