@@ -394,9 +394,17 @@ impl Cluster {
         Ok(answer["data"].clone())
     }
 
-    /// The nodes that lead the shards, by shard, as node `at` sees it; fails while a shard has none.
+    /// The nodes that lead the shards, by shard, as node `at` sees it. Waits for a shard that has none, because
+    /// leaderships are transferred for balance at any time.
+    #[allow(clippy::disallowed_methods, reason = "it polls a real process")]
     pub fn leaders(&self, at: usize) -> Result<Vec<usize>> {
-        let status = self.status(at)?;
+        let (clock, mut status) = (SystemClock::new(), self.status(at)?);
+        while status["shards"].as_array().is_some_and(|all| all.iter().any(|shard| shard["leader"].is_null()))
+            && clock.monotonic() < Duration::from_secs(10)
+        {
+            std::thread::sleep(Duration::from_millis(50));
+            status = self.status(at)?;
+        }
         let shards = status["shards"].as_array().context("shards")?;
         shards
             .iter()
