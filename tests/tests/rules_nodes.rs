@@ -75,8 +75,9 @@ fn shown(node: &Node) -> Result<Vec<Value>> {
     Ok(groups)
 }
 
+/// Timed: a group that falls three intervals behind skips evaluations, and the interval is a second.
 #[test]
-fn three_nodes_share_groups_and_go_on_without_a_gap_when_one_is_killed() -> Result<()> {
+fn timed_three_nodes_share_groups_and_go_on_without_a_gap_when_one_is_killed() -> Result<()> {
     let (outside, unwanted) = (Receivers::start()?, Receivers::start()?);
     let folder = tempfile::tempdir()?;
     let config = write_config(folder.path(), &outside.address, &unwanted.address)?;
