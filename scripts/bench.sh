@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|ha|import|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|ha|import|history|all]   (default: all)
 #   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
@@ -7,19 +7,21 @@
 #   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
 #   ha       remote write with and without the deduplication of HA pairs; results in benchmark-ha.json
 #   import   isobar tsdb import beside remote write, with a block of Prometheus 3; results in benchmark-import.json
+#   history  a month, 400 days and 10 million series (16 GB of memory) beside victoria-metrics; results in benchmark-history.json
+#            (PARTS=month,year,series; BASELINE_BIN adds another version of Isobar)
 # Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the results of `peers`,
 # QUERIES what the names of the queries contain that it times, and TURNS how often it writes alone and beside queries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | rules | scrape | regions | ha | import | all) ;; *) sed -n '2,11p' "$0" >&2; exit 2 ;; esac
+case $what in peers | cluster | rules | scrape | regions | ha | import | history | all) ;; *) sed -n '2,13p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
 size=(--series "${SERIES:-100000}" --runs "${RUNS:-2}")
 case $what in peers | rules | scrape | all) prometheus=${PROM_BIN:-$(scripts/peers.sh prometheus prometheus)} ;; esac
-case $what in peers | scrape | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
+case $what in peers | scrape | history | all) victoria=${VM_BIN:-$(scripts/peers.sh victoria-metrics victoria-metrics)} ;; esac
 if [ "$what" = peers ] || [ "$what" = all ]; then
     "$target/macro" --isobar "$target/isobar" --prometheus "$prometheus" --victoria "$victoria" \
         "${size[@]}" --steps "${STEPS:-60}" --out "${OUT:-benchmark.json}" --queries "${QUERIES:-}" --turns "${TURNS:-24}"
@@ -43,4 +45,8 @@ fi
 if [ "$what" = import ] || [ "$what" = all ]; then
     "$target/import-rate" --isobar "$target/isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" \
         --series "${SERIES:-20000}" --steps "${STEPS:-480}" --runs "${RUNS:-2}"
+fi
+if [ "$what" = history ] || [ "$what" = all ]; then
+    "$target/history" --isobar "$target/isobar" --victoria "$victoria" ${BASELINE_BIN:+--baseline "$BASELINE_BIN"} \
+        --parts "${PARTS:-month,year,series}" --steps "${STEPS:-6}"
 fi

@@ -3,6 +3,10 @@
 //! Every target has counters, gauges and classic histograms under 9 to 10 labels; nearly every counter moves at every
 //! scrape, so sizes say little beside production data: compare servers with each other only.
 
+mod history;
+
+pub use history::HistoryGenerator;
+
 /// What to generate.
 #[derive(Clone, Debug)]
 pub struct Shape {
@@ -88,7 +92,7 @@ impl Generator {
         let mut series = Vec::with_capacity(targets * SERIES_PER_TARGET);
         for target in 0..targets {
             for number in 0..SERIES_PER_TARGET {
-                series.push(make_series(target, number, external, &mut noise));
+                series.push(make_series(target, number, None, external, &mut noise));
             }
         }
         Self { shape: shape.clone(), series, noise, step: 0 }
@@ -151,7 +155,14 @@ impl Series {
     }
 }
 
-fn make_series(target: usize, number: usize, external: &[(&str, &str)], noise: &mut Noise) -> Series {
+/// `rename` replaces the metric name.
+fn make_series(
+    target: usize,
+    number: usize,
+    rename: Option<&str>,
+    external: &[(&str, &str)],
+    noise: &mut Noise,
+) -> Series {
     let (name, extra, kind) = match number {
         0..20 => {
             let method = ["GET", "POST", "PUT", "DELETE"][number % 4];
@@ -195,7 +206,7 @@ fn make_series(target: usize, number: usize, external: &[(&str, &str)], noise: &
     let namespace =
         if target.is_multiple_of(20) { "payments".to_owned() } else { format!("shop-{}", target % 13) };
     let mut pairs: Vec<(&str, String)> = vec![
-        ("__name__", name.to_owned()),
+        ("__name__", rename.unwrap_or(name).to_owned()),
         ("cluster", "bench".to_owned()),
         ("instance", format!("10.{}.{}.{}:8080", target / 65536, target / 256 % 256, target % 256)),
         ("job", format!("service-{}", target % 15)),

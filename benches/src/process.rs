@@ -93,6 +93,16 @@ impl Server {
         Ok(kib * 1024)
     }
 
+    /// Bytes that the disk has read for it so far.
+    pub fn read_bytes(&self) -> Result<u64> {
+        let io = std::fs::read_to_string(format!("/proc/{}/io", self.child.id()))?;
+        Ok(io
+            .lines()
+            .find_map(|line| line.strip_prefix("read_bytes: "))
+            .context("no read_bytes in io")?
+            .parse()?)
+    }
+
     /// Waits until the process has used less than 2 % of a core for `seconds`, at most two minutes.
     #[allow(clippy::disallowed_methods, reason = "a measuring program waits for a process to settle")]
     pub fn settle(&self, seconds: f64) -> Result<()> {
@@ -141,4 +151,17 @@ pub fn disk_bytes(folder: &Path) -> Result<u64> {
         total += if metadata.is_dir() { disk_bytes(&entry.path())? } else { metadata.blocks() * 512 };
     }
     Ok(total)
+}
+
+/// Evicts all files below `dir` from the OS page cache, except for what is mapped.
+pub fn uncache(dir: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            uncache(&path)?;
+        } else if let Ok(file) = std::fs::File::open(&path) {
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
 }
