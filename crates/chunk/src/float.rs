@@ -237,18 +237,18 @@ fn read_exceptions(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exceptio
     Ok(exceptions)
 }
 
-/// Appends `rows` of the `count` floats of a column.
+/// Appends `runs` of the `count` floats of a column.
 pub(crate) fn decode(
     bytes: &[u8],
     count: usize,
-    rows: &Range<usize>,
+    runs: &[Range<usize>],
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
     if count == 0 {
         return expect_empty(bytes);
     }
     let tag = *bytes.first().ok_or(ChunkError::Truncated(0))?;
-    let mut reader = Reader::new(bytes);
+    let (mut reader, rows) = (Reader::new(bytes), runs.iter().map(Range::len).sum::<usize>());
     match tag & 15 {
         tag if tag == Tag::Decimal as u8
             || tag == Tag::NearDecimal as u8
@@ -259,15 +259,17 @@ pub(crate) fn decode(
             word.get_mut(..rest.len())
                 .ok_or(ChunkError::Trailing(rest.len().saturating_sub(8)))?
                 .copy_from_slice(rest);
-            out.resize(out.len() + rows.len(), f64::from_bits(u64::from_be_bytes(word)));
+            out.resize(out.len() + rows, f64::from_bits(u64::from_be_bytes(word)));
             return Ok(());
         }
         6 if tag == Tag::Raw as u8 => {
             reader.u8()?;
             let values = reader.take(8 * count)?;
-            out.extend(
-                values.as_chunks().0[rows.clone()].iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))),
-            );
+            for run in runs {
+                out.extend(
+                    values.as_chunks().0[run.clone()].iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))),
+                );
+            }
             return reader.finish();
         }
         _ => return Err(ChunkError::UnknownTag(tag)),
@@ -275,22 +277,26 @@ pub(crate) fn decode(
 
     let head = pack::Head::read(&mut reader)?;
     let exceptions = if head.has_exceptions { read_exceptions(&mut reader, count)? } else { Vec::new() };
-    let start = out.len();
-    out.reserve(rows.len());
+    let mut start = out.len();
+    out.reserve(rows);
+    // The distances follow the last mini-block.
+    let to_end =
+        (head.tag == Tag::NearDecimal as u8).then(|| [runs, std::slice::from_ref(&(count..count))].concat());
+    let runs = to_end.as_deref().unwrap_or(runs);
     let power = *decimal::POWERS.get(usize::from(head.exponent)).ok_or(ChunkError::Invalid("exponent"))?;
     if head.tag == Tag::OrderedBits as u8 {
         if head.exponent != 0 {
             return Err(ChunkError::Invalid("exponent"));
         }
-        pack::decode(&head, &mut reader, (count, rows), |block| {
+        pack::decode(&head, &mut reader, (count, runs), |block| {
             out.extend(block.iter().map(|int| f64::from_bits(ordered(int.cast_unsigned()).cast_unsigned())));
         })?;
     } else if head.exponent == 0 {
-        pack::decode(&head, &mut reader, (count, rows), |block| {
+        pack::decode(&head, &mut reader, (count, runs), |block| {
             out.extend(block.iter().map(|int| decimal::unscaled(*int)));
         })?;
     } else {
-        pack::decode(&head, &mut reader, (count, rows), |block| {
+        pack::decode(&head, &mut reader, (count, runs), |block| {
             out.extend(block.iter().map(|int| decimal::unscaled(*int) / power));
         })?;
     }
@@ -300,16 +306,19 @@ pub(crate) fn decode(
             return Err(ChunkError::Invalid("distances"));
         }
         let mut values = out[start..].iter_mut();
-        pack::decode(&head, &mut reader, (count, rows), |block| {
+        pack::decode(&head, &mut reader, (count, runs), |block| {
             for (distance, value) in block.iter().zip(values.by_ref()) {
                 let bits = ordered(value.to_bits()).wrapping_add(*distance);
                 *value = f64::from_bits(ordered(bits.cast_unsigned()).cast_unsigned());
             }
         })?;
     }
-    for run in &exceptions {
+    for rows in runs {
         let place = |row: usize| start + row.clamp(rows.start, rows.end) - rows.start;
-        out[place(run.at)..place(run.at + run.len)].fill(f64::from_bits(run.bits));
+        for run in &exceptions {
+            out[place(run.at)..place(run.at + run.len)].fill(f64::from_bits(run.bits));
+        }
+        start += rows.len();
     }
-    reader.finish()
+    if rows == count { reader.finish() } else { Ok(()) }
 }

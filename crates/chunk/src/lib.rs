@@ -109,7 +109,17 @@ pub fn decode_rows(
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
     let end = rows.end.min(count);
-    float::decode(bytes, check_count(count)?, &(rows.start.min(end)..end), out)
+    decode_runs(bytes, count, std::slice::from_ref(&(rows.start.min(end)..end)), out)
+}
+
+/// The same for several runs of rows, which ascend, do not overlap and end within `count`.
+pub fn decode_runs(
+    bytes: &[u8],
+    count: usize,
+    runs: &[Range<usize>],
+    out: &mut Vec<f64>,
+) -> Result<(), ChunkError> {
+    float::decode(bytes, check_count(count)?, runs, out)
 }
 
 /// Appends the `count` integers of the column `bytes` to `out`. After an error `out` may hold a part of them.
@@ -126,7 +136,9 @@ pub fn decode_stamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(
         return Err(ChunkError::Invalid("flag of a stamp column"));
     }
     out.reserve(count);
-    pack::decode(&head, &mut reader, (count, &(0..count)), |block| out.extend_from_slice(block))?;
+    pack::decode(&head, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| {
+        out.extend_from_slice(block)
+    })?;
     reader.finish()
 }
 

@@ -439,27 +439,27 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// Reads the rest of a packed column of `count` (at least 1) integers and gives those of `rows` to `sink` in order, at most
-/// 32 at a time. Of other mini-blocks no more is decoded than these depend on.
+/// Reads the rest of a packed column of `count` (at least 1) integers and gives those of the ascending `runs` to `sink`, at most
+/// 32 at a time. Of other mini-blocks no more is decoded than these depend on. The reader stops after the last run, which
+/// may be an empty one at `count`.
 #[inline]
 pub(crate) fn decode(
     head: &Head,
     reader: &mut Reader<'_>,
-    (count, rows): (usize, &Range<usize>),
+    (count, mut runs): (usize, &[Range<usize>]),
     mut sink: impl FnMut(&[i64]),
 ) -> Result<(), ChunkError> {
     let given = head.kind.given();
     let packed = count.checked_sub(given).ok_or(ChunkError::Invalid("number of rows"))?;
     let blocks = packed.div_ceil(BLOCK);
     let bitmap = reader.take(bitmap_len(blocks))?;
-    let mut sink = |first: usize, ints: &[i64]| {
-        let wanted = rows.start.saturating_sub(first)..rows.end.saturating_sub(first).min(ints.len());
-        if !wanted.is_empty() {
-            sink(&ints[wanted]);
+    let mut sink = |runs: &[Range<usize>], first: usize, ints: &[i64]| {
+        for run in runs.iter().take_while(|run| run.start < first + ints.len()) {
+            sink(&ints[run.start.saturating_sub(first)..(run.end - first).min(ints.len())]);
         }
     };
     let (mut value, mut step) = (head.base, head.parameter.wrapping_mul(head.divisor));
-    sink(0, &[value, value.wrapping_add(step)][..given]);
+    sink(runs, 0, &[value, value.wrapping_add(step)][..given]);
     if head.kind == Differences::StepsOfSteps {
         value = value.wrapping_add(step);
     }
@@ -467,10 +467,12 @@ pub(crate) fn decode(
     let (mut words, mut ints) = ([0u64; BLOCK], [0i64; BLOCK]);
     for block in 0..blocks {
         let (first, len) = (given + block * BLOCK, (packed - block * BLOCK).min(BLOCK));
+        runs = &runs[runs.iter().take_while(|run| run.end <= first).count()..];
+        let Some(run) = runs.first() else { break };
         let zero = blocks >= 2 && bitmap[block / 8] >> (block % 8) & 1 == 0;
         let packed = if zero { None } else { Some(Packed::read(reader, len)?) };
-        let is_before = first + len <= rows.start;
-        if first >= rows.end || is_before && head.kind == Differences::ToMinimum {
+        let is_before = first + len <= run.start;
+        if run.start == count || is_before && head.kind == Differences::ToMinimum {
             continue;
         }
         let Some(packed) = packed else {
@@ -483,7 +485,7 @@ pub(crate) fn decode(
                     value = ints[len - 1];
                 }
             }
-            sink(first, &ints[..len]);
+            sink(runs, first, &ints[..len]);
             continue;
         };
         packed.unpack(len, &mut words)?;
@@ -528,7 +530,7 @@ pub(crate) fn decode(
                 }
             }
         }
-        sink(first, &ints[..len]);
+        sink(runs, first, &ints[..len]);
     }
     Ok(())
 }
@@ -546,7 +548,10 @@ mod tests {
             let mut reader = Reader::new(&bytes);
             let head = Head::read(&mut reader).unwrap();
             let mut out = Vec::new();
-            decode(&head, &mut reader, (count, &rows), |block| out.extend_from_slice(block)).unwrap();
+            decode(&head, &mut reader, (count, &[rows.clone(), count..count]), |block| {
+                out.extend_from_slice(block)
+            })
+            .unwrap();
             reader.finish().unwrap();
             assert_eq!(out, values[rows]);
         }
@@ -609,7 +614,7 @@ mod tests {
             let mut reader = Reader::new(&bytes);
             let mut rows = 0;
             if let Ok(head) = Head::read(&mut reader)
-                && decode(&head, &mut reader, (count, &(0..count)), |block| rows += block.len()).is_ok()
+                && decode(&head, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| rows += block.len()).is_ok()
             {
                 prop_assert_eq!(rows, count);
             }

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use chunk::{
-    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_rows, decode_stamps, decode_values,
+    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_rows, decode_runs, decode_stamps,
+    decode_values,
 };
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
@@ -22,6 +23,16 @@ fn check(values: &[f64]) -> (Tag, usize) {
         out.truncate(1);
         decode_rows(&bytes, values.len(), from..to, &mut out).expect("a part of a good column");
         assert_eq!(bits(&out[1..]), bits(&values[from..to.min(values.len())]), "rows {from} to {to}");
+    }
+    for (step, width) in [(2, 1), (7, 0), (33, 33), (70, 5)] {
+        let runs: Vec<_> =
+            (1..=values.len()).step_by(step).map(|from| from..values.len().min(from + width)).collect();
+        out.truncate(1);
+        decode_runs(&bytes, values.len(), &runs, &mut out).expect("parts of a good column");
+        assert!(
+            runs.into_iter().flat_map(|run| bits(&values[run])).eq(bits(&out[1..])),
+            "{width} rows of {step}"
+        );
     }
     for cut in 0..bytes.len() {
         // A shorter column of a constant is a column too.
