@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Three nodes of an earlier version under load are upgraded to this one, node by node, and rolled back. At its end: how many
+# Three nodes of an earlier version under load are upgraded to this one, node by node, rolled back, and upgraded
+# with the switch of the data format. At its end: how many
 # queries failed and how many samples were lost (none, or the exit code is 1).
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-released=${RELEASED:-38fddca}
+released=${RELEASED:-c8debd3}
 target=${CARGO_TARGET_DIR:-target}/quick
 new=${ISOBAR_BIN:-$target/isobar}
 old=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/isobar-$released
@@ -30,30 +31,36 @@ cat >"$folder/prometheus.yml" <<EOF
 # A target that new nodes share.
 scrape_configs: [{job_name: a, scrape_interval: 2s, static_configs: [{targets: ['127.0.0.1:9490'], labels: {instance: a}}]}]
 EOF
-node() { # node NAME BINARY: in the background, its log in a file
-    "$2" --config.file="$folder/prometheus.yml" --storage.tsdb.path="$folder/$1" --node.name="$1" --cluster.bootstrap-expect=3 \
+node() { # node NAME BINARY FLAGS...: in the background, its log in a file
+    "${@:2}" --config.file="$folder/prometheus.yml" --storage.tsdb.path="$folder/$1" --node.name="$1" --cluster.bootstrap-expect=3 \
         --cluster.join=127.0.0.1:9495,127.0.0.1:9496,127.0.0.1:9497 \
         --cluster.listen-address="127.0.0.1:$((web[$1] + 5))" --web.listen-address="127.0.0.1:${web[$1]}" >>"$folder/$1.log" 2>&1 &
     pids[$1]=$!
 }
-roll() { # roll BINARY WHAT
+roll() { # roll WHAT BINARY FLAGS...
     for name in a b c; do
         sleep 5
         kill "${pids[$name]}"
         wait "${pids[$name]}" || { tail "$folder/$name.log"; exit 1; }
-        node "$name" "$1"
+        node "$name" "${@:2}"
         ready "$name" "${web[$name]}"
-        echo "node $name is $2 and ready"
+        echo "node $name is $1 and ready"
     done
 }
 
 for name in a b c; do node "$name" "$old"; done
 for name in a b c; do ready "$name" "${web[$name]}"; done
-"${LOAD_BIN:-$target/cluster-load}" 90 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
+"${LOAD_BIN:-$target/cluster-load}" 130 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
 pids[load]=$!
-roll "$new" new
+roll "new with format 2" "$new" --storage.format=2
 # For what begins once all nodes know it.
 sleep 15
-roll "$old" "$released again"
+roll "$released again" "$old"
+roll new "$new"
+sleep 25
+for name in a b c; do
+    grep -qx 'isobar-data 3' "$folder/$name/NODE" || { echo "node $name has not switched to format 3"; exit 1; }
+done
+echo "all nodes use format 3"
 kill -0 "${pids[load]}" || { echo "the load ended before the last node was back"; exit 1; }
 wait "${pids[load]}"

@@ -34,6 +34,9 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 22
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - name: Cache native libraries and tools
         uses: actions/cache@v4
         with:

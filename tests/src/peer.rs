@@ -44,6 +44,11 @@ pub fn of_prometheus3(binary: &str) -> Result<String, String> {
     path_from("prometheus3.sh", &[binary])
 }
 
+/// The binary of SeaweedFS, installed on first use; `Err` says why there is none (tier `peers`).
+pub fn seaweedfs() -> Result<String, String> {
+    path_from("seaweedfs.sh", &[])
+}
+
 /// The path that one of the repository's scripts prints, or its error message.
 fn path_from(name: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(script(name)).args(arguments).output();

@@ -107,6 +107,29 @@ fn a_folder_of_a_killed_node_opens_whole() -> Result<()> {
 }
 
 #[test]
+fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
+    // Side by side: each node waits for its housekeeping.
+    let mut nodes = Vec::new();
+    for results in versions()? {
+        let dir = tempfile::tempdir()?;
+        unpack(&results, "one", dir.path())?;
+        // A stop flushes what was only in the WAL, which otherwise takes five minutes.
+        Node::start(&dir.path().join("data"), FLAGS)?.stop()?;
+        nodes.push((Node::start(&dir.path().join("data"), FLAGS)?, results, dir));
+    }
+    for (node, results, _) in &mut nodes {
+        node.eventually(PATIENCE, "all samples are in day files", |node| {
+            let (_, metrics) = node.get("/metrics")?;
+            Ok((metrics.contains("isobar_storage_days_in_pages 0")
+                && !metrics.contains("isobar_storage_day_file_bytes 0"))
+            .then_some(()))
+        })?;
+        check(node, results)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn the_folders_of_a_cluster_open_whole() -> Result<()> {
     for answers in versions()? {
         let folder = tempfile::tempdir()?;

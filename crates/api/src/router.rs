@@ -15,8 +15,9 @@ use http::{StatusCode, header};
 use crate::endpoints::{CHANGE, Endpoint, GET, POST, READ, ResponseMedia, RouteTable, openapi, optional};
 use crate::handlers::alertmanager::forward::at_holder;
 use crate::handlers::{
-    admin, alertmanager, backfill, cluster, explain, features, federate, import, management, notifications,
-    otlp, query, read, region, rule_files, rules, search, status, targets, ui, unimplemented, write,
+    admin, alertmanager, backfill, backup, cluster, explain, features, federate, import, management,
+    notifications, otlp, query, read, region, rule_files, rules, search, status, targets, ui, unimplemented,
+    write,
 };
 use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;
@@ -112,7 +113,7 @@ fn gated() -> RouteTable {
     let table = import::paths(writes(table));
     let table = states(table);
     let table = rules_and_alerts(table);
-    admins(table)
+    backup::paths(admins(table))
 }
 
 fn queries(table: RouteTable) -> RouteTable {

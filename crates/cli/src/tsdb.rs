@@ -1,6 +1,7 @@
 //! `isobar tsdb`: its usage, and `salvage DIR`, which makes a stopped node's corrupt data directory usable again. Exit codes:
 //! 0 success or no corruption, 1 failure, 2 usage error.
 
+mod backup;
 mod import;
 
 use std::path::Path;
@@ -11,10 +12,14 @@ use replication::{Replication, ReplicationConfig};
 const USAGE: &str = "\
 Usage: isobar tsdb import [OPTIONS] SOURCE
        isobar tsdb dump [OPTIONS]
+       isobar tsdb backup [OPTIONS] DESTINATION
+       isobar tsdb restore [OPTIONS] SOURCE
        isobar tsdb salvage DIR
 
 import   Imports history from Prometheus, Thanos or Mimir, and verifies it. See isobar tsdb import --help.
 dump     Writes the samples of a server as OpenMetrics. See isobar tsdb dump --help.
+backup   Backs up a cluster incrementally, to a directory or to S3. See isobar tsdb backup --help.
+restore  Creates a data directory from a backup. See isobar tsdb restore --help.
 salvage  Makes a corrupt data directory usable again. See isobar tsdb salvage --help.
 ";
 
@@ -29,8 +34,11 @@ corrupt records, and lists the discarded data. Changes nothing if there is no co
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: &[String]) -> ExitCode {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    if words.first() == Some(&"import") {
-        return import::run(args[1..].to_vec());
+    match words.first() {
+        Some(&"import") => return import::run(args[1..].to_vec()),
+        Some(&"backup") => return backup::back_up(args[1..].to_vec()),
+        Some(&"restore") => return backup::restore(args[1..].to_vec()),
+        _ => {}
     }
     if words.iter().any(|word| matches!(*word, "--help" | "-h")) || words == ["help"] {
         print!("{}", if words[0] == "salvage" { SALVAGE_USAGE } else { USAGE });

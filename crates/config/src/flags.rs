@@ -12,10 +12,12 @@ use clap::Parser;
 pub use cluster::{ClusterFlags, Factor};
 pub(crate) use from_file::check_value;
 pub use from_file::{check_file_values, with_file_values};
+pub use sizes::{NodeSizes, SizeFlags};
 pub use upstream::split_ignored;
 
 mod cluster;
 mod from_file;
+mod sizes;
 mod upstream;
 
 /// The flags of `isobar serve`.
@@ -61,6 +63,12 @@ pub struct ServeFlags {
     /// Interval at which all stored data is checked for corruption and compared with the replicas on other nodes; 0 = never.
     #[arg(long = "storage.scrub-interval", value_name = "DURATION", default_value = "7d", value_parser = duration)]
     pub scrub_interval: Millis,
+    /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can be rolled back.
+    #[arg(long = "storage.format", value_name = "N", default_value = "3", value_parser = clap::value_parser!(u32).range(2..=3))]
+    pub storage_format: u32,
+    /// Caches, buffers and thread pools.
+    #[command(flatten)]
+    pub sizes: SizeFlags,
     /// Address to listen on for HTTP; may be repeated.
     #[arg(long = "web.listen-address", value_name = "ADDR", default_value = "0.0.0.0:9090", value_parser = listen_address)]
     pub listen: Vec<SocketAddr>,

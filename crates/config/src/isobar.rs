@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use model::TenantId;
 use model::seam::HaConfig;
 use model::time::format_duration;
+use model::{Matcher, TenantId};
 use query::RegionConfig;
 
+use crate::backup::BackupSchedule;
 use crate::effective::EffectiveValue;
 use crate::operator::OperatorConfig;
 use crate::section::Section;
@@ -33,6 +34,21 @@ pub struct Isobar {
     pub regions: Vec<RegionConfig>,
     /// Objects that add jobs, rules and routes.
     pub operator: Option<OperatorConfig>,
+    /// The first rule that matches a series sets its retention.
+    pub retention: Vec<RetentionRule>,
+    /// Scheduled backups.
+    pub backup: Option<BackupSchedule>,
+}
+
+/// An entry of `isobar.retention`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RetentionRule {
+    /// `None` matches every tenant.
+    pub tenant: Option<TenantId>,
+    /// None match every series.
+    pub matchers: Vec<Matcher>,
+    /// How long samples are kept, ms.
+    pub time_ms: i64,
 }
 
 /// Keys of `isobar.cluster` that take a plain value, with their flags.
@@ -70,19 +86,29 @@ const LIMITS: [&str; 9] = [
 pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     let mut found = Isobar::default();
     let Some(mut block) = top.section("isobar") else { return found };
-    block.not_active("retention");
+
     found.region = block.text("region");
     cluster(&mut block, &mut found);
     tenancy(&mut block, &mut found);
     block.sections("retention", "empty or null section in retention", |mut item| {
-        if item.text("match").is_none() {
-            item.problem("match", "a retention rule requires a match");
+        let rule = retention_rule(&mut item);
+        let covers = |earlier: &RetentionRule| {
+            (earlier.tenant.is_none() || earlier.tenant == rule.tenant)
+                && earlier.matchers.iter().all(|matcher| rule.matchers.contains(matcher))
+        };
+        if let Some(at) = found.retention.iter().position(covers) {
+            item.reader.warning(
+                item.place("time"),
+                &format!(
+                    "this retention rule has no effect: rule {} comes first and matches all its series",
+                    at + 1
+                ),
+            );
         }
-        if item.duration_or("time", 0) == 0 {
-            item.problem("time", "a retention rule requires a time");
-        }
+        found.retention.push(rule);
         item.finish()
     });
+    found.backup = crate::backup::schedule(&mut block);
     found.ha = ha(&mut block);
     query(&mut block, &mut found);
     found.regions = crate::federation::regions(&mut block, &found.ha);
@@ -92,6 +118,23 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     let out = block.finish();
     top.put("isobar", out);
     found
+}
+
+fn retention_rule(item: &mut Section<'_>) -> RetentionRule {
+    let (selector, tenant, time_ms) = (item.text("match"), item.text("tenant"), item.duration_or("time", 0));
+    if selector.is_none() && tenant.is_none() {
+        item.problem("match", "a retention rule requires a match or a tenant");
+    }
+    if time_ms == 0 {
+        item.problem("time", "a retention rule requires a time");
+    }
+    let matchers =
+        selector.map(|text| promql::parse_selector(&text, &promql::ParseOptions::default())).transpose();
+    let matchers = matchers
+        .map_err(|error| item.problem("match", format!("invalid selector in a retention rule: {error}")));
+    let tenant =
+        tenant.and_then(|name| TenantId::new(&name).map_err(|error| item.problem("tenant", error)).ok());
+    RetentionRule { tenant, matchers: matchers.ok().flatten().unwrap_or_default(), time_ms }
 }
 
 fn ha(block: &mut Section<'_>) -> HaConfig {

@@ -8,6 +8,7 @@
 
 mod alerting;
 pub mod alertmanager;
+pub mod backup;
 mod cloud_auth;
 mod effective;
 mod engine;
@@ -39,7 +40,7 @@ use model::seam::SystemClock;
 use scrape::JobConfig;
 
 pub use engine::{FileRetention, Storage};
-pub use isobar::Isobar;
+pub use isobar::{Isobar, RetentionRule};
 pub use operator::OperatorConfig;
 pub use remote_write::RemoteWrite;
 use ruler::notifier::AlertingSection;

@@ -2,10 +2,11 @@
 //!
 //! Senders repeat their order, so each entry remembers its last successor; most lookups are one comparison and no table
 //! probe. The cache has a fixed budget and evicts by second chance. New entries start without a chance, so a flood of
-//! one-off series does not evict recurring ones.
+//! one-off series does not evict recurring ones. Entries of ended series are reused before the cache grows, so churn does not fill it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hashbrown::HashTable;
 use model::seam::HaReplica;
@@ -16,6 +17,12 @@ const NONE: u32 = u32::MAX;
 
 /// Bytes an entry costs with its place in the table.
 const ENTRY_COST: usize = size_of::<Entry>() + 16;
+/// The unit in which the age of entries is counted.
+const PERIOD: Duration = Duration::from_secs(600);
+/// An entry that was last used this many periods ago is idle.
+const IDLE_PERIODS: u8 = 4;
+/// Entries that are examined for an idle one before the cache grows.
+const IDLE_PROBES: usize = 8;
 
 #[derive(Clone, Debug)]
 struct Entry {
@@ -33,6 +40,8 @@ struct Entry {
     /// The version of that map.
     version: u16,
     used: bool,
+    /// The period of its last use, wrapping.
+    period: u8,
 }
 
 /// What is known of a series.
@@ -82,6 +91,9 @@ pub(crate) struct Cache {
     incarnations: HashMap<ShardId, u64>,
     capacity: usize,
     hand: usize,
+    /// Where the search for idle entries continues.
+    idle_hand: usize,
+    period: u8,
     evictions: u64,
 }
 
@@ -93,8 +105,15 @@ impl Cache {
             incarnations: HashMap::new(),
             capacity: (bytes / ENTRY_COST).clamp(1_024, NONE as usize),
             hand: 0,
+            idle_hand: 0,
+            period: 0,
             evictions: 0,
         }
+    }
+
+    /// Sets the monotonic time.
+    pub(crate) fn set_time(&mut self, now: Duration) {
+        self.period = (now.as_secs() / PERIOD.as_secs()) as u8;
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -142,7 +161,7 @@ impl Cache {
                 };
             previous = found;
             let entry = &mut self.entries[found as usize];
-            entry.used = true;
+            (entry.used, entry.period) = (true, self.period);
             if last_shard.0 != entry.shard {
                 last_shard = (entry.shard, self.incarnations.get(&entry.shard).copied().unwrap_or(0));
             }
@@ -174,20 +193,25 @@ impl Cache {
             epoch: lesson.epoch.0 as u32,
             version: lesson.version,
             used: false,
+            period: self.period,
         };
         let found = self.find(fingerprint);
         if let Some(old) = self.entries.get_mut(found as usize) {
             *old = Entry { next: old.next, used: true, ..entry };
             return;
         }
-        let slot = if self.entries.len() < self.capacity {
-            self.entries.push(entry);
-            self.entries.len() - 1
-        } else {
-            let slot = self.make_room();
-            self.entries[slot] = entry;
-            slot
-        };
+        let reused =
+            self.find_idle().or_else(|| (self.entries.len() >= self.capacity).then(|| self.find_victim()));
+        let slot = reused.unwrap_or(self.entries.len());
+        match self.entries.get_mut(slot) {
+            Some(old) => {
+                if let Ok(place) = self.table.find_entry(old.fingerprint[0], |at| *at as usize == slot) {
+                    place.remove();
+                }
+                *old = entry;
+            }
+            None => self.entries.push(entry),
+        }
         let entries = &self.entries;
         self.table.insert_unique(fingerprint[0], slot as u32, |at| entries[*at as usize].fingerprint[0]);
     }
@@ -202,17 +226,22 @@ impl Cache {
         self.table.find(fingerprint[0], same).copied().unwrap_or(NONE)
     }
 
-    /// Takes an entry out of the table and gives its slot.
-    fn make_room(&mut self) -> usize {
+    fn find_idle(&mut self) -> Option<usize> {
+        (0..IDLE_PROBES.min(self.entries.len())).find_map(|_| {
+            self.idle_hand = if self.idle_hand + 1 < self.entries.len() { self.idle_hand + 1 } else { 0 };
+            (self.period.wrapping_sub(self.entries[self.idle_hand].period) >= IDLE_PERIODS)
+                .then_some(self.idle_hand)
+        })
+    }
+
+    /// The slot of the entry to evict.
+    fn find_victim(&mut self) -> usize {
         loop {
             let slot = self.hand;
             self.hand = (self.hand + 1) % self.entries.len();
             let entry = &mut self.entries[slot];
             if std::mem::take(&mut entry.used) {
                 continue;
-            }
-            if let Ok(place) = self.table.find_entry(entry.fingerprint[0], |at| *at as usize == slot) {
-                place.remove();
             }
             self.evictions += 1;
             return slot;
@@ -334,5 +363,17 @@ mod tests {
                 prop_assert_eq!(cache.table.len(), cache.entries.len());
             }
         }
+    }
+
+    #[test]
+    fn churn_reuses_the_entries_of_ended_series() {
+        let mut cache = Cache::new(1 << 30);
+        cache.learn(&lesson(0, 9));
+        for period in 1..600 {
+            cache.set_time(PERIOD * period);
+            (0..100).for_each(|n| cache.learn(&lesson(u64::from(period * 100 + n), 9)));
+            assert_eq!(look_up(&mut cache, &[0], 7).1.missed, 0);
+        }
+        assert!(cache.len() < 800, "{}", cache.len());
     }
 }

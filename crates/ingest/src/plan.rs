@@ -45,6 +45,7 @@ impl Ingest {
         let mut hits = Vec::with_capacity(fingerprints.len());
         let incarnations = {
             let mut cache = self.cache.lock();
+            cache.set_time(self.clock.monotonic());
             let tally = cache.look_up(&fingerprints, map.epoch(), &mut hits);
             self.metrics.looked_up(&tally, &cache);
             map.all_shards().into_iter().map(|shard| (shard, cache.incarnation(shard))).collect()

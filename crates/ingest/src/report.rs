@@ -56,6 +56,9 @@ impl WriteOutcome {
             let series = part.origins.get(*at as usize).map(|origin| series_text(batch, origin.series));
             let series = series.unwrap_or_else(|| "?".into());
             let why = match reason {
+RejectReason::TooOld if *timestamp >= part.batch.min_timestamp => {
+ "is older than the retention floor of its series, which follows from isobar.retention and the cluster's settings".into()
+}
                 RejectReason::TooOld => {
                     let floor = part.batch.min_timestamp;
                     format!(

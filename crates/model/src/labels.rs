@@ -94,12 +94,14 @@ impl Labels {
 
     /// The set that `bytes` code, after checking that they are canonical.
     pub fn from_canonical(bytes: &[u8]) -> Result<Self, LabelError> {
+        // Valid as a whole unless a length takes two bytes. That is checked much faster than each text.
+        let text = std::str::from_utf8(bytes).unwrap_or_default();
         let mut at = 0;
         let mut previous: Option<&str> = None;
         while at < bytes.len() {
             let start = at;
-            let name = take_str(bytes, &mut at)?;
-            take_str(bytes, &mut at)?;
+            let name = take_str(bytes, text, &mut at)?;
+            take_str(bytes, text, &mut at)?;
             match previous.map(|p| p.cmp(name)) {
                 None | Some(Ordering::Less) => {}
                 Some(Ordering::Equal) => return Err(LabelError::Duplicate(name.to_owned())),
@@ -281,7 +283,7 @@ impl<'a> LabelsIter<'a> {
             return Some(text);
         }
         // The bytes were checked when the set was made.
-        take_str(self.bytes, &mut self.at).ok()
+        take_str(self.bytes, "", &mut self.at).ok()
     }
 }
 
@@ -388,7 +390,8 @@ fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(text)
 }
 
-fn take_str<'a>(bytes: &'a [u8], at: &mut usize) -> Result<&'a str, LabelError> {
+/// `valid` is `bytes` as text, or empty.
+fn take_str<'a>(bytes: &'a [u8], valid: &'a str, at: &mut usize) -> Result<&'a str, LabelError> {
     let start = *at;
     let mut len = 0usize;
     let mut shift = 0u32;
@@ -405,7 +408,10 @@ fn take_str<'a>(bytes: &'a [u8], at: &mut usize) -> Result<&'a str, LabelError> 
         }
     }
     let end = at.checked_add(len).filter(|end| *end <= bytes.len()).ok_or(LabelError::Truncated(start))?;
-    let text = std::str::from_utf8(&bytes[*at..end]).map_err(|_| LabelError::NotUtf8(start))?;
+    let text = valid
+        .get(*at..end)
+        .map_or_else(|| std::str::from_utf8(&bytes[*at..end]), Ok)
+        .map_err(|_| LabelError::NotUtf8(start))?;
     *at = end;
     Ok(text)
 }

@@ -13,6 +13,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
+mod backup;
 mod budget;
 mod clock;
 mod cluster;
@@ -22,8 +23,10 @@ mod ha;
 mod read;
 mod shared;
 mod views;
+mod windows;
 mod write;
 
+pub use backup::{BackupPlan, BackupSource, PieceStream};
 pub use budget::QueryBudget;
 pub use clock::{Clock, SystemClock};
 pub use cluster::{
@@ -41,6 +44,7 @@ pub use views::{
     ClusterTargets, NamedCount, OrderWarning, StorageStatus, StorageView, TargetMetadata, TargetStatus,
     TargetsView,
 };
+pub use windows::Windows;
 pub use write::{
     BatchSeries, Counts, DecodeLabels, LabelResolver, MAX_ENTRY_BYTES, RejectReason, RunningTotal,
     SampleSink, ScrapeMark, ShardBatch, ShardReport, ShardSeries, ShardWriteError, ShardWriter,

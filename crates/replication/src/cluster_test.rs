@@ -604,7 +604,10 @@ fn retention_follows_the_flags_of_most_nodes_and_drift_is_shown() {
     run(async {
         let (_sites, _, mut nodes) = three(3).await;
         let ask = |node: &Replication| {
-            node.ask_settings(BTreeMap::from([("retention".to_owned(), "30d".to_owned())]));
+            node.ask_settings(
+                BTreeMap::from([("retention".to_owned(), "30d".to_owned())]),
+                crate::SelectorTable::default(),
+            );
         };
         ask(&nodes[0]);
         until("drift is shown", async || {

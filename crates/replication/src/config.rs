@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use storage::StoreConfig;
 use storage::log::LogConfig;
+use storage::{SelectorTable, StoreConfig};
+
+/// The newest data format. It adds day files, retired sources and retention rules to format 2.
+pub const DATA_FORMAT: u32 = 3;
 
 /// What proves that another node belongs to the cluster.
 #[derive(Clone, Default)]
@@ -120,6 +123,12 @@ pub struct ReplicationConfig {
     pub flush_bytes: u64,
     /// Size of the node log that makes the shards that hold it back flush. Default 512 MiB.
     pub log_bytes: u64,
+    /// Whether `log_bytes` is lowered to 5 % of the file system, though not below the default. Default false.
+    pub log_follows_disk: bool,
+    /// `--storage.format`: the newest data format that this node agrees to. Default [`DATA_FORMAT`].
+    pub format: u32,
+    /// `isobar.retention`, with times in ms. Live: `Replication::ask_settings`.
+    pub retention_rules: SelectorTable,
     /// What this node's flags and file ask of the settings that must agree, by key; what is missing asks for nothing. They
     /// seed a cluster that is formed now. Live: `Replication::ask_settings`.
     pub settings: BTreeMap<String, String>,
@@ -164,6 +173,9 @@ impl Default for ReplicationConfig {
             flush_age: Duration::from_secs(300),
             flush_bytes: 64 << 20,
             log_bytes: 512 << 20,
+            log_follows_disk: false,
+            format: DATA_FORMAT,
+            retention_rules: SelectorTable::default(),
             settings: BTreeMap::new(),
             idle_series_ms: 3 * 3_600_000,
             apply_threads: 2,

@@ -106,6 +106,11 @@ impl DiskGuard {
         Err(Failure::unavailable(message, RETRY * 60))
     }
 
+    /// Free bytes above what has to stay free.
+    pub(crate) fn room(&self) -> u64 {
+        self.free.load(Ordering::Relaxed).saturating_sub(self.min.load(Ordering::Relaxed))
+    }
+
     /// Looks at the file system; `room` is what the node log can still take.
     pub(crate) fn look(&self, room: u64) {
         let stat = match rustix::fs::statvfs(&self.dir) {

@@ -55,5 +55,6 @@ pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
 pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
 pub use error::ReplicationError;
-pub use node::{Operator, Progress, Replication, SalvageLine};
+pub use node::{BackupTrigger, Operator, Progress, Replication, RestoreDir, SalvageLine};
 pub use storage::scheduling::ask_for_short_slices;
+pub use storage::{SelectorTable, SeriesSelector};

@@ -74,6 +74,13 @@ struct Three {
 
 impl Three {
     async fn start(change: impl Fn(ReplicationConfig) -> ReplicationConfig) -> Self {
+        Self::with_snapshot_rate(0, change).await
+    }
+
+    async fn with_snapshot_rate(
+        snapshot_bytes_per_second: u64,
+        change: impl Fn(ReplicationConfig) -> ReplicationConfig,
+    ) -> Self {
         let rate = Arc::new(AtomicU64::new(0));
         let (mut sites, mut dirs, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
         for at in 0..3 {
@@ -92,14 +99,8 @@ impl Three {
                 ..config(dir.path())
             };
             let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
-            let peering = Peering {
-                listener,
-                advertise,
-                secret,
-                tls: None,
-                snapshot_bytes_per_second: 0,
-                replace: false,
-            };
+            let peering =
+                Peering { listener, advertise, secret, tls: None, snapshot_bytes_per_second, replace: false };
             let (clock, mut registry) = (Arc::new(SystemClock::new()), Registry::default());
             nodes.push(Replication::open(change(config), peering, clock, &mut registry).await.unwrap());
             dirs.push(dir);
@@ -252,6 +253,46 @@ fn a_member_that_answers_slowly_does_not_keep_the_log_from_being_purged() {
             states.iter().all(|state| *state == states[0])
         })
         .await;
+        three.stop().await;
+    });
+}
+
+#[test]
+fn a_catch_up_ends_under_sustained_writes_although_every_snapshot_outlasts_the_log() {
+    run(async {
+        let three = Three::with_snapshot_rate(1 << 20, |config| ReplicationConfig {
+            log_bytes: 512 << 10,
+            log: LogConfig { segment_bytes: 256 << 10, ..config.log.clone() },
+            ..config
+        })
+        .await;
+        let leader = &three.nodes[three.leader().await];
+        let member = &three.nodes[2].parts.context;
+        three.rate.store(150_000, Ordering::Relaxed);
+        for step in 0..60 {
+            write(leader, heavy(step)).await;
+        }
+        until("the member fetches a snapshot", async || !member.fetching.all().is_empty()).await;
+        three.rate.store(0, Ordering::Relaxed);
+        let applied = |node: &Replication| {
+            node.state_hashes().iter().find(|state| state.0 == SHARD).map_or(0, |state| state.1)
+        };
+        let mut writes = 0;
+        until("the member has caught up", async || {
+            // Metadata fills the log without growing the state.
+            writes += 1;
+            let help = format!("{writes:08}").repeat(2000);
+            let metadata = vec![model::MetricMetadata {
+                family: "filler".into(),
+                kind: model::MetricKind::Gauge,
+                help,
+                unit: String::new(),
+            }];
+            write(leader, Arc::new(ShardBatch { metadata, ..ShardBatch::clone(&batch(0..1, 0)) })).await;
+            member.metrics.installed_snapshots.get() > 0 && applied(&three.nodes[2]) + 10 >= applied(leader)
+        })
+        .await;
+        assert!(member.metrics.installed_snapshots.get() >= 2, "the first snapshot outlasted the log");
         three.stop().await;
     });
 }

@@ -62,6 +62,11 @@ impl StorageError {
         Self::Corrupt { place: place.into(), message: message.into() }
     }
 
+    /// A failure of the file system.
+    pub(crate) fn io(what: String, error: &std::io::Error) -> Self {
+        Self::Io { what, message: error.to_string(), full: error.kind() == std::io::ErrorKind::StorageFull }
+    }
+
     /// Whether the reason is a full disk.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Io { full: true, .. })

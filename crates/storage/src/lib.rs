@@ -1,12 +1,13 @@
 //! Storage of one node: the WAL, the shards' state machines (head, pages, index) and the meta group's table.
 //!
-//! Reading order: [`entry`] (log entries), [`head`] (data in memory), [`page`] and [`index`] (data on disk), [`kv`] (the
+//! Reading order: [`entry`] (log entries), [`head`] (data in memory), [`page`], [`index`] and `day_file` (data on disk), [`kv`] (the
 //! only module that uses RocksDB), [`shard`] (plan, apply, flush, read), [`store`] (one node's shards over one database),
 //! [`transfer`] (snapshot transfer), [`log`] (the shared, segmented WAL). The crate knows nothing of Raft, tenant policy or
 //! PromQL, and starts no threads.
 
 mod blocks;
 mod codec;
+mod day_file;
 pub mod entry;
 pub mod error;
 pub mod head;
@@ -19,6 +20,7 @@ pub mod metrics;
 mod out_of_order;
 pub mod page;
 mod pieces;
+mod retention;
 pub mod salvage;
 pub mod scheduling;
 pub mod shard;
@@ -26,9 +28,13 @@ mod status;
 pub mod store;
 pub mod transfer;
 
+pub use day_file::FileId;
+#[doc(hidden)]
+pub use day_file::fuzz::fuzz as fuzz_day_file;
 pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use pieces::BatchPieces;
+pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
     CheckedUpTo, CleanupStats, Digest, DigestBuilder, FlushStats, MergeProgress, Plan, PlannedBatch, Shard,
 };

@@ -39,6 +39,18 @@ pub struct Metrics {
     pub merged_bytes: Counter,
     /// Damaged records met; each fails the read that met it.
     pub corruptions: Counter,
+    /// Day files written.
+    pub day_files_written: Counter,
+    /// Attempts to write a day file that failed.
+    pub day_file_failures: Counter,
+    /// Samples removed from disk by retention rules.
+    pub expired_samples: Counter,
+    /// Retired sources removed from memory.
+    pub sources_removed: Counter,
+    /// Label indexes and directories of sealed days that were not cached.
+    pub index_cache_misses: Counter,
+    /// Blocks of day files that were not cached.
+    pub block_cache_misses: Counter,
     /// Samples of HA pairs that were dropped because another replica had covered them.
     pub ha_deduplicated: Counter,
     /// Samples of HA pairs that filled a gap.
@@ -94,6 +106,16 @@ impl Metrics {
             ("flushed_bytes", "Bytes of pages written by flushes", &metrics.flushed_bytes),
             ("merged_bytes", "Bytes of pages written by compactions", &metrics.merged_bytes),
             ("corruptions", "Corrupt records encountered when reading", &metrics.corruptions),
+            ("day_files_written", "Day files written", &metrics.day_files_written),
+            ("day_file_failures", "Attempts to write a day file that failed", &metrics.day_file_failures),
+            ("expired_samples", "Samples removed from disk by retention rules", &metrics.expired_samples),
+            ("sources_removed", "Retired sources removed from memory", &metrics.sources_removed),
+            (
+                "index_cache_misses",
+                "Label indexes and directories of sealed days that were not cached",
+                &metrics.index_cache_misses,
+            ),
+            ("block_cache_misses", "Blocks of day files that were not cached", &metrics.block_cache_misses),
         ] {
             sub.register(name, help, counter.clone());
         }

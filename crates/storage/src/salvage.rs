@@ -11,10 +11,12 @@ use model::seam::SeriesData;
 
 use crate::StorageError;
 use crate::codec::open_record;
+use crate::day_file::salvage::RecordedFile;
+use crate::day_file::{self, FileRecord};
 use crate::index::SealedIndex;
 use crate::kv::{Batch, Family, Kv, RocksConfig, RocksKv};
 use crate::page::{PageReader, PageScratch};
-use crate::shard::{PageKey, RecordName, describe_state};
+use crate::shard::{PageKey, RecordName, describe_state, file_key, file_of_key};
 
 /// Bytes of one write while readable records are copied.
 const BATCH: usize = 4 << 20;
@@ -78,10 +80,11 @@ pub fn salvage(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> 
     }
     let new = RocksKv::open(&new_dir, &config)?;
     let gaps = copy_readable(&old, &new)?;
+    old.link_day_files(&new_dir)?;
     let rest_dir = beside(".rest");
     copy_covered(&old, &gaps, &rest_dir, &config, &new)?;
     std::fs::remove_dir_all(&rest_dir).map_err(io("remove", &rest_dir))?;
-    let salvaged = salvage_kv(&new, true)?;
+    let salvaged = salvage_records(&new, true, gaps.iter().any(|(family, _)| *family == Family::Index))?;
     drop((old, new));
     let mut number = 0;
     let kept = loop {
@@ -235,6 +238,7 @@ fn copy_covered(
 struct Findings {
     report: SalvageReport,
     batch: Batch,
+    files: Vec<RecordedFile>,
 }
 
 impl Findings {
@@ -285,6 +289,11 @@ pub(crate) fn name_of(family: Family, key: &[u8]) -> String {
 
 /// The same over any key-value store; what cannot be read is told and left.
 pub fn salvage_kv(kv: &dyn Kv, repair: bool) -> Result<SalvageReport, StorageError> {
+    salvage_records(kv, repair, false)
+}
+
+/// `has_lost_records`: records of day files may be missing.
+fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<SalvageReport, StorageError> {
     let mut found = Findings::default();
     let gaps = scan_readable(kv, Family::Pages, |key, value| {
         found.count(value);
@@ -305,12 +314,23 @@ pub fn salvage_kv(kv: &dyn Kv, repair: bool) -> Result<SalvageReport, StorageErr
         Ok(())
     })?;
     found.gaps(Family::Meta, &gaps);
-    let Findings { mut report, batch } = found;
+    let Findings { mut report, mut batch, mut files } = found;
+    if has_lost_records || batch.changes.iter().any(|change| change.family() == Family::Index) {
+        // Otherwise they would be deleted as unused.
+        for file @ (shard, day, record) in day_file::salvage::unrecorded(kv, &files)? {
+            batch.put(Family::Index, file_key(day, shard), record.encode());
+            files.push(file);
+        }
+    }
     if repair && !batch.changes.is_empty() {
         kv.write(batch)?;
         kv.flush()?;
     } else if !repair {
         report.damaged.iter_mut().for_each(|record| record.moved = false);
+    }
+    for file in files {
+        report.bytes += file.2.id.size;
+        report.damaged.extend(day_file::salvage::salvage(kv, file, repair)?);
     }
     Ok(report)
 }
@@ -365,6 +385,9 @@ fn check_indexes(kv: &dyn Kv, found: &mut Findings) -> Result<(), StorageError> 
             lost_days.insert(key.get(..DAY).unwrap_or(key).to_vec());
             found.damaged((Family::Index, key, value), name_of(Family::Index, key), reason, true);
         }
+        if let (Some((shard, day)), Ok(record)) = (file_of_key(key), FileRecord::decode(value)) {
+            found.files.push((shard, day, record));
+        }
         Ok(())
     })?;
     found.gaps(Family::Index, &gaps);
@@ -378,7 +401,7 @@ fn check_indexes(kv: &dyn Kv, found: &mut Findings) -> Result<(), StorageError> 
         lost_days.contains(day) || gaps.iter().any(in_gap)
     };
     scan_readable(kv, Family::Index, |key, value| {
-        let seal = key.get(DAY..DAY + 4) == Some(&[0xff; 4][..]);
+        let seal = key.get(DAY..DAY + 4) == Some(&[0xff; 4][..]) && file_of_key(key).is_none();
         if seal && open_record(1, value).is_ok() && is_lost(&key[..DAY]) {
             let text = (format!("seal of a day {key:02x?}"), "an index of the day is corrupt".to_owned());
             found.damaged((Family::Index, key, value), text.0, text.1, true);

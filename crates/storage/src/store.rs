@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use model::seam::{HaPairStatus, OrderWarning, StorageStatus};
@@ -12,20 +13,25 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
+use crate::day_file::DayCache;
 use crate::head::exemplars::Budget;
 use crate::kv::{Kv, RocksConfig, RocksKv};
 use crate::log::Wal;
 use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrder;
-use crate::shard::{PageCache, Shard};
+use crate::shard::{PageCache, Shard, SharedCompaction};
 use crate::transfer::{IncomingState, Subject};
 use crate::{MetaTable, StatusSum, StorageError};
 
 /// Settings of [`Store::open`].
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// Bytes of decompressed blocks kept in memory for reads, over all shards; and as many of open pages. Default 64 MiB.
+    /// Bytes of samples that are cached for reads: half for pages, half for day files. Default 128 MiB.
     pub cache_bytes: usize,
+    /// Bytes of label indexes of sealed days that are cached. Default 128 MiB.
+    pub index_cache_bytes: usize,
+    /// Threads for the database's compactions. Default 1.
+    pub compaction_threads: usize,
     /// Bytes that one column family may hold in memory before it is flushed. Default 32 MiB.
     pub write_buffer_bytes: usize,
     /// Late samples in memory of one shard from which on batches with further ones must wait for a flush, which is due at
@@ -47,7 +53,9 @@ pub struct StoreConfig {
 impl Default for StoreConfig {
     fn default() -> Self {
         Self {
-            cache_bytes: 64 << 20,
+            cache_bytes: 128 << 20,
+            index_cache_bytes: 128 << 20,
+            compaction_threads: 1,
             write_buffer_bytes: 32 << 20,
             max_late_samples: 1_000_000,
             out_of_order_window_ms: None,
@@ -59,15 +67,16 @@ impl Default for StoreConfig {
     }
 }
 
-/// Memory of the database, read when it is asked for.
+/// Sizes that are read when they are scraped.
 #[derive(Debug)]
-struct DatabaseMemory(Weak<dyn Kv>, Weak<PageCache>);
+struct StoreSizes(Weak<Store>);
 
-impl Collector for DatabaseMemory {
+impl Collector for StoreSizes {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let Some((kv, pages)) = self.0.upgrade().zip(self.1.upgrade()) else { return Ok(()) };
-        let memory = kv.memory();
-        for (name, help, bytes) in [
+        let Some(store) = self.0.upgrade() else { return Ok(()) };
+        let (shared, memory) = (&store.shared, store.kv.memory());
+        let days_in_pages = store.open_shards().iter().map(|shard| shard.days_in_pages() as u64).sum();
+        for (name, help, value) in [
             (
                 "isobar_storage_write_buffer_bytes",
                 "Memory used by database writes that are not flushed to files yet",
@@ -75,35 +84,55 @@ impl Collector for DatabaseMemory {
             ),
             (
                 "isobar_storage_cache_bytes",
-                "Memory used by the database's read cache",
-                memory.cache + pages.memory(),
+                "Memory used by the read caches",
+                memory.cache + shared.page_cache.memory() + shared.day_cache.memory(),
+            ),
+            ("isobar_storage_day_file_bytes", "Size of the day files", store.day_file_bytes()),
+            (
+                "isobar_storage_days_in_pages",
+                "Days with samples that are not in a day file yet, counted in each shard",
+                days_in_pages,
             ),
         ] {
-            let gauge = ConstGauge::new(bytes as f64);
+            let gauge = ConstGauge::new(value as f64);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
         Ok(())
     }
 }
 
+/// What the shards of a node share.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedParts {
+    pub(crate) config: StoreConfig,
+    pub(crate) metrics: Metrics,
+    pub(crate) exemplars: Arc<Budget>,
+    pub(crate) page_cache: Arc<PageCache>,
+    pub(crate) day_cache: Arc<DayCache>,
+    pub(crate) out_of_order: Arc<OutOfOrder>,
+    pub(crate) compaction: Arc<SharedCompaction>,
+}
+
 /// One node's storage.
 #[derive(Debug)]
 pub struct Store {
     kv: Arc<dyn Kv>,
-    config: StoreConfig,
-    metrics: Metrics,
-    exemplars: Arc<Budget>,
-    page_cache: Arc<PageCache>,
-    out_of_order: Arc<OutOfOrder>,
+    shared: SharedParts,
     meta: MetaTable,
     shards: Mutex<BTreeMap<ShardId, (ReplicaId, Arc<Shard>)>>,
+    /// By shard, held while it is loaded or removed. Different shards load in parallel.
+    loading: Mutex<BTreeMap<ShardId, Arc<Mutex<()>>>>,
 }
 
 impl Store {
     /// Opens (or makes) the database in `dir`, which the caller has locked.
     pub fn open(dir: &Path, config: StoreConfig, registry: &mut Registry) -> Result<Arc<Self>, StorageError> {
-        let rocks =
-            RocksConfig { cache_bytes: config.cache_bytes, write_buffer_bytes: config.write_buffer_bytes };
+        let rocks = RocksConfig {
+            // Mostly the indexes of its files: queries bypass this cache.
+            cache_bytes: (config.cache_bytes / 8).max(64 << 20),
+            write_buffer_bytes: config.write_buffer_bytes,
+            compaction_threads: config.compaction_threads,
+        };
         Self::with_kv(Arc::new(RocksKv::open(dir, &rocks)?), config, registry)
     }
 
@@ -116,20 +145,57 @@ impl Store {
         // What can fail comes first: whoever opens another store then has each figure once.
         let meta = MetaTable::open(Arc::clone(&kv))?;
         let metrics = Metrics::new(registry);
-        let page_cache = PageCache::new(config.cache_bytes);
-        registry
-            .register_collector(Box::new(DatabaseMemory(Arc::downgrade(&kv), Arc::downgrade(&page_cache))));
-        let exemplars = Budget::new(config.max_exemplars);
-        let out_of_order = Arc::new(OutOfOrder::new(&config, metrics.clone()));
-        let shards = Mutex::default();
-        Ok(Arc::new(Self { kv, config, metrics, exemplars, page_cache, out_of_order, meta, shards }))
+        let shared = SharedParts {
+            page_cache: PageCache::new(config.cache_bytes / 2),
+            day_cache: DayCache::new(config.index_cache_bytes, config.cache_bytes / 2, &metrics),
+            exemplars: Budget::new(config.max_exemplars),
+            out_of_order: Arc::new(OutOfOrder::new(&config, metrics.clone())),
+            compaction: Arc::default(),
+            config,
+            metrics,
+        };
+        let store = Arc::new(Self { kv, shared, meta, shards: Mutex::default(), loading: Mutex::default() });
+        registry.register_collector(Box::new(StoreSizes(Arc::downgrade(&store))));
+        Ok(store)
+    }
+
+    fn open_shards(&self) -> Vec<Arc<Shard>> {
+        self.shards.lock().values().map(|(_, shard)| Arc::clone(shard)).collect()
+    }
+
+    fn loading(&self, shard: ShardId) -> Arc<Mutex<()>> {
+        Arc::clone(self.loading.lock().entry(shard).or_default())
+    }
+
+    /// Seals days into files from now on. Versions before data format 3 cannot read them.
+    pub fn enable_day_files(&self) {
+        self.shared.compaction.writes_day_files.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets the disk space that writing a day file may take, bytes.
+    pub fn set_room(&self, bytes: u64) {
+        self.shared.compaction.room.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Frees the disk space of the pages that day files have replaced, if there are about `min_bytes`. Blocks.
+    pub fn reclaim(&self, min_bytes: u64) -> Result<(), StorageError> {
+        self.shared.compaction.reclaim(&*self.kv, min_bytes)
+    }
+
+    /// Stages the day files that the local replica of `shard` has, if there is one, so that they are not transferred.
+    pub fn stage_day_files(&self, shard: ShardId, incoming: &mut IncomingState) {
+        let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
+        if let Some(Err(error)) = open.map(|handle| handle.stage_day_files(incoming)) {
+            tracing::warn!(%shard, %error, "failed to reuse local day files; transferring them");
+        }
     }
 
     /// The replica of `shard` on this node, with its durable state loaded (empty when it is new). The same handle for
     /// the same shard. Fails when the data belongs to another replica id.
     pub fn shard(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<Shard>, StorageError> {
-        let mut shards = self.shards.lock();
-        if let Some((known, handle)) = shards.get(&shard) {
+        let loading = self.loading(shard);
+        let _one = loading.lock();
+        if let Some((known, handle)) = self.shards.lock().get(&shard) {
             if *known == replica {
                 return Ok(Arc::clone(handle));
             }
@@ -138,19 +204,8 @@ impl Store {
                 message: format!("it is open as replica {known}, not {replica}"),
             });
         }
-        let kv = Arc::clone(&self.kv);
-        let (config, exemplars) = (self.config.clone(), Arc::clone(&self.exemplars));
-        let handle = Arc::new(Shard::open(
-            shard,
-            replica,
-            kv,
-            config,
-            self.metrics.clone(),
-            exemplars,
-            Arc::clone(&self.page_cache),
-            Arc::clone(&self.out_of_order),
-        )?);
-        shards.insert(shard, (replica, Arc::clone(&handle)));
+        let handle = Arc::new(Shard::open(shard, replica, Arc::clone(&self.kv), self.shared.clone())?);
+        self.shards.lock().insert(shard, (replica, Arc::clone(&handle)));
         Ok(handle)
     }
 
@@ -171,22 +226,25 @@ impl Store {
     /// after a crash. Whoever still reads it is told `reason`. Blocks, at its end for as long as writing what lies beside it anew
     /// takes: that gives the space back.
     pub fn remove(&self, shard: ShardId, replica: ReplicaId, reason: &str) -> Result<(), StorageError> {
-        let mut shards = self.shards.lock();
-        let days = match shards.get(&shard) {
-            Some((known, handle)) if *known == replica => {
+        let loading = self.loading(shard);
+        let one = loading.lock();
+        let open = self.shards.lock().get(&shard).cloned();
+        let days = match open {
+            Some((known, handle)) if known == replica => {
                 let days = handle.clear(replica, reason.to_owned())?;
-                shards.remove(&shard);
+                self.shards.lock().remove(&shard);
                 days
             }
             None if crate::shard::stored_replica(&*self.kv, shard)? == Some(replica) => {
-                let days = crate::shard::clear(&*self.kv, shard)?;
-                self.kv.flush()?;
-                days
+                crate::shard::remove(&*self.kv, shard)?
             }
             Some(_) | None => return Ok(()),
         };
-        drop(shards);
-        for (family, from, until) in days.iter().flat_map(|day| crate::shard::ranges(shard, *day)) {
+        drop(one);
+        let ranges = days.iter().flat_map(|day| crate::shard::ranges(shard, *day));
+        for (family, from, until) in
+            ranges.filter(|(family, from, until)| self.kv.range_bytes(*family, from, until) > 0)
+        {
             // What is not given back now is when the database next writes these files anew.
             if let Err(error) = self.kv.compact(family, &from, &until) {
                 tracing::warn!(shard = shard.0, %error, "disk space of a deleted shard will be reclaimed later");
@@ -207,6 +265,8 @@ impl Store {
         match subject {
             Subject::Meta => self.meta.install(incoming),
             Subject::Shard(shard) => {
+                let loading = self.loading(shard);
+                let _one = loading.lock();
                 let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
                 match open {
                     Some(handle) => handle.install(replica, incoming),
@@ -218,23 +278,22 @@ impl Store {
 
     /// Sets [`StoreConfig::max_exemplars`] from now on.
     pub fn set_max_exemplars(&self, max: usize) {
-        self.exemplars.set_max(max);
+        self.shared.exemplars.set_max(max);
     }
 
     /// Sets [`StoreConfig::out_of_order_window_ms`] from now on.
     pub fn set_out_of_order_window(&self, window_ms: Option<i64>) {
-        self.out_of_order.set_window(window_ms);
+        self.shared.out_of_order.set_window(window_ms);
     }
 
     /// What the shards here noticed about out-of-order samples while they led.
     pub fn order_warnings(&self) -> Vec<OrderWarning> {
-        self.out_of_order.warnings()
+        self.shared.out_of_order.warnings()
     }
 
     /// The HA pairs that wrote to the shards here while they led.
     pub fn ha_pairs(&self, now_ms: i64) -> Vec<HaPairStatus> {
-        let shards: Vec<_> = self.shards.lock().values().map(|(_, shard)| Arc::clone(shard)).collect();
-        shards.iter().flat_map(|shard| shard.ha_pairs(now_ms)).collect()
+        self.open_shards().iter().flat_map(|shard| shard.ha_pairs(now_ms)).collect()
     }
 
     /// The meta group's table.
@@ -279,9 +338,8 @@ impl Store {
 
     /// Figures of one tenant over all shards opened so far, each list cut to `limit`.
     pub fn status(&self, tenant: &TenantId, limit: usize) -> Result<StorageStatus, StorageError> {
-        let shards: Vec<Arc<Shard>> = self.shards.lock().values().map(|(_, s)| Arc::clone(s)).collect();
         let mut sum = StatusSum::default();
-        for shard in shards {
+        for shard in self.open_shards() {
             sum.add(&shard.status(tenant)?)?;
         }
         Ok(sum.finish(limit))
@@ -307,6 +365,10 @@ impl Store {
 
     /// Bytes of the database's files.
     pub fn disk_bytes(&self) -> u64 {
-        self.kv.disk_bytes()
+        self.kv.disk_bytes() + self.day_file_bytes()
+    }
+
+    fn day_file_bytes(&self) -> u64 {
+        self.open_shards().iter().map(|shard| shard.day_file_bytes()).sum()
     }
 }

@@ -5,7 +5,10 @@
 //! interrupted transfer are reused by the next one even though the mark has moved. The receiver stores pieces as files and
 //! records their order at the end (`COMPLETE`). Only then is the old state replaced from those files. After a crash in
 //! between, the next start repeats the replacement from the beginning, so the state is either old or new, never a mixture.
-//! `FORMAT.md` specifies the layouts.
+//! Day files are sent before the records, unless the receiver has them. `FORMAT.md` specifies the layouts.
+
+mod files;
+mod piece;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -17,7 +20,11 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, open_record, put_bytes, put_varint, seal_record};
+use crate::day_file::{DayFile, FileId};
 use crate::kv::{Batch, Family, Kv};
+
+pub(crate) use files::send_file;
+pub use piece::{Piece, partial_file};
 
 /// Version of pieces and of the note of their order.
 const VERSION: u8 = 1;
@@ -31,6 +38,8 @@ const BEGIN: u8 = 0;
 const RECORDS: u8 = 1;
 const SAME: u8 = 2;
 const END: u8 = 3;
+const FILE: u8 = 4;
+const FILES: u8 = 5;
 
 /// Takes pieces; false = no more are wanted.
 pub type PieceSink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
@@ -45,7 +54,15 @@ pub enum Subject {
 }
 
 impl Subject {
-    fn number(self) -> u64 {
+    /// The inverse of [`Self::number`].
+    pub fn from_number(number: u64) -> Option<Self> {
+        number
+            .checked_sub(1)
+            .map_or(Some(Self::Meta), |shard| Some(Self::Shard(ShardId(shard.try_into().ok()?))))
+    }
+
+    /// 0 for the meta group, n + 1 for shard n.
+    pub fn number(self) -> u64 {
         match self {
             Self::Shard(shard) => u64::from(shard.0) + 1,
             Self::Meta => 0,
@@ -127,6 +144,22 @@ impl<'a> Packer<'a> {
         self.wanted = (self.give)(seal_record(VERSION, &body));
     }
 
+    /// Sends a day file that was written since the others were sent.
+    pub(crate) fn file(&mut self, file: &DayFile) -> Result<(), StorageError> {
+        self.wanted = self.wanted && send_file(file, self.known, self.give)?;
+        Ok(())
+    }
+
+    /// Lists the day files of the state. Without any, the transfer is one that data format 2 knows.
+    pub(crate) fn list_files(&mut self, files: &[FileId]) {
+        if self.wanted && !files.is_empty() {
+            let mut body = vec![FILES];
+            put_varint(&mut body, files.len() as u64);
+            files.iter().for_each(|file| file.put(&mut body));
+            self.wanted = (self.give)(seal_record(VERSION, &body));
+        }
+    }
+
     /// Ends the transfer.
     pub(crate) fn end(mut self) {
         self.cut();
@@ -148,6 +181,8 @@ pub struct IncomingState {
     dir: PathBuf,
     subject: Subject,
     staged: HashSet<u128>,
+    /// The hashes of the complete day files, and the [`partial_file`]s that were found at the beginning.
+    files: HashSet<u128>,
     mark: Option<(LogIndex, Vec<u8>)>,
     order: Vec<u128>,
     complete: bool,
@@ -160,6 +195,7 @@ impl IncomingState {
             dir: dir.to_path_buf(),
             subject,
             staged: HashSet::new(),
+            files: HashSet::new(),
             mark: None,
             order: Vec::new(),
             complete: false,
@@ -169,6 +205,7 @@ impl IncomingState {
             let name = entry.map_err(|e| incoming.io("list", &e))?.file_name();
             let hash = name.to_str().filter(|name| name.len() == 32);
             incoming.staged.extend(hash.and_then(|name| u128::from_str_radix(name, 16).ok()));
+            incoming.note_staged(&name.to_string_lossy()).map_err(|e| incoming.io("list", &e))?;
         }
         match std::fs::read(dir.join(ORDER)) {
             Ok(note) => incoming.read_order(&note)?,
@@ -190,7 +227,12 @@ impl IncomingState {
 
     /// The pieces that are there.
     pub fn known(&self) -> Vec<u128> {
-        self.staged.iter().copied().collect()
+        self.staged.iter().chain(&self.files).copied().collect()
+    }
+
+    /// Whether any day file is staged.
+    pub fn has_day_files(&self) -> bool {
+        !self.files.is_empty()
     }
 
     /// Starts over with the pieces that are there: another transfer follows.
@@ -207,45 +249,33 @@ impl IncomingState {
     /// Keeps a piece; true when it was the last one, and all are on the disk. Fails for pieces that are damaged, out of
     /// order, or of another state.
     pub fn take(&mut self, piece: &[u8]) -> Result<bool, StorageError> {
-        let bad = |e: DecodeError| StorageError::corrupt("a state chunk from another node", e.to_string());
-        let misfit = |what: &str| StorageError::corrupt("a state chunk from another node", what.to_owned());
-        let body = open_record(VERSION, piece).map_err(bad)?;
-        let mut reader = Reader::new(body);
-        let kind = reader.byte().map_err(bad)?;
-        if (kind == BEGIN) != self.mark.is_none() {
-            return Err(misfit("it is out of order"));
-        }
-        match kind {
-            BEGIN => {
-                if reader.varint().map_err(bad)? != self.subject.number() {
-                    return Err(misfit("it belongs to another shard"));
-                }
-                let index = LogIndex(reader.varint().map_err(bad)?);
-                self.mark = Some((index, reader.bytes().map_err(bad)?.to_vec()));
+        let misfit = |what| Err(StorageError::corrupt("a state chunk from another node", what));
+        match (Piece::decode(piece)?, self.mark.is_some()) {
+            (Piece::File(id, offset, bytes), _) => self.take_file(id, offset, bytes)?,
+            (Piece::Begin(subject, ..), false) if subject != self.subject => {
+                return misfit("it belongs to another shard");
             }
-            RECORDS => {
-                let hash = xxh3_128(body);
+            (Piece::Begin(_, index, mark), false) => self.mark = Some((index, mark.to_vec())),
+            (Piece::Begin(..), true) | (_, false) => return misfit("it is out of order"),
+            (Piece::Records(hash), _) => {
                 if !self.staged.contains(&hash) {
                     self.write(&format!("{hash:032x}"), piece)?;
                     self.staged.insert(hash);
                 }
                 self.order.push(hash);
             }
-            SAME => {
-                let hash = reader.u128().map_err(bad)?;
-                if !self.staged.contains(&hash) {
-                    return Err(misfit("it was expected to exist locally but does not"));
-                }
-                self.order.push(hash);
+            (Piece::Same(hash), _) if self.staged.contains(&hash) => self.order.push(hash),
+            (Piece::Files(files), _) if files.iter().all(|file| self.has_file(*file)) => {
+                File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(|e| self.io("sync", &e))?;
             }
-            END => {
-                if reader.varint().map_err(bad)? != self.order.len() as u64 {
-                    return Err(misfit("chunks are missing before the end"));
-                }
+            (Piece::Same(_) | Piece::Files(_), _) => {
+                return misfit("it was expected to exist locally but does not");
+            }
+            (Piece::End(pieces), _) if pieces == self.order.len() as u64 => {
                 self.write_order()?;
                 self.complete = true;
             }
-            _ => return Err(misfit("it is of an unknown kind")),
+            (Piece::End(_), _) => return misfit("chunks are missing before the end"),
         }
         Ok(self.complete)
     }
@@ -263,11 +293,7 @@ impl IncomingState {
     }
 
     fn io(&self, action: &str, error: &std::io::Error) -> StorageError {
-        StorageError::Io {
-            what: format!("{action} {}", self.dir.display()),
-            message: error.to_string(),
-            full: error.kind() == std::io::ErrorKind::StorageFull,
-        }
+        StorageError::io(format!("{action} {}", self.dir.display()), error)
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {

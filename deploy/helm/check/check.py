@@ -338,6 +338,9 @@ def check(program, isobar):
     refused(program, "replica", "--set", "replica=3")
     refused(program, "replicas", "--set", "replicas=0")
     refused(program, "retention", "--set", "retention.time=soon")
+    backed_up = str(render(program, "--set=backup.objstoreSecret=bucket,backup.keep=0"))
+    assert all(text in backed_up for text in ("/etc/isobar/backup/objstore.yml", "keep: 0", "'secretName': 'bucket'")), "backups"
+    refused(program, "backup", "--set", "backup.interval=daily")
     refused(program, "the chart sets --node.name itself", "--set", "extraArgs={--node.name=a}")
     refused(program, "put TLS and passwords in front", "--set", "extraArgs={--web.config.file=web.yml}")
     refused(program, "ingress.host is missing", "--set", "ingress.enabled=true")

@@ -109,6 +109,15 @@ retention:
   time: 15d
   percentage: 80
 
+# Incremental backups to object storage.
+backup:
+  # A Secret with the configuration of the bucket in the format of Thanos. No backups are made without one.
+  objstoreSecret: ""
+  objstoreKey: objstore.yml
+  interval: 1d
+  # 0 keeps all backups.
+  keep: 7
+
 # Each pod's volume. Volumes stay when pods, or the whole release, are removed.
 persistence:
   size: 50Gi

@@ -101,6 +101,7 @@ const WHOLE: &[Target] = &[
     target("posted_alerts", api::fuzz::posted_alerts),
     target("page", stored::page),
     target("index", stored::index),
+    target("day_file", storage::fuzz_day_file),
     target("entry", stored::entry),
     large("log", stored::log),
     target("state_transfer", stored::state_transfer),

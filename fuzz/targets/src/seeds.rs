@@ -126,6 +126,7 @@ fn entry() -> Vec<u8> {
 /// A frame's message and a request of an import, with floats and a histogram.
 fn imports() -> [Vec<u8>; 2] {
     let series = |stamps: [i64; 4]| SeriesData {
+        omitted: Vec::new(),
         labels: labels(&[("__name__", "h")]),
         stamps: stamps.to_vec(),
         values: vec![1.0, model::stale_nan(), 0.0, 2.5],

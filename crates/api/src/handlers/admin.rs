@@ -13,7 +13,7 @@ use crate::options::selectors;
 use crate::params::{Params, go_bool};
 use crate::state::{ApiState, SharedState};
 
-fn check(state: &ApiState) -> Result<(), ApiError> {
+pub(super) fn check(state: &ApiState) -> Result<(), ApiError> {
     if state.settings.admin { Ok(()) } else { Err(ApiError::switched_off("admin APIs disabled")) }
 }
 

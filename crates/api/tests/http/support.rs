@@ -207,7 +207,37 @@ type Deleted = Arc<Mutex<Vec<(TenantId, usize, TimeRange)>>>;
 
 struct Storage(Deleted);
 
+struct NoPieces;
+
+impl model::seam::PieceStream for NoPieces {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
+        Box::pin(async { Ok(None) })
+    }
+}
+
+impl model::seam::BackupSource for Storage {
+    fn plan(&self) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
+        Box::pin(async { Ok(model::seam::BackupPlan { cluster_id: "1".into(), groups: vec![0] }) })
+    }
+
+    fn export(
+        &self,
+        _: u64,
+        _: Vec<u128>,
+    ) -> BoxFuture<'_, Result<Box<dyn model::seam::PieceStream>, Failure>> {
+        Box::pin(async { Ok(Box::new(NoPieces) as _) })
+    }
+
+    fn record_manual_backup(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
 impl StorageView for Storage {
+    fn backup_source(&self) -> Option<&dyn model::seam::BackupSource> {
+        Some(self)
+    }
+
     fn delete_series<'a>(
         &'a self,
         tenant: &'a TenantId,

@@ -203,7 +203,13 @@ async fn users_have_their_tenants_only() {
     ] {
         assert_eq!(ask(&server, path, GOOD).await.status, 403, "{path}");
     }
-    for path in ["/-/reload", "/-/quit", "/api/v1/admin/tsdb/snapshot", "/api/v1/cluster/remove?node=n2"] {
+    for path in [
+        "/-/reload",
+        "/-/quit",
+        "/api/v1/admin/tsdb/snapshot",
+        "/api/v1/admin/tsdb/backup/export?group=0",
+        "/api/v1/cluster/remove?node=n2",
+    ] {
         assert_eq!(post_with(&server, path, &named("a")).await.status, 403, "{path}");
     }
     for path in ["/-/healthy", "/api/v1/status/buildinfo", "/graph", "/ui/app.js"] {

@@ -11,7 +11,7 @@ mod block;
 mod blocks;
 mod catalog;
 mod checkpoint;
-mod client;
+pub(super) mod client;
 mod dry_run;
 mod progress;
 mod remote;

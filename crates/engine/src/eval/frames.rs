@@ -29,6 +29,7 @@ pub(super) struct WindowSlide {
 #[derive(Default)]
 pub(super) struct Frames {
     stamps: Vec<i64>,
+    omitted: Vec<(i64, usize)>,
     /// By step: the positions of its samples.
     windows: Vec<Range<usize>>,
     /// By step, for rates; `None` where samples are too few.
@@ -54,7 +55,8 @@ impl Frames {
         out: &mut [f64],
         mut meter: Meter<'_>,
     ) -> Result<bool, Failure> {
-        if self.stamps != series.stamps {
+        if self.stamps != series.stamps || self.omitted != series.omitted {
+            self.omitted.clone_from(&series.omitted);
             self.lay_out(func, grid, slide, &series.stamps);
         }
         let values = series.values.as_slice();
@@ -97,6 +99,8 @@ impl Frames {
         let extrapolates = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta);
         let per = if func == RangeFn::Rate { slide.range as f64 / 1000.0 } else { 1.0 };
         let (mut from, mut to) = (0, 0);
+        let (mut entering, mut leaving, mut omitted) =
+            (self.omitted.iter().peekable(), self.omitted.iter().peekable(), 0);
         for step in 0..grid.count {
             let end = slide.time.apply(grid.at(step));
             let start = end.saturating_sub(slide.range);
@@ -108,7 +112,13 @@ impl Frames {
             }
             self.windows.push(from..to);
             if extrapolates {
-                self.extrapolations.push(Extrapolation::of(&stamps[from..to], start, end, per));
+                while let Some((_, count)) = entering.next_if(|(time, _)| *time <= end) {
+                    omitted += count;
+                }
+                while let Some((_, count)) = leaving.next_if(|(time, _)| *time <= start) {
+                    omitted -= count;
+                }
+                self.extrapolations.push(Extrapolation::of(&stamps[from..to], omitted, start, end, per));
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Functions of ranges: windows that slide over each series once, and subqueries as the samples they slide over.
 
+use model::seam::Windows;
 use model::{Labels, StepGrid, TimeRange};
 use promql::ast::{Extended, Span};
 use promql::functions::RangeFn;
@@ -84,7 +85,11 @@ impl Evaluator<'_> {
         match &call.args[at].kind {
             Kind::Matrix(select, _) => {
                 let with_starts = self.ctx.features.use_start_timestamps && func.uses_starts();
-                self.read_selected(select, self.window_range(run.slide), false, &mut |data| {
+                let is_increase = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta)
+                    && !with_starts
+                    && self.step_counts().is_none();
+                let windows = self.windows(run.slide, is_increase);
+                self.read_selected(select, self.window_range(run.slide), (false, windows), &mut |data| {
                     run.split.take(data, with_starts);
                     self.slide_over(&mut run, &data.labels, false)
                 })
@@ -130,6 +135,14 @@ impl Evaluator<'_> {
             after: first.saturating_sub(slide.range).saturating_sub(slide.before),
             until: last.saturating_add(slide.after),
         }
+    }
+
+    /// The windows for the source, unless samples outside them are used too.
+    fn windows(&self, slide: WindowSlide, is_increase: bool) -> Option<Windows> {
+        let ends = (slide.time.apply(self.grid.start), slide.time.apply(self.grid.end()));
+        let mut windows = Windows::new(ends, self.grid.step, slide.range)?;
+        windows.is_increase = is_increase;
+        (slide.extended == Extended::None).then_some(windows)
     }
 
     /// Counts what the window of each step holds.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::seam::{Projection, SelectRequest, SeriesData};
+use model::seam::{Projection, SelectRequest, SeriesData, Windows};
 use model::{Matcher, TimeRange, is_stale};
 use promql::ast::{Extended, Span};
 
@@ -50,7 +50,7 @@ impl Evaluator<'_> {
         range: TimeRange,
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        self.read_projected(matchers, range, false, each)
+        self.read_projected(matchers, range, (false, None), each)
     }
 
     /// `newest`: the last of the samples is enough.
@@ -58,7 +58,7 @@ impl Evaluator<'_> {
         &self,
         matchers: &[Matcher],
         range: TimeRange,
-        newest: bool,
+        (newest, windows): (bool, Option<Windows>),
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
         let request = SelectRequest {
@@ -67,7 +67,7 @@ impl Evaluator<'_> {
             range,
             budget: Arc::clone(&self.ctx.budget),
         };
-        let projection = Projection { labels: self.reading.labels.cloned(), newest };
+        let projection = Projection { labels: self.reading.labels.cloned(), newest, windows };
         let mut series = self.source.select_projected(&request, &projection)?;
         let mut data = SeriesData::default();
         let mut uncounted = 0;
@@ -80,6 +80,7 @@ impl Evaluator<'_> {
             }
             if samples > 0 {
                 uncounted += if newest { 1 } else { samples };
+                uncounted += data.omitted.iter().map(|(_, count)| *count as u64).sum::<u64>();
                 each(&mut data)?;
             }
             if uncounted >= COUNTED_TOGETHER {
@@ -95,10 +96,10 @@ impl Evaluator<'_> {
         &self,
         select: &Select,
         range: TimeRange,
-        newest: bool,
+        (newest, windows): (bool, Option<Windows>),
         each: &mut dyn FnMut(&mut SeriesData) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        self.read_projected(&select.matchers, range, newest && !select.stats, &mut |data| {
+        self.read_projected(&select.matchers, range, (newest && !select.stats, windows), &mut |data| {
             if select.stats && !data.histograms.is_empty() {
                 find_resets(data);
             }
@@ -126,7 +127,8 @@ impl Evaluator<'_> {
         let until = if smoothed { last.saturating_add(lookback) } else { last };
         let range = TimeRange { after: first.saturating_sub(lookback), until };
         let mut column = Column::default();
-        self.read_selected(select, range, first == until, &mut |data| {
+        let windows = Windows::new((first, last), self.grid.step, lookback).filter(|_| !smoothed);
+        self.read_selected(select, range, (first == until, windows), &mut |data| {
             column.reset(data.labels.clone(), self.steps());
             if smoothed {
                 self.note(|notes| self.fill_smoothed(select, data, &mut column, notes, span));

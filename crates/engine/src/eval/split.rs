@@ -18,6 +18,8 @@ pub(super) struct SplitSamples {
     pub(super) starts: Vec<i64>,
     pub(super) histograms: Vec<HistogramAt>,
     pub(super) histogram_starts: Vec<i64>,
+    /// As [`SeriesData::omitted`].
+    pub(super) omitted: Vec<(i64, usize)>,
 }
 
 impl SplitSamples {
@@ -26,6 +28,7 @@ impl SplitSamples {
         self.histograms.clear();
         self.histogram_starts.clear();
         self.starts.clear();
+        std::mem::swap(&mut self.omitted, &mut data.omitted);
         if data.histograms.is_empty() && !data.values.iter().fold(false, |any, v| any | is_absent(*v)) {
             std::mem::swap(&mut self.stamps, &mut data.stamps);
             std::mem::swap(&mut self.values, &mut data.values);

@@ -58,11 +58,12 @@ pub(crate) struct Extrapolation {
 
 impl Extrapolation {
     /// For the window after `start` until `end` (ms), with results that are divided by `per`; `None` when samples are too few.
+    /// The window has `omitted` more samples between those at `stamps`.
     #[inline]
-    pub(crate) fn of(stamps: &[i64], start: i64, end: i64, per: f64) -> Option<Self> {
+    pub(crate) fn of(stamps: &[i64], omitted: usize, start: i64, end: i64, per: f64) -> Option<Self> {
         let [first, .., last] = stamps else { return None };
         let sampled = (last - first) as f64 / 1000.0;
-        let average = sampled / (stamps.len() - 1) as f64;
+        let average = sampled / (stamps.len() + omitted - 1) as f64;
         let reach = |ms: i64| {
             let seconds = ms as f64 / 1000.0;
             if seconds >= average * 1.1 { average / 2.0 } else { seconds }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{BoxFuture, QueryBudget};
+use super::{BoxFuture, QueryBudget, Windows};
 use crate::digest::Digest;
 use crate::{
     Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId, StringList,
@@ -30,6 +30,8 @@ pub struct Projection {
     pub labels: Option<Arc<[String]>>,
     /// Only the newest sample in the range.
     pub newest: bool,
+    /// Only the samples in these windows.
+    pub windows: Option<Windows>,
 }
 
 /// The texts that a label call asks for.
@@ -76,6 +78,9 @@ pub struct SeriesData {
     pub histograms: Vec<(u32, Arc<Histogram>)>,
     /// Start (created) timestamps, one a timestamp, 0 = not known; empty when none is known.
     pub starts: Vec<i64>,
+    /// Only for [`Windows::is_increase`], and never beside histograms: the timestamps of samples, ascending, each with a number of
+    /// floats that were left out after it. Up to the next sample, the values do not decrease and no window begins or ends.
+    pub omitted: Vec<(i64, usize)>,
 }
 
 impl SeriesData {
@@ -86,6 +91,7 @@ impl SeriesData {
         self.values.clear();
         self.histograms.clear();
         self.starts.clear();
+        self.omitted.clear();
     }
 
     /// Takes the samples of `other`, of the same series, in order of time; where both have one, its own stays.

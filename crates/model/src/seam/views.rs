@@ -158,4 +158,9 @@ pub trait StorageView: Send + Sync {
     /// gives its name below the folder `snapshots` of the data folder. All that was acknowledged before the call is in it.
     /// Fails with [`crate::Code::Unavailable`] without a majority of a shard, or without space; a retry is harmless.
     fn snapshot(&self) -> BoxFuture<'_, Result<String, Failure>>;
+
+    /// Its cluster, for backups; `None` if it has none.
+    fn backup_source(&self) -> Option<&dyn super::BackupSource> {
+        None
+    }
 }

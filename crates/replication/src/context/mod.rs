@@ -22,7 +22,7 @@ use crate::disk_guard::DiskGuard;
 use crate::error::RETRY;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
-use crate::meta::members::{Candidate, Member, NodeFacts, said};
+use crate::meta::members::{Candidate, Member, NodeFacts, rules_entry, said};
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
 use crate::raft::command::Command;
@@ -32,6 +32,7 @@ use crate::raft::types::Applied;
 use crate::timeouts::Timeouts;
 use transfers::SnapshotTransfers;
 
+mod format;
 mod quorum;
 pub(crate) mod transfers;
 
@@ -90,6 +91,8 @@ pub(crate) struct Context {
     pub(crate) map: Arc<ArcSwap<ShardMap>>,
     /// What this node's own flags say of the settings that must agree.
     pub(crate) own: Mutex<BTreeMap<String, String>>,
+    /// The retention rules of its configuration.
+    pub(crate) retention_rules: Mutex<storage::SelectorTable>,
     pub(crate) findings: Mutex<ConfigMismatches>,
     /// Notes of other components for the status, by topic.
     pub(crate) notes: Mutex<BTreeMap<&'static str, String>>,
@@ -113,7 +116,8 @@ impl Context {
         let slower = raft.times.heartbeat.div_duration_f64(usual).max(1.0);
         config.leader_wait = config.leader_wait.mul_f64(slower);
         let node = folder.identity().node;
-        let own = said(&config, config.settings.clone());
+        let mut own = said(&config, config.settings.clone());
+        own.extend(rules_entry(&config.retention_rules));
         #[cfg(test)]
         let own = if config.is_older { config.settings.clone() } else { own };
         let name = match &config.node_name {
@@ -140,6 +144,7 @@ impl Context {
             metrics: Arc::clone(&raft.metrics),
             peers: Arc::clone(&raft.peers),
             guard: DiskGuard::new(&config, Arc::clone(&raft.metrics)),
+            retention_rules: Mutex::new(config.retention_rules.clone()),
             config,
             folder,
             store,

@@ -5,7 +5,7 @@
 //!      NODE         the node's identity: text, one `key value` per line, a checksum on the last
 //!      RESERVE      space reserved for opening on a full disk
 //!      log/         the WAL
-//!      db/          storage's database
+//!      db/          storage's database, with the day files in days/
 //!      incoming/    snapshots being fetched from other nodes, one directory per replica
 //!      OTHERS, DAMAGED, damaged/   see `corruption`
 //! ```
@@ -30,7 +30,7 @@ pub(crate) mod corruption;
 mod node_file;
 pub(crate) mod secret;
 
-use node_file::{born, read_identity, write_node};
+use node_file::{OLD_FORMAT, born, read_identity, write_node};
 pub(crate) use node_file::{write_identity, write_synced};
 
 /// The name of a cluster that was given none.
@@ -43,6 +43,8 @@ const OPENING_BYTES: u64 = 16 << 20;
 
 /// There while a folder is made a cluster of its own.
 const RECOVERING: &str = "RECOVERING";
+/// Holds the downloads of a restore until it is complete.
+pub(crate) const RESTORING: &str = "restoring";
 
 /// What the folder knows about who it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,7 +111,8 @@ pub(crate) struct DataDirHistory {
 #[derive(Debug)]
 pub struct DataDir {
     dir: PathBuf,
-    noted: Mutex<(Identity, DataDirHistory)>,
+    /// With its data format.
+    noted: Mutex<(Identity, DataDirHistory, u32)>,
     _lock: File,
 }
 
@@ -117,6 +120,9 @@ impl DataDir {
     /// Opens `dir`, creating it when it is missing or empty, and counts that in its age. `cluster_name` is the name that was asked for, if any.
     /// Refuses a folder that is in use, of another cluster or a newer version, or that holds Prometheus blocks.
     pub fn open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
+        if dir.join(RESTORING).is_dir() {
+            return Err(refused(dir, "a restore into it is incomplete; run `isobar tsdb restore` again"));
+        }
         if is_recovering(dir)? {
             let reason = "making it a cluster of its own was cut short; do `isobar cluster recover` again";
             return Err(refused(dir, reason));
@@ -157,15 +163,15 @@ impl DataDir {
         keep_private(dir)?;
         let lock = lock(dir)?;
         release_reserve(dir)?;
-        let (identity, past) = match read_identity(dir)? {
-            Some((found, past)) => {
+        let (identity, past, format) = match read_identity(dir)? {
+            Some((found, past, format)) => {
                 // What copied it may have left it in the system's memory, where a power cut would take parts of it away after
                 // this node has promised what follows from them.
                 if past.copied || born(&lock).map_err(ReplicationError::io(at(), "read metadata"))? == 0 {
                     rustix::fs::syncfs(&lock)
                         .map_err(|error| ReplicationError::io(at(), "sync to disk")(error.into()))?;
                 }
-                (agree(dir, found, cluster_name)?, past)
+                (agree(dir, found, cluster_name)?, past, format)
             }
             None => {
                 refuse_headless(dir)?;
@@ -175,12 +181,13 @@ impl DataDir {
                     node: NodeId(random()),
                     standing: MembershipState::Empty,
                 };
-                (identity, DataDirHistory::default())
+                (identity, DataDirHistory::default(), OLD_FORMAT)
             }
         };
         let past = DataDirHistory { age: past.age + 1, ..past };
-        write_node(dir, &identity, past)?;
-        let folder = Self { dir: dir.to_path_buf(), noted: Mutex::new((identity, past)), _lock: lock };
+        write_node(dir, &identity, past, format)?;
+        let folder =
+            Self { dir: dir.to_path_buf(), noted: Mutex::new((identity, past, format)), _lock: lock };
         remove_parts(&folder.snapshots_dir())?;
         Ok(folder)
     }
@@ -197,7 +204,7 @@ impl DataDir {
 
     /// Notes what this node has to do with a cluster; on disk when it returns.
     pub(crate) fn set_standing(&self, standing: MembershipState) -> Result<(), ReplicationError> {
-        self.change(|(identity, past)| {
+        self.change(|(identity, past, _)| {
             // What belonged to no cluster has promised nothing that a copy could have forgotten.
             past.copied &= identity.standing != MembershipState::Empty;
             identity.standing = standing;
@@ -235,12 +242,25 @@ impl DataDir {
         self.change(|noted| noted.1 = past)
     }
 
-    fn change(&self, change: impl FnOnce(&mut (Identity, DataDirHistory))) -> Result<(), ReplicationError> {
+    /// Its data format.
+    pub(crate) fn format(&self) -> u32 {
+        self.noted.lock().2
+    }
+
+    /// Marks it as being of the newest format, which earlier versions refuse to open; on disk when it returns.
+    pub(crate) fn upgrade_format(&self) -> Result<(), ReplicationError> {
+        self.change(|noted| noted.2 = crate::config::DATA_FORMAT)
+    }
+
+    fn change(
+        &self,
+        change: impl FnOnce(&mut (Identity, DataDirHistory, u32)),
+    ) -> Result<(), ReplicationError> {
         let mut noted = self.noted.lock();
         let mut new = noted.clone();
         change(&mut new);
         if new != *noted {
-            write_node(&self.dir, &new.0, new.1)?;
+            write_node(&self.dir, &new.0, new.1, new.2)?;
             *noted = new;
         }
         Ok(())
@@ -273,7 +293,7 @@ impl DataDir {
 }
 
 /// Takes the folder out of the reach of everybody but its owner.
-fn keep_private(dir: &Path) -> Result<(), ReplicationError> {
+pub(crate) fn keep_private(dir: &Path) -> Result<(), ReplicationError> {
     let at = || dir.display().to_string();
     let mode =
         std::fs::metadata(dir).map_err(ReplicationError::io(at(), "read metadata"))?.permissions().mode();
@@ -351,7 +371,7 @@ fn is_recovering(dir: &Path) -> Result<bool, ReplicationError> {
     path.try_exists().map_err(ReplicationError::io(path.display().to_string(), "check existence"))
 }
 
-fn refused(dir: &Path, reason: impl Into<String>) -> ReplicationError {
+pub(crate) fn refused(dir: &Path, reason: impl Into<String>) -> ReplicationError {
     ReplicationError::Refused { dir: dir.display().to_string(), reason: reason.into() }
 }
 
@@ -360,7 +380,7 @@ pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }
 
-fn lock(dir: &Path) -> Result<File, ReplicationError> {
+pub(crate) fn lock(dir: &Path) -> Result<File, ReplicationError> {
     let path = dir.join("LOCK");
     let at = || path.display().to_string();
     let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
@@ -575,8 +595,8 @@ mod tests {
                 "byte {at}: {told}"
             );
         }
-        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 3")).unwrap();
-        assert!(error(temp.path(), None).contains("has format 3, this binary reads up to 2"));
+        std::fs::write(&path, text.replace("isobar-data 2", "isobar-data 4")).unwrap();
+        assert!(error(temp.path(), None).contains("has format 4, this binary reads up to 3"));
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(temp.path().join("log")).unwrap();
         std::fs::write(temp.path().join("log/x"), "").unwrap();

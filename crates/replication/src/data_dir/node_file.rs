@@ -10,10 +10,11 @@ use model::NodeId;
 
 use super::{BootstrapAgreement, DataDirHistory, Identity, MembershipState, refused};
 use crate::ReplicationError;
+use crate::config::DATA_FORMAT;
 use crate::meta::members::Member;
 
-/// Version of the folder's layout.
-const FORMAT: u32 = 2;
+/// What the file says of a directory in data format 1 or 2.
+pub(super) const OLD_FORMAT: u32 = 2;
 
 fn checksum(text: &str) -> String {
     // FNV-1a, 64 bits: enough to see that a small text file was damaged or edited.
@@ -24,19 +25,20 @@ fn checksum(text: &str) -> String {
 }
 
 /// Writes the NODE file of a folder that is not in use.
-pub(crate) fn write_identity(dir: &Path, identity: &Identity) -> Result<(), ReplicationError> {
-    write_node(dir, identity, DataDirHistory::default())
+pub(crate) fn write_identity(dir: &Path, identity: &Identity, format: u32) -> Result<(), ReplicationError> {
+    write_node(dir, identity, DataDirHistory::default(), format)
 }
 
 pub(super) fn write_node(
     dir: &Path,
     identity: &Identity,
     past: DataDirHistory,
+    format: u32,
 ) -> Result<(), ReplicationError> {
     let path = dir.join("NODE");
     let written = write_synced_as(dir, &path, |file| {
         let born = born(file)?;
-        Ok(encode_identity(identity, past, born).into_bytes())
+        Ok(encode_identity(identity, past, born, format).into_bytes())
     });
     written.map_err(ReplicationError::io(path.display().to_string(), "write"))
 }
@@ -47,10 +49,10 @@ pub(super) fn born(file: &File) -> std::io::Result<u128> {
     Ok(created.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |age| age.as_nanos()))
 }
 
-fn encode_identity(identity: &Identity, past: DataDirHistory, born: u128) -> String {
+fn encode_identity(identity: &Identity, past: DataDirHistory, born: u128, format: u32) -> String {
     let Identity { cluster_name, name_chosen, node, standing } = identity;
     let mut text = format!(
-        "isobar-data {FORMAT}\nnode-id {:016x}\nname-chosen {name_chosen}\ncluster-name {cluster_name}\nage {}\n\
+        "isobar-data {format}\nnode-id {:016x}\nname-chosen {name_chosen}\ncluster-name {cluster_name}\nage {}\n\
          born {born}\ncopied {}\n",
         node.0, past.age, past.copied
     );
@@ -92,7 +94,7 @@ fn write_synced_as(
     File::open(dir)?.sync_all()
 }
 
-pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, DataDirHistory)>, ReplicationError> {
+pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, DataDirHistory, u32)>, ReplicationError> {
     let path = dir.join("NODE");
     let mut text = String::new();
     let read = File::open(&path).and_then(|file| {
@@ -116,7 +118,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<(Identity, DataDirHisto
         age: value("age").and_then(|text| text.parse().ok()).unwrap_or(0),
         copied: value("copied") == Some("true") || (noted != born && noted != 0 && born != 0),
     };
-    Ok(Some((identity, past)))
+    Ok(Some((identity, past, value("isobar-data").and_then(|text| text.parse().ok()).unwrap_or(OLD_FORMAT))))
 }
 
 fn decode_identity(text: &str) -> Result<Identity, String> {
@@ -128,12 +130,14 @@ fn decode_identity(text: &str) -> Result<Identity, String> {
             .ok_or_else(damaged)
     };
     let format: u32 = value("isobar-data")?.parse().map_err(|_| damaged())?;
-    if format > FORMAT {
-        return Err(format!("it has format {format}, this binary reads up to {FORMAT}; use a newer binary"));
-    }
-    if format < FORMAT {
+    if format > DATA_FORMAT {
         return Err(format!(
-            "it has format {format}, from before the first release; this binary reads {FORMAT}"
+            "it has format {format}, this binary reads up to {DATA_FORMAT}; use a newer binary"
+        ));
+    }
+    if format < OLD_FORMAT {
+        return Err(format!(
+            "it has format {format}, from before the first release; this binary reads {OLD_FORMAT} to {DATA_FORMAT}"
         ));
     }
     let body = text.rfind("checksum ").map(|at| &text[..at]).ok_or_else(damaged)?;

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use crate::raft::target::Target;
 use crate::shard::LocalShards;
 
 pub(crate) mod retention;
+mod retention_rules;
 pub(crate) mod retention_state;
 pub(crate) mod scrub;
 pub(crate) mod throttle;
@@ -43,6 +44,8 @@ const FLUSH_BYTES_PER_SERIES: u64 = 200;
 const MIN_FLUSH_BYTES: u64 = 16 << 20;
 /// Bytes of one step of background work.
 const STEP_BYTES: u64 = 4 << 20;
+/// Bytes of replaced pages whose space is reclaimed although more days wait to be sealed.
+const RECLAIM_BYTES: u64 = 128 << 20;
 /// Series that leave the head with one entry, at most.
 const EVICT_LIMIT: usize = 10_000;
 /// Between two such entries of a shard.
@@ -122,6 +125,7 @@ fn watch_disk(local: &LocalShards, stop: &Stop, _data: &Handle) {
     let context = &local.context;
     loop {
         context.guard.look(context.log.room());
+        context.store.set_room(context.guard.room() / context.running_shards().len().max(1) as u64);
         context.metrics.waiting_bytes.set(i64::try_from(local.waiting.used()).unwrap_or(i64::MAX));
         let left = local.progress().entries_left;
         context.metrics.replay_left.set(i64::try_from(left).unwrap_or(i64::MAX));
@@ -150,7 +154,7 @@ pub(crate) struct Flushes {
 
 impl Flushes {
     /// Flushes what is due now, until it is time to stop.
-    pub(crate) fn look(&mut self, context: &Context, data: &Handle, stops: &dyn Fn() -> bool) {
+    pub(crate) fn look(&mut self, context: &Context, data: &Handle, stops: &(dyn Fn() -> bool + Sync)) {
         if context.failure().is_some() {
             // What is not in the log for sure may not be stored, and a database that has failed takes nothing.
             return;
@@ -194,13 +198,22 @@ impl Flushes {
         let mut meta_due = false;
         let meta = context.meta.load_full();
         let mut held: Vec<u64> = Vec::new();
+        // For a member that is catching up, the WAL may take half of the disk's room.
+        let mut catching_up: Vec<u64> = context
+            .groups
+            .read()
+            .values()
+            .filter(|group| group.has_member_catching_up())
+            .map(|group| group.id.0)
+            .collect();
+        catching_up.retain(|_| context.guard.room() > context.log.size());
         if context.log.size() > context.config.log_bytes {
             let keep = context.config.log_bytes / 2;
             held = context
                 .log
                 .holdings()
                 .into_iter()
-                .filter(|h| h.behind_bytes > keep)
+                .filter(|h| h.behind_bytes > keep && !catching_up.contains(&h.group.0))
                 .map(|h| h.group.0)
                 .collect();
             meta_due = meta.as_ref().is_some_and(|meta| held.contains(&meta.id.0));
@@ -208,13 +221,14 @@ impl Flushes {
                 rest.filter(|(_, _, group)| held.contains(&group.id.0)).map(|(_, id, group)| (id, group)),
             );
         }
-        for (id, group) in due {
-            self.shards.remove(&id);
-            let too_long = held.contains(&group.id.0);
-            flush_shard(context, &group, too_long, data);
-            if stops() {
-                return;
+        self.shards.retain(|id, _| due.iter().all(|(flushed, _)| flushed != id));
+        in_parallel(context, &due, |(_, group)| {
+            if !stops() {
+                flush_shard(context, group, held.contains(&group.id.0), data);
             }
+        });
+        if stops() {
+            return;
         }
         let meta_applied = context.store.meta().mark().0 != context.store.meta().durable().0;
         if meta_applied {
@@ -233,6 +247,20 @@ impl Flushes {
             purge(group, held.contains(&group.id.0), data);
         }
     }
+}
+
+/// Does `work` for all `items`, on up to `--storage.compaction-threads` threads with the caller's priority.
+fn in_parallel<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) + Sync) {
+    let next = AtomicUsize::new(0);
+    let run = || std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).for_each(&work);
+    std::thread::scope(|scope| {
+        for _ in 1..context.config.store.compaction_threads.min(items.len()) {
+            if let Err(error) = std::thread::Builder::new().spawn_scoped(scope, run) {
+                tracing::warn!(%error, "failed to start a maintenance thread; continuing with fewer");
+            }
+        }
+        run();
+    });
 }
 
 fn flush_shard(context: &Context, group: &Arc<Group>, too_long: bool, data: &Handle) {
@@ -309,48 +337,56 @@ fn background(local: &LocalShards, stop: &Stop, data: &Handle) {
         if retained.is_none_or(|at| now.saturating_sub(at) >= RETAIN) {
             retained = Some(now);
             data.block_on(keeper.look(local));
+            if swept == started {
+                // Days that ended while the node was down need not wait for the first sweep.
+                data.block_on(retire(local));
+            }
         }
         if now.saturating_sub(swept) >= SWEEP {
             swept = now;
             data.block_on(evict(local, now_ms, now.saturating_sub(started) >= SETTLE));
         }
-        let mut more = false;
-        for (id, handle) in local.ready_shards() {
-            if !retention::may_drop(context, &handle.shard) {
-                continue;
+        let more = AtomicBool::new(false);
+        in_parallel(context, &local.ready_shards(), |(_, handle)| {
+            if !stop.wait(Duration::ZERO) && retention::may_drop(context, &handle.shard) {
+                more.fetch_or(compact(&handle.shard, clean), Ordering::Relaxed);
             }
-            match handle.shard.merge_step(STEP_BYTES) {
-                Ok(progress) => more |= progress.more,
-                Err(error) => {
-                    tracing::error!(shard = id.0, %error, "background work failed; will retry")
-                }
-            }
-            if clean {
-                match handle.shard.clean_deleted() {
-                    Ok(done) if done.pages > 0 => {
-                        tracing::info!(
-                            shard = id.0,
-                            pages = done.pages,
-                            bytes = done.freed_bytes,
-                            "removed deleted samples from disk"
-                        );
-                    }
-                    Ok(_) => {}
-                    Err(error) => {
-                        tracing::error!(shard = id.0, %error, "failed to remove deleted samples from disk; will retry");
-                    }
-                }
-            }
-            if stop.wait(Duration::ZERO) {
-                return;
-            }
+        });
+        let more = more.into_inner();
+        if !stop.wait(Duration::ZERO)
+            && let Err(error) = context.store.reclaim(if more { RECLAIM_BYTES } else { 0 })
+        {
+            tracing::error!(%error, "failed to free the disk space of sealed pages; will retry");
         }
         pause = if more { Duration::from_millis(20) } else { CHECK_INTERVAL * 5 };
     }
 }
 
+/// One step of a shard's background work; returns whether more is waiting.
+fn compact(shard: &storage::Shard, clean: bool) -> bool {
+    let id = shard.id().0;
+    let stepped = shard
+        .merge_step(STEP_BYTES)
+        .inspect_err(|error| tracing::error!(shard = id, %error, "background work failed; will retry"));
+    let more = stepped.is_ok_and(|progress| progress.more);
+    // The steps rewrite the day files first, which cleaning would do without a pause.
+    match (clean && !more).then(|| shard.clean_deleted()) {
+        Some(Ok(done)) if done.pages > 0 => tracing::info!(
+            shard = id,
+            pages = done.pages,
+            bytes = done.freed_bytes,
+            "removed deleted samples from disk"
+        ),
+        Some(Err(error)) => {
+            tracing::error!(shard = id, %error, "failed to remove deleted samples from disk; will retry")
+        }
+        Some(Ok(_)) | None => {}
+    }
+    more
+}
+
 /// Proposes that series leave memory which ended, or (where the clock has `settled`) are idle, at `now_ms`: in small
-/// entries until none is left.
+/// entries until none is left. Then retires the sources that have no series any more.
 async fn evict(local: &LocalShards, now_ms: i64, settled: bool) {
     let context = &local.context;
     let idle_before = if settled { now_ms.saturating_sub(context.config.idle_series_ms) } else { i64::MIN };
@@ -372,6 +408,22 @@ async fn evict(local: &LocalShards, now_ms: i64, settled: bool) {
                 break;
             }
             tokio::time::sleep(EVICT_PAUSE).await;
+        }
+    }
+    retire(local).await;
+}
+
+/// Proposes to retire the sources without series, and to close the tiles of complete days.
+async fn retire(local: &LocalShards) {
+    let context = &local.context;
+    for (id, handle) in local.ready_shards() {
+        if let Some(term) = handle.group.leading().filter(|_| context.has_newest_format()) {
+            let entry = handle.shard.plan_retire(EVICT_LIMIT, context.clock.now_ms());
+            if !entry.is_empty()
+                && let Err(failure) = handle.propose(term, entry).await
+            {
+                tracing::warn!(shard = id.0, %failure, "failed to propose housekeeping; will retry");
+            }
         }
     }
 }

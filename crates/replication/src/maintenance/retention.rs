@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::{Failure, ShardId, size, time};
-use storage::{MetaWrite, Shard};
+use storage::{MetaWrite, SelectorTable, Shard};
 
 use super::retention_state::{self, DAY_MS, JITTER_MS, KEY, LEAP_MS, RequestedRetention, RetentionState};
 use crate::agreed_time;
@@ -36,13 +36,16 @@ pub(super) struct RetentionTracker {
     /// later, since they are refused.
     searched: BTreeMap<ShardId, i64>,
     /// What was told last of a deletion that waits.
-    told: Option<String>,
+    told: Vec<String>,
 }
 
 impl RetentionTracker {
     /// Looks at what should be kept, and sees to it.
     pub(super) async fn look(&mut self, local: &LocalShards) {
         let Some(cluster) = local.context.cluster.load_full() else { return };
+        if let Err(failure) = local.context.follow_format().await {
+            tracing::warn!(%failure, "failed to switch to the newest data format; will retry");
+        }
         if let Err(failure) = self.decide(local, &cluster).await {
             tracing::debug!(%failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
         }
@@ -51,7 +54,8 @@ impl RetentionTracker {
             tracing::warn!(%failure, "failed to free space for retention-size; will retry");
         }
         self.move_floors(local, &kept).await;
-        self.tell(waiting(local, &cluster.settings, &kept));
+        move_series_floors(local, &kept).await;
+        self.tell(&pending(local, &cluster.settings, &kept));
     }
 
     /// As the leader of the meta group: goes on with the record.
@@ -77,17 +81,27 @@ impl RetentionTracker {
         };
         let limit = cluster.settings.size_limit();
         let in_force = before.as_ref().map(|kept| kept.limit.value);
+        let (rules, mut retention) = (agreed_rules(context, cluster), retention_ms(&cluster.settings));
+        if let Some(before) = before
+            .as_ref()
+            .filter(|before| rules.is_none() && retention_state::is_longer(before.retention.value, retention))
+        {
+            // Rules that are not in force yet may be meant to keep what the shorter default deletes.
+            retention = before.retention.value;
+        }
         let asked = RequestedRetention {
             // Where nothing comes any more, nothing goes: the newest samples may be those of the day after, not flushed yet.
             now: newest.map_or(time, |day| time.min((day + 2).saturating_mul(DAY_MS))),
-            retention: retention_ms(&cluster.settings),
+            retention,
             limit,
             fits: in_force == Some(limit) || fits(local, cluster, limit).await,
             delay: cluster.settings.retention_delay_ms(),
         };
-        let kept = match (known, &before) {
+        let mut elapsed = 0;
+        let mut kept = match (known, &before) {
             (Some((of, mut kept)), Some(_)) if Some(&of) == stored.as_ref() => {
-                kept.follow(&asked, ms(now.saturating_sub(self.looked)));
+                elapsed = ms(now.saturating_sub(self.looked));
+                kept.follow(&asked, elapsed);
                 kept
             }
             (_, Some(before)) => {
@@ -99,6 +113,9 @@ impl RetentionTracker {
             // Data up to a day shows that it was that day.
             (_, None) => RetentionState::new(&asked, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
         };
+        // A new cluster has nothing to lose.
+        let delay = if before.is_none() && newest.is_none() { 0 } else { asked.delay };
+        kept.rules.follow(rules, kept.retention.value, delay, elapsed);
         self.looked = now;
         if let (Some(stored), Some(before)) = (&stored, &before)
             && !kept.differs(before)
@@ -146,16 +163,39 @@ impl RetentionTracker {
     }
 
     /// Logs what is going to be deleted, once.
-    fn tell(&mut self, waiting: Option<PendingDeletion>) {
-        let what = waiting.as_ref().map(|waiting| waiting.what.clone());
+    fn tell(&mut self, pending: &[PendingDeletion]) {
+        let what: Vec<String> = pending.iter().map(|deletion| deletion.what.clone()).collect();
         if what == self.told {
             return;
         }
-        match waiting {
-            Some(waiting) => tracing::warn!("{}", waiting.text()),
-            None => tracing::info!("retention: no deletion is pending any more"),
+        pending.iter().for_each(|deletion| tracing::warn!("{}", deletion.text()));
+        if pending.is_empty() {
+            tracing::info!("retention: no deletion is pending any more");
         }
         self.told = what;
+    }
+}
+
+/// This node's retention rules, if most storage nodes have the same and the data format allows them.
+fn agreed_rules(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
+    let rules = context.retention_rules.lock().clone();
+    let same = cluster.storing().filter(|(_, member)| member.has_rules(&rules)).count();
+    (same * 2 > cluster.storing().count() && (rules.0.is_empty() || context.has_newest_format()))
+        .then_some(rules)
+}
+
+/// As the leader of shards: has the floors of their series follow the rules.
+async fn move_series_floors(local: &LocalShards, kept: &RetentionState) {
+    let context = &local.context;
+    let floors = kept.rules.floors(kept.now, kept.retention.value);
+    for (id, handle) in local.ready_shards().into_iter().filter(|_| context.has_newest_format()) {
+        let Some(term) = handle.group.leading() else { continue };
+        let entry = handle.shard.plan_series_floors(&floors, context.clock.now_ms());
+        if !entry.is_empty()
+            && let Err(failure) = handle.propose(term, entry).await
+        {
+            tracing::warn!(shard = id.0, %failure, "failed to apply the retention rules; will retry");
+        }
     }
 }
 
@@ -268,6 +308,21 @@ impl PendingDeletion {
     }
 }
 
+/// All deletions that wait and take anything from this node.
+fn pending(local: &LocalShards, settings: &ClusterSettings, kept: &RetentionState) -> Vec<PendingDeletion> {
+    let of_rules = kept.rules.pending(kept.retention.value).and_then(|(shortest, waited)| {
+        let goes = going(local, kept, day_of(kept.floor_at(kept.now, shortest)))?;
+        Some(PendingDeletion {
+            what: format!(
+                "the change of isobar.retention deletes the series whose retention it shortens from {goes}"
+            ),
+            left: (settings.retention_delay_ms() - waited).max(0),
+            undo: "restoring the previous rules before then keeps them".to_owned(),
+        })
+    });
+    waiting(local, settings, kept).into_iter().chain(of_rules).collect()
+}
+
 /// The deletion that settings or clocks ask for and that has to wait, if it takes anything from this node.
 pub(crate) fn waiting(
     local: &LocalShards,
@@ -350,11 +405,17 @@ fn date(day: i64) -> String {
 
 /// What an operator should know of retention, a sentence each.
 pub(crate) fn notes(local: &LocalShards) -> Vec<String> {
-    let told = || {
-        let cluster = local.context.cluster.load_full()?;
-        waiting(local, &cluster.settings, &stored(&local.context)?.1)
+    let context = &local.context;
+    let Some((cluster, (_, kept))) = context.cluster.load_full().zip(stored(context)) else {
+        return Vec::new();
     };
-    told().map(|waiting| waiting.text()).into_iter().collect()
+    let mut notes: Vec<String> =
+        pending(local, &cluster.settings, &kept).iter().map(PendingDeletion::text).collect();
+    let old = context.members_on_old_format().join(", ");
+    if !context.has_newest_format() && !old.is_empty() {
+        notes.push(format!("day files and isobar.retention are inactive until these nodes run this version without --storage.format=2: {old}"));
+    }
+    notes
 }
 
 /// What is too old, and how late it is, as the cluster knows it.

@@ -10,6 +10,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
+use super::retention_rules::RetentionRules;
 use crate::meta::settings::SizeLimit;
 
 /// Key of the record in the meta state.
@@ -37,6 +38,8 @@ pub(crate) struct RetentionState {
     pub(crate) limit: HeldSetting<SizeLimit>,
     /// Samples before this are gone for want of space, ms; 0 = none are.
     pub(crate) cut: i64,
+    /// The series that have another retention.
+    pub(crate) rules: RetentionRules,
 }
 
 /// A setting that may delete: what holds, and what is asked for instead.
@@ -91,6 +94,7 @@ impl RetentionState {
             retention: HeldSetting::new(asked.retention),
             limit: HeldSetting::new(if asked.fits { asked.limit } else { SizeLimit::None }),
             cut: 0,
+            rules: RetentionRules::default(),
         }
     }
 
@@ -128,7 +132,7 @@ impl RetentionState {
 
     /// The floor in force, ms: samples before it are refused, and whole days before it go. `i64::MIN` = all are kept.
     pub(crate) fn floor(&self) -> i64 {
-        self.floor_at(self.now, self.retention.value)
+        self.floor_at(self.now, self.rules.longest(self.retention.value))
     }
 
     /// The floor where the time is `now` and samples are kept for `retention` ms.
@@ -143,7 +147,7 @@ impl RetentionState {
     /// Whether a shard's floor is ahead of everything that settings and clocks ask for: a clock was wrong when it was set, or
     /// a longer retention came since. Then it is lowered.
     pub(crate) fn is_ahead(&self, floor: i64) -> bool {
-        floor > self.floor_at(self.clocks, self.retention.value).saturating_add(JITTER_MS)
+        floor > self.floor_at(self.clocks, self.rules.longest(self.retention.value)).saturating_add(JITTER_MS)
     }
 
     /// Whether the record must be stored again, `stored` being what is: others follow it, and go on from it.
@@ -153,6 +157,7 @@ impl RetentionState {
         (self.retention.value, self.retention.next, self.cut)
             != (stored.retention.value, stored.retention.next, stored.cut)
             || (self.limit.value, self.limit.next) != (stored.limit.value, stored.limit.next)
+            || self.rules.tables().ne(stored.rules.tables())
             || far(self.now, stored.now)
             || far(self.clocks, stored.clocks)
     }
@@ -162,9 +167,9 @@ impl RetentionState {
         fn held<T: Display>(key: &str, held: &HeldSetting<T>) -> String {
             format!("{key} {}\n{key}-next {}\n{key}-waited {}\n", held.value, held.next, held.waited)
         }
-        let Self { now, clocks, waited, retention, limit, cut } = self;
+        let Self { now, clocks, waited, retention, limit, cut, rules } = self;
         let times = format!("version {VERSION}\nnow {now}\nclocks {clocks}\nwaited {waited}\ncut {cut}\n");
-        (times + &held("retention", retention) + &held("limit", limit)).into_bytes()
+        (times + &held("retention", retention) + &held("limit", limit) + &rules.encode()).into_bytes()
     }
 
     /// Reads it back; `None` when it is damaged or of a version that is not known. Lines that are not known are left out.
@@ -190,12 +195,13 @@ impl RetentionState {
             retention: held(text, "retention")?,
             limit: held(text, "limit")?,
             cut: value(text, "cut")?,
+            rules: RetentionRules::decode(text)?,
         })
     }
 }
 
 /// Whether the retention `a` keeps more than `b`; 0 is for ever.
-fn is_longer(a: i64, b: i64) -> bool {
+pub(super) fn is_longer(a: i64, b: i64) -> bool {
     b != 0 && (a == 0 || a > b)
 }
 

@@ -145,7 +145,10 @@ async fn read(local: &Arc<LocalShards>, part: Part) -> Result<(), Failure> {
     let (context, shard) = (&local.context, &handle.shard);
     let Part::Day(_, day) = part else { return check(context, shard, None).await };
     check(context, shard, Some(day)).await?;
-    if shard.is_over(day) {
+    if let Some(digest) = local.digests.get(shard, day).filter(|_| shard.is_in_file(day)) {
+        // An unchanged file with valid checksums still has the same samples.
+        local.digests.set(id, day, Some(digest));
+    } else if shard.is_over(day) {
         let digest = contents::digest(context, shard, day, |bytes| pace(context, bytes)).await?;
         local.digests.set(id, day, digest);
     }

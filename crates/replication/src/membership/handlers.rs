@@ -113,6 +113,12 @@ pub(crate) async fn join(
     if let Some(refused) = refuse_impostor(from, candidate) {
         return Ok(refused);
     }
+    if context.has_newest_format() && !meta::members::accepts_format(&candidate.own) {
+        let format = crate::config::DATA_FORMAT;
+        return Ok(Response::Refused(format!(
+            "the cluster uses data format {format}; upgrade this node, and start it without --storage.format"
+        )));
+    }
     let deadline = tokio::time::Instant::now() + COMMITTED_ANSWER / 2;
     while tokio::time::Instant::now() < deadline {
         let Some(cluster) = context.cluster.load_full() else { break };

@@ -6,8 +6,10 @@
 use std::collections::BTreeMap;
 
 use model::NodeId;
+use storage::SelectorTable;
 
 use crate::ReplicationConfig;
+use crate::config::DATA_FORMAT;
 
 /// What a node tells of itself that no flag says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +31,20 @@ const KNOWS: &str = "knows";
 const MOVES: &str = "moves";
 /// Present on a node whose flags do not pin the replication factor to 1.
 const REPLICATES: &str = "replicates";
+/// The newest data format that the node agrees to. Versions before format 3 do not publish it.
+const FORMAT: &str = "format";
+/// The fingerprint of its retention rules, if it has any.
+const RETENTION_RULES: &str = "retention-rules";
+
+/// The entry that publishes retention rules among the settings of a node.
+pub(crate) fn rules_entry(rules: &SelectorTable) -> Option<(String, String)> {
+    (!rules.0.is_empty()).then(|| (RETENTION_RULES.to_owned(), format!("{:016x}", rules.fingerprint())))
+}
+
+/// Whether a node with these settings agrees to the newest data format.
+pub(crate) fn accepts_format(own: &BTreeMap<String, String>) -> bool {
+    own.get(FORMAT).and_then(|format| format.parse().ok()) >= Some(DATA_FORMAT)
+}
 
 /// What a node's flags say: the settings that they ask for, and whether it stores; with what it knows.
 pub(crate) fn said(
@@ -36,6 +52,7 @@ pub(crate) fn said(
     mut asked: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     asked.insert(KNOWS.to_owned(), MOVES.to_owned());
+    asked.insert(FORMAT.to_owned(), config.format.to_string());
     asked.extend((!config.stores).then(|| (ROLE.to_owned(), STORELESS.to_owned())));
     asked.extend((config.replication_factor != Some(1)).then(|| (REPLICATES.to_owned(), "true".to_owned())));
     asked
@@ -71,6 +88,11 @@ impl Member {
     /// Whether it knows of copies that leave their nodes.
     pub(crate) fn knows_moves(&self) -> bool {
         self.own.get(KNOWS).is_some_and(|known| known == MOVES)
+    }
+
+    /// Whether its configuration has these retention rules.
+    pub(crate) fn has_rules(&self, rules: &SelectorTable) -> bool {
+        self.own.get(RETENTION_RULES).cloned() == rules_entry(rules).map(|(_, fingerprint)| fingerprint)
     }
 
     /// Whether its flags allow the replication factor to rise. Not so for versions that do not publish this.

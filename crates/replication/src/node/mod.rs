@@ -43,6 +43,7 @@ use crate::shard::{LocalShards, ShardState, compare, ready};
 use crate::timeouts::Timeouts;
 use crate::{ReplicationError, coordination};
 
+mod backup;
 mod connectivity;
 mod handlers;
 mod health;
@@ -53,6 +54,7 @@ pub(crate) mod peer_service;
 pub(crate) mod reconcile;
 mod recover;
 mod restart;
+mod restore;
 mod retention;
 mod salvage;
 mod seams;
@@ -60,7 +62,9 @@ mod snapshot;
 mod status;
 mod stop;
 
+pub use backup::BackupTrigger;
 pub use operator::Operator;
+pub use restore::RestoreDir;
 
 pub use crate::shard::Progress;
 
@@ -148,6 +152,9 @@ impl Replication {
         let disk = rustix::fs::statvfs(folder.dir())
             .map_or(u64::MAX, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
         config.log.segment_bytes = crate::disk_guard::segment_bytes(config.log.segment_bytes, disk);
+        if config.log_follows_disk {
+            config.log_bytes = config.log_bytes.min((disk / 20).max(ReplicationConfig::default().log_bytes));
+        }
         let log = or_without(&folder, DataDirPart::Log, || {
             let dir = folder.log_dir();
             let files =
@@ -159,7 +166,7 @@ impl Replication {
             Ok(Store::open(&folder.store_dir(), stored.clone(), registry)?)
         })?;
         let raft = runtime("raft", 1)?;
-        let data = runtime("shards", 2)?;
+        let data = runtime("shards", config.apply_threads.max(2))?;
         let known = folder.identity();
         let node = known.node;
         let cluster_id = match known.standing {

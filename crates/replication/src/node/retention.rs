@@ -2,17 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use storage::SelectorTable;
+
 use crate::maintenance::retention::{self, RetentionHorizon, STORE, ms};
 use crate::maintenance::retention_state::JITTER_MS;
-use crate::meta::members::said;
+use crate::meta::members::{rules_entry, said};
 use crate::meta::settings::words;
 use crate::node::Replication;
 
 impl Replication {
     /// Takes note that this node's flags and file now ask for these settings, by key; where a key is missing they ask for
     /// nothing. They take effect once most nodes ask for the same.
-    pub fn ask_settings(&self, asked: BTreeMap<String, String>) {
-        let asked = said(&self.parts.context.config, asked);
+    pub fn ask_settings(&self, asked: BTreeMap<String, String>, retention_rules: SelectorTable) {
+        let mut asked = said(&self.parts.context.config, asked);
+        asked.extend(rules_entry(&retention_rules));
+        *self.parts.context.retention_rules.lock() = retention_rules;
         let mut own = self.parts.context.own.lock();
         if *own != asked {
             *own = asked;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use model::seam::{
-    BoxFuture, OrderWarning, ReadLevel, SeriesSource, ShardBatch, ShardReader, ShardReport, ShardWriteError,
-    ShardWriter, StorageStatus, StorageView,
+    BackupSource, BoxFuture, OrderWarning, ReadLevel, SeriesSource, ShardBatch, ShardReader, ShardReport,
+    ShardWriteError, ShardWriter, StorageStatus, StorageView,
 };
 use model::{Epoch, Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
@@ -81,5 +81,9 @@ impl StorageView for Replication {
 
     fn snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
         Box::pin(self.take_snapshot())
+    }
+
+    fn backup_source(&self) -> Option<&dyn BackupSource> {
+        Some(self)
     }
 }

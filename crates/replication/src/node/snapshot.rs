@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::join_all;
+use model::seam::SystemClock;
 use model::{Failure, LogIndex, NodeId, ReplicaId, ShardId, time};
 use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
@@ -26,6 +27,7 @@ use crate::context::Context;
 use crate::data_dir::{Identity, MembershipState, random, remove_parts, write_identity};
 use crate::error::RETRY;
 use crate::messages::{Request, Response};
+use crate::meta::members::{Member, NodeFacts};
 use crate::meta::{self, Cluster};
 use crate::node::recover::only_voter;
 use crate::raft::target::Target;
@@ -37,7 +39,7 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 const ANSWER: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Where the state of a shard is.
-enum ShardLocation {
+pub(super) enum ShardLocation {
     /// In this node's database, as that replica's.
     Here(ReplicaId),
     /// Fetched from another node.
@@ -183,14 +185,33 @@ fn copy(
     let failed = |what: &'static str| ReplicationError::io(dir.display().to_string(), what);
     std::fs::create_dir_all(dir).map_err(failed("create"))?;
     context.store.checkpoint(&dir.join("db"))?;
+    let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
+    let member = context.candidate().into_member(0);
+    let (node, standing) = make_standalone(dir, store, cluster, member, found)?;
+    write_identity(dir, &Identity { node, standing, ..context.folder.identity() }, context.folder.format())?;
+    let incoming = dir.join("incoming");
+    if incoming.is_dir() {
+        std::fs::remove_dir_all(&incoming).map_err(failed("clean up"))?;
+    }
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
+}
+
+/// Makes the `store` in `dir` that of a new cluster with one `member`, closes it and creates its WAL. Returns what the
+/// directory's NODE file has to say.
+pub(super) fn make_standalone(
+    dir: &Path,
+    store: Arc<Store>,
+    cluster: &Cluster,
+    member: Member,
+    found: BTreeMap<ShardId, ShardLocation>,
+) -> Result<(NodeId, MembershipState), ReplicationError> {
     let (node, cluster_id) = (NodeId(random()), random());
-    let begun = {
-        let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
-        found_anew(context, cluster, &store, found, node, cluster_id)?
-    };
-    let files = DiskFiles::new(&dir.join("log")).map_err(failed("create WAL"))?;
+    let begun = found_anew(member, cluster, &store, found, node, cluster_id)?;
+    drop(store);
+    let files = DiskFiles::new(&dir.join("log"))
+        .map_err(ReplicationError::io(dir.display().to_string(), "create WAL"))?;
     let config = LogConfig { segment_bytes: SEGMENT_BYTES, ..LogConfig::default() };
-    let log = Wal::open(Arc::new(files), config, Arc::clone(&context.clock), &mut Registry::default())?;
+    let log = Wal::open(Arc::new(files), config, Arc::new(SystemClock::new()), &mut Registry::default())?;
     for (replica, at) in &begun {
         let vote = Vote { term: at.term, voted_for: replica.0, committed: false };
         log.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
@@ -199,19 +220,13 @@ fn copy(
     }
     log.close()?;
     let meta_replica = begun.first().map_or(0, |(replica, _)| replica.0);
-    let standing = MembershipState::Member { cluster_id, meta_replica };
-    write_identity(dir, &Identity { node, standing, ..context.folder.identity() })?;
-    let incoming = dir.join("incoming");
-    if incoming.is_dir() {
-        std::fs::remove_dir_all(&incoming).map_err(failed("clean up"))?;
-    }
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
+    Ok((node, MembershipState::Member { cluster_id, meta_replica }))
 }
 
 /// Makes of the copied database that of a cluster with one member, `node`; durable when it returns. Gives its groups, the
 /// meta group first.
 fn found_anew(
-    context: &Context,
+    member: Member,
     cluster: &Cluster,
     store: &Arc<Store>,
     found: BTreeMap<ShardId, ShardLocation>,
@@ -239,7 +254,7 @@ fn found_anew(
     }
     let (at, mark) = only_voter(&Target::Meta(Arc::clone(store)), meta_replica, node)?;
     let mut begun = vec![(meta_replica, at)];
-    let member = context.candidate().into_member(meta_replica.0);
+    let member = Member { meta_replica: meta_replica.0, facts: NodeFacts::default(), ..member };
     // By now all ids are issued.
     let writes = meta::sole_member(cluster, cluster_id, node, &member, &replicas, next);
     store.meta().apply(LogIndex(at.index), &writes, &mark)?;

@@ -4,6 +4,7 @@
 //! (committed entries), [`wire`] and [`network`] (messages), [`group`] (a running group), [`purge`] (log truncation).
 
 pub(crate) mod apply;
+mod catching_up;
 pub(crate) mod command;
 pub(crate) mod encoding;
 pub(crate) mod full_disks;

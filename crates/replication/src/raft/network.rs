@@ -39,8 +39,8 @@ use crate::timeouts::Timeouts;
 /// Bytes a second that the way to a peer carries at least, with its disk: entries have as much longer to get there. A slow
 /// way must not look like a dead peer, and never get an entry across; heartbeats tell those apart.
 const SLOWEST: f64 = 100_000.0;
-/// How long a peer may take to fetch a group's state.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+/// How long a peer may take to fetch a group's state. The next attempt continues where it was.
+const SNAPSHOT_LIMIT: Duration = Duration::from_secs(86_400);
 /// Bytes of entries up to which an append takes the control lane.
 const SMALL: usize = 32 << 10;
 /// Heartbeats that are due by the clock come at most so much early.
@@ -244,12 +244,16 @@ impl RaftNetworkV2<Types> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let message = Message::Snapshot { vote, meta: snapshot.meta };
+        let mut transfer = self.network.cuts.catching_up.begin_snapshot(self.to);
         let answer = tokio::select! {
             answer = self.ask(message, Lane::Data, false, SNAPSHOT_LIMIT, RPCTypes::InstallSnapshot) => answer?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         match answer {
-            RaftResponse::Snapshot(answer) => Ok(answer),
+            RaftResponse::Snapshot(answer) => {
+                transfer.is_installed = true;
+                Ok(answer)
+            }
             _ => Err(self.unexpected().into()),
         }
     }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::RETRY;
+use crate::raft::catching_up::CatchingUp;
 use crate::raft::group::Group;
 use crate::raft::types::RaftLogId;
 
@@ -23,16 +24,20 @@ const HOLDS: Duration = Duration::from_secs(5);
 
 /// Up to where a group's log is being given up although members lack some of it, and until when that holds.
 #[derive(Debug, Default)]
-pub(crate) struct ForcedPurges(Mutex<Option<(u64, Instant)>>);
+pub(crate) struct ForcedPurges {
+    cut: Mutex<Option<(u64, Instant)>>,
+    /// The members that postpone it.
+    pub(super) catching_up: CatchingUp,
+}
 
 impl ForcedPurges {
     fn below(&self, upto: u64) {
-        *self.0.lock() = Some((upto, Instant::now() + HOLDS));
+        *self.cut.lock() = Some((upto, Instant::now() + HOLDS));
     }
 
     /// Whether the entries behind index `prev` are no longer sent.
     pub(crate) fn forbid(&self, prev: u64) -> bool {
-        self.0.lock().is_some_and(|(upto, until)| prev < upto && Instant::now() < until)
+        self.cut.lock().is_some_and(|(upto, until)| prev < upto && Instant::now() < until)
     }
 }
 
@@ -65,6 +70,15 @@ impl Group {
             self.cuts.below(upto);
         }
         self.raft().trigger().purge_log(upto).await.map_err(|_| self.stopped())
+    }
+
+    /// Whether this replica leads, and keeps its log for a member that is catching up.
+    pub(crate) fn has_member_catching_up(&self) -> bool {
+        self.cuts.catching_up.any(|replica| {
+            self.leading()?;
+            let (positions, last) = self.positions();
+            Some(last.saturating_sub(*positions.get(&replica)?))
+        })
     }
 
     /// As the leader: the last entry that all members have; `None` when this replica does not lead.

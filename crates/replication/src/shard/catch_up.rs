@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use model::{Failure, NodeId, ReplicaId, ShardId};
+use model::{Failure, NodeId, ReplicaId};
 use openraft::raft::SnapshotResponse;
 use openraft::storage::Snapshot;
 use storage::log::GroupId;
@@ -32,7 +32,7 @@ use crate::shard::LocalShards;
 
 const VERSION: u8 = 1;
 /// How long the next piece may take.
-const PIECE: Duration = Duration::from_secs(30);
+pub(crate) const PIECE: Duration = Duration::from_secs(30);
 /// How long a node may take to say how large its shards are.
 const LOADS: Duration = Duration::from_secs(2);
 
@@ -59,12 +59,9 @@ pub(crate) fn finish(
 }
 
 /// The group's state as peers ask for it; with the pieces that the asker has.
-fn ask_for(subject: Subject, known: &[u128]) -> Bytes {
+pub(crate) fn ask_for(subject: Subject, known: &[u128]) -> Bytes {
     let mut out = Writer(vec![VERSION]);
-    out.number(match subject {
-        Subject::Meta => 0,
-        Subject::Shard(shard) => u64::from(shard.0) + 1,
-    });
+    out.number(subject.number());
     for hash in known {
         out.0.extend_from_slice(&hash.to_le_bytes());
     }
@@ -76,10 +73,7 @@ fn asked_for(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
     if input.byte()? != VERSION {
         return None;
     }
-    let subject = match input.number()? {
-        0 => Subject::Meta,
-        shard => Subject::Shard(ShardId(u32::try_from(shard - 1).ok()?)),
-    };
+    let subject = Subject::from_number(input.number()?)?;
     let (hashes, rest) = input.0.as_chunks::<16>();
     rest.is_empty().then(|| (subject, hashes.iter().map(|hash| u128::from_le_bytes(*hash)).collect()))
 }
@@ -166,11 +160,14 @@ async fn fetch_all(
     from: NodeId,
 ) -> Result<IncomingState, Failure> {
     let started = context.clock.monotonic();
-    let dir = dir.to_path_buf();
+    let (dir, store) = (dir.to_path_buf(), Arc::clone(&context.store));
     let pool = &context.raft.pool;
     let opened = pool.run_blocking(move || {
         let mut incoming = IncomingState::open(&dir, subject)?;
         incoming.restart()?;
+        if let Subject::Shard(shard) = subject {
+            store.stage_day_files(shard, &mut incoming);
+        }
         Ok::<_, StorageError>(incoming)
     });
     let mut incoming = opened.await??;
@@ -197,6 +194,10 @@ async fn fetch_all(
         });
         incoming = taken.await??;
     }
+    // The meta state here may not say so yet.
+    if incoming.has_day_files() {
+        context.folder.upgrade_format()?;
+    }
     let seconds = context.clock.monotonic().saturating_sub(started).as_secs_f64();
     tracing::info!(group = %name, pieces = count, bytes, seconds, "state fetched");
     Ok(incoming)
@@ -204,6 +205,8 @@ async fn fetch_all(
 
 #[cfg(test)]
 mod tests {
+    use model::ShardId;
+
     use super::*;
 
     #[test]

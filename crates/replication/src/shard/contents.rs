@@ -26,8 +26,8 @@ const ANSWER: Duration = Duration::from_secs(4);
 const MOST: usize = 1000;
 /// Samples that are read in one step.
 const STEP: u64 = 100_000;
-/// About how many bytes of disk a sample has.
-const SAMPLE: u64 = 2;
+/// Samples that count as one byte for the pace, so that a digest takes less time than the checksums before it.
+const SAMPLES_PER_BYTE: u64 = 2;
 const DAY_MS: i64 = 86_400_000;
 
 /// What this node's copies hold of ended days.
@@ -49,7 +49,7 @@ impl Digests {
     }
 
     /// The digest of a day as it stands now.
-    fn get(&self, shard: &Shard, day: i64) -> Option<Digest> {
+    pub(crate) fn get(&self, shard: &Shard, day: i64) -> Option<Digest> {
         let known = *self.known.lock().get(&(shard.id(), day))?;
         shard.still(day, known)
     }
@@ -94,7 +94,7 @@ pub(crate) async fn digest<F: Future<Output = ()>>(
         digesting = back;
         match read? {
             0 => return Ok(shard.end_digest(&digesting)),
-            samples => pace(samples * SAMPLE).await,
+            samples => pace(samples / SAMPLES_PER_BYTE).await,
         }
     }
 }

@@ -41,7 +41,7 @@ pub(crate) mod status;
 pub(crate) mod tsdb_status;
 pub(crate) mod write;
 
-/// Groups that replay at the same time.
+/// Groups that replay at the same time, at least.
 const REPLAYS: usize = 3;
 
 /// How far starting is.
@@ -121,7 +121,7 @@ impl LocalShards {
             context: Arc::clone(context),
             shards: RwLock::default(),
             changed: watch::channel(0).0,
-            turns: Semaphore::new(REPLAYS),
+            turns: Semaphore::new(REPLAYS.max(2 * context.config.apply_threads)),
             waiting: PendingBytes::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
             router: Router::default(),
             behind: LaggingReplicas::default(),

@@ -364,7 +364,8 @@ async fn keep(local: &Arc<LocalShards>, shard: &Arc<Shard>, note: &QuarantineRec
             return Ok(());
         }
         incoming.restart()?;
-        let mut failure = keeping.context.guard.check().err();
+keeping.context.store.stage_day_files(note.shard, &mut incoming);
+let mut failure = keeping.context.guard.check().err();
         let exported = failure.is_none().then(|| {
             shard.export(&incoming.known().into_iter().collect(), &mut |piece| {
                 let taken = keeping.context.guard.check().and_then(|()| Ok(incoming.take(&piece)?));

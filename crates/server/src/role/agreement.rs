@@ -190,6 +190,7 @@ impl ConfigComparison {
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
+        let retention = Some(super::node::retention::rules(loaded)).filter(|rules| !rules.0.is_empty());
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
             // Its user information is a secret.
@@ -199,6 +200,11 @@ impl ConfigComparison {
                 url.map_or_else(none, |url| if url.contains('@') { digest(url) } else { url.clone() }),
             ),
             ("out-of-order-time-window", store, window.unwrap_or_else(none)),
+            (
+                "retention-rules",
+                store,
+                retention.map_or_else(none, |rules| format!("{:016x}", rules.fingerprint())),
+            ),
             ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
             ("otlp-deltas", true, format!("{:?}", self.delta_mode).to_lowercase()),
             ("rule-files", rule, summary.rule_files.unwrap_or_else(none)),

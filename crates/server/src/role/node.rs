@@ -38,9 +38,10 @@ use super::scraping::Scraping;
 use super::start::{self, OpenedNode};
 use super::statefulset::StatefulSet;
 
+mod backups;
 mod interface;
 mod reload;
-mod retention;
+pub(super) mod retention;
 mod stop;
 mod write_status;
 
@@ -62,6 +63,7 @@ struct Configuration {
     regions: query::Regions,
     operator: Operator,
     statefulset: Option<StatefulSet>,
+    backups: backups::BackupMetrics,
     replication: Arc<Replication>,
     state: Arc<ReloadState>,
     notifications: Arc<Notifications>,
@@ -113,7 +115,10 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
     let writer: Arc<dyn ShardWriter> = Arc::clone(&replication) as _;
     let reader: Arc<dyn ShardReader> = Arc::clone(&replication) as _;
-    let limits = ingest::Limits::default();
+    let limits = ingest::Limits {
+        cache_bytes: flags.sizes.resolve().series_cache as usize,
+        ..ingest::Limits::default()
+    };
     let ingest = Ingest::new(writer, replication.shard_map(), limits, Arc::clone(&clock), &mut registry);
     let ingest = Arc::new(ingest);
     // Before the first write, which would otherwise be stored with its replica label.
@@ -184,6 +189,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         operator: Operator::new(&::operator::Kind::ALL, &scraper, frontend.config().parser, &mut registry),
         regions,
         statefulset,
+        backups: backups::BackupMetrics::new(&mut registry),
         replication: Arc::clone(&replication),
         state: Arc::default(),
         notifications,
@@ -244,7 +250,7 @@ async fn serve(
             Ok(ExitReason::StartsAgain)
         }
         reason = replication.forgotten() => Err(anyhow::Error::msg(reason)),
-        failed = async { match started.await { Ok(()) => match configuration.follow_changes().await {}, Err(error) => error } } => Err(failed),
+        failed = async { match started.await { Ok(()) => match tokio::join!(configuration.follow_changes(), Box::pin(configuration.run_backups())).0 {}, Err(error) => error } } => Err(failed),
     };
     readiness.set(ReadyState::Stopping);
     rules.stop_quorum_alert();
@@ -437,6 +443,7 @@ fn replication_config(
             dir.display()
         );
     }
+    let sizes = flags.sizes.resolve();
     let mut config = replication::ReplicationConfig {
         data_dir: if roles.store { dir.clone() } else { dir.join(STORELESS) },
         stores: roles.store,
@@ -453,11 +460,20 @@ fn replication_config(
         scrub_every: Duration::from_millis(flags.scrub_interval.0.unsigned_abs()),
         repair_after: Duration::from_millis(flags.cluster.repair_after.0.unsigned_abs()),
         settings: retention::asked(flags, loaded),
+        retention_rules: retention::rules(loaded),
+        format: flags.storage_format,
+        flush_bytes: sizes.flush,
+        log_bytes: sizes.wal,
+        log_follows_disk: flags.sizes.wal_size.is_none(),
+        apply_threads: sizes.apply_threads,
         ..replication::ReplicationConfig::default()
     };
     config.store.max_exemplars = loaded.storage.max_exemplars;
     config.store.out_of_order_window_ms = loaded.storage.out_of_order_window_ms;
     config.store.lookback_ms = flags.lookback.0;
+    config.store.cache_bytes = sizes.sample_cache as usize;
+    config.store.index_cache_bytes = sizes.index_cache as usize;
+    config.store.compaction_threads = sizes.compaction_threads;
     #[cfg(feature = "seeded_bugs")]
     {
         config.log.seeded_bug = super::seeded_bug();
@@ -513,6 +529,7 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("storage.agent.retention.size", model::size::format(flags.queue_size.0)),
         ("storage.min-free", flags.min_free.0.to_string()),
         ("storage.scrub-interval", duration(flags.scrub_interval)),
+        ("storage.format", flags.storage_format.to_string()),
         ("web.listen-address", listen),
         ("web.external-url", flags.external_url.clone()),
         ("web.route-prefix", flags.route_prefix.clone().unwrap_or_default()),
@@ -547,6 +564,7 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
     ]
     .into_iter()
     .chain(flags.cluster.values())
+    .chain(flags.sizes.resolve().values())
     .map(|(name, value)| (name.to_owned(), value))
     .collect()
 }

@@ -3,7 +3,7 @@
 //! An entry is {version, kind, checksum} and a body. The body of a *write* defines new sources and series in full. For every
 //! batch it then has the scrape mark, planned rejections, metadata, start timestamps, rows, histograms and exemplars. It
 //! ends with a hash of all decoded values, which detects an encoder and a decoder whose states differ. The other kinds are
-//! single decisions: delete, retention floor, eviction, range, fence. `shard/write/apply.rs` applies entries, and `FORMAT.md`
+//! single decisions: delete, retention floors, eviction, retirement, range, fence. `shard/write/apply.rs` applies entries, and `FORMAT.md`
 //! specifies the bytes.
 
 mod histogram;
@@ -11,12 +11,14 @@ mod records;
 mod rows;
 mod values;
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use model::{Exemplar, Histogram, LabelError, Labels, MetricKind, MetricMetadata};
 
 pub use crate::codec::DecodeError;
 use crate::codec::{Reader, put_bytes, put_signed, put_varint};
+use crate::retention::SeriesFloors;
 pub(crate) use histogram::{put_histogram, read_histogram};
 use model::seam::{Counts, Fence};
 pub(crate) use records::{HistogramRecord, RecordEncoder, RowStarts};
@@ -34,6 +36,8 @@ pub const ENTRY_VERSION: u8 = 2;
 
 /// The version of fences, so that a program that does not know them says so, and takes them for no damage.
 const FENCE_VERSION: u8 = 3;
+/// The same for the kinds of data format 3.
+const RETIRE_VERSION: u8 = 4;
 
 const HEAD: usize = 6;
 
@@ -53,11 +57,19 @@ pub enum EntryKind {
     Range = 5,
     /// Gives buckets of scrape targets another owner.
     Fence = 6,
+    /// Retires sources, and closes tiles of complete days.
+    Retire = 7,
+    /// Sets the retention floors of series.
+    SeriesFloors = 8,
 }
 
 /// The version of entries of that kind.
 fn version_of(kind: u8) -> u8 {
-    if kind == EntryKind::Fence as u8 { FENCE_VERSION } else { ENTRY_VERSION }
+    match kind.cmp(&(EntryKind::Fence as u8)) {
+        Ordering::Less => ENTRY_VERSION,
+        Ordering::Equal => FENCE_VERSION,
+        Ordering::Greater => RETIRE_VERSION,
+    }
 }
 
 /// What every entry begins with.
@@ -243,6 +255,12 @@ pub(crate) enum Decision {
         last: u64,
     },
     Fence(Fence),
+    Retire {
+        sources: Vec<u32>,
+        /// Sources whose open tiles are closed.
+        closed: Vec<u32>,
+    },
+    SeriesFloors(SeriesFloors),
 }
 
 impl Decision {
@@ -286,6 +304,16 @@ impl Decision {
                     put_varint(&mut out, u64::from(*bucket));
                 }
                 EntryKind::Fence
+            }
+            Self::Retire { sources, closed } => {
+                for ids in [sources, closed] {
+                    put_refs(&mut out, &ids.iter().map(|id| u64::from(*id)).collect::<Vec<_>>());
+                }
+                EntryKind::Retire
+            }
+            Self::SeriesFloors(floors) => {
+                floors.put(&mut out);
+                EntryKind::SeriesFloors
             }
         };
         stamp(out, kind)
@@ -336,6 +364,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHead, Entry<'_>), DecodeError
         Decision::Range { epoch: reader.varint()?, first: reader.varint()?, last: reader.varint()? }
     } else if kind == EntryKind::Fence as u8 {
         Decision::Fence(read_fence(&mut reader)?)
+    } else if kind == EntryKind::Retire as u8 {
+        Decision::Retire { sources: read_sources(&mut reader)?, closed: read_sources(&mut reader)? }
+    } else if kind == EntryKind::SeriesFloors as u8 {
+        Decision::SeriesFloors(SeriesFloors::read(&mut reader)?)
     } else {
         return Err(reader.invalid("entry kind"));
     };
@@ -355,6 +387,10 @@ fn read_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeError> {
 /// A bucket of scrape targets.
 pub(crate) fn read_bucket(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
     u16::try_from(reader.varint()?).map_err(|_| reader.invalid("bucket"))
+}
+
+fn read_sources(reader: &mut Reader<'_>) -> Result<Vec<u32>, DecodeError> {
+    read_refs(reader)?.into_iter().map(|id| id.try_into().map_err(|_| reader.invalid("source"))).collect()
 }
 
 fn read_refs(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {

@@ -24,24 +24,25 @@ impl Head {
             return;
         }
         self.day_arrivals.0.insert(day_of(timestamp), clock);
-        let source = &mut self.sources[source as usize];
+        let source = &mut self.sources[source];
         source.arrivals.resize(source.slots.len(), i64::MIN);
         for slot in slots {
             source.arrivals[*slot as usize] = clock;
         }
     }
 
-    /// Whether no delayed sample of `day` has arrived for [`QUIET_MS`].
-    pub(crate) fn is_quiet(&self, day: i64) -> bool {
+    /// Whether, at `clock`, `day` has been over for `window_ms` and has had no delayed sample for [`QUIET_MS`].
+    pub(crate) fn is_complete(&self, day: i64, window_ms: i64, clock: i64) -> bool {
         let arrived = self.day_arrivals.0.get(&day);
-        arrived.is_none_or(|at| self.clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
+        day < day_of(clock.saturating_sub(window_ms))
+            && arrived.is_none_or(|at| clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
     }
 
     /// When the series of a slot was last written: the timestamp of its newest sample, or the arrival of a delayed one.
     ///
     /// The arrival no longer counts once an import has left the series behind. Otherwise the head would hold all series
     /// that ever existed in the months of history that are imported within the idle timeout.
-    pub(crate) fn last_written(&self, source: usize, slot: usize) -> i64 {
+    pub(crate) fn last_written(&self, source: u32, slot: usize) -> i64 {
         let source = &self.sources[source];
         let last = source.slots[slot].last;
         match source.arrivals.get(slot) {
@@ -54,6 +55,14 @@ impl Head {
 }
 
 impl DayArrivals {
+    pub(crate) fn days(&self) -> impl Iterator<Item = i64> {
+        self.0.keys().copied()
+    }
+
+    pub(crate) fn forget_before(&mut self, day: i64) {
+        self.0 = self.0.split_off(&day);
+    }
+
     /// Whether only later days are written any more than those in which a series could continue, whose newest sample is
     /// in `day` and `arrived` then.
     fn has_passed(&self, day: i64, arrived: i64) -> bool {

@@ -10,6 +10,7 @@
 //! | `metadata.rs` | type, help and unit of metric families |
 //! | `slots.rs` | sets of slots |
 //! | `source.rs` | a source: slots, tiles, sealed pages, out-of-order rows; how a tile becomes pages |
+//! | `sources.rs` | sources by id, and their retirement |
 //! | `rows.rs` | applying a row to a source: accepted, duplicate, rejected, out of order |
 //! | `targets.rs` | which slots a scrape target feeds, and staleness markers |
 //! | `fences.rs` | which scrapers may no longer write |
@@ -28,6 +29,7 @@ pub(crate) mod rows;
 pub(crate) mod series;
 pub(crate) mod slots;
 pub(crate) mod source;
+pub(crate) mod sources;
 pub(crate) mod targets;
 pub(crate) mod tile;
 
@@ -39,6 +41,7 @@ use model::{Exemplar, Labels, MetricMetadata, TenantId, TimeRange};
 
 use crate::codec::DecodeError;
 use crate::index::SharedIndex;
+use crate::retention::SeriesFloors;
 use exemplars::{Budget, ExemplarDecision, Exemplars};
 use fences::Fences;
 use metadata::MetadataTable;
@@ -97,7 +100,7 @@ pub(crate) struct Head {
     pub(crate) tenants: Vec<TenantId>,
     /// By tenant; queries read them without the shard's lock.
     pub(crate) indexes: Vec<Arc<SharedIndex>>,
-    pub(crate) sources: Vec<Source>,
+    pub(crate) sources: sources::Sources,
     /// Newest source of a key.
     pub(crate) by_key: HashMap<(u32, u128), u32>,
     pub(crate) series: SeriesTable,
@@ -112,6 +115,8 @@ pub(crate) struct Head {
     pub(crate) clock: i64,
     /// Samples before this are gone, ms.
     pub(crate) floor: i64,
+    /// The floors of series with a shorter retention.
+    pub(crate) series_floors: Arc<SeriesFloors>,
     pub(crate) epoch: u64,
     /// First and last placement key; `None` before the first range entry.
     pub(crate) range: Option<(u64, u64)>,
@@ -137,6 +142,10 @@ pub(crate) struct Changes {
     pub(crate) evicted: usize,
     pub(crate) targets: bool,
     pub(crate) fences: bool,
+    pub(crate) retired: bool,
+    pub(crate) series_floors: bool,
+    /// A complete day waits for the flush to be sealed.
+    pub(crate) completes_day: bool,
     pub(crate) metadata: Vec<(u32, String)>,
     /// New ones: tenant and number.
     pub(crate) exemplars: Vec<(u32, u64)>,
@@ -155,8 +164,8 @@ impl Head {
         Self { next_ref: 1, floor: i64::MIN, clock: i64::MIN, exemplars, ..Self::default() }
     }
 
-    /// Whether `reference` lies so far beyond all that were given that it can only be damage: the table of refs is as long
-    /// as the largest. Refs that are skipped are those of plans that came to nothing.
+    /// Whether `reference` lies so far beyond all that were given that it can only be corruption.
+    /// Refs that are skipped are those of plans that came to nothing.
     pub(crate) fn is_far_ref(&self, reference: u64) -> bool {
         reference > self.next_ref.saturating_add(1 << 26)
     }
@@ -184,8 +193,8 @@ impl Head {
 
     /// Marks a source as changed since the last flush.
     pub(crate) fn touch(&mut self, source: u32) {
-        let state = &mut self.sources[source as usize];
-        if !state.changed {
+        // A scrape target may still list a source that was removed.
+        if let Some(state) = self.sources.get_mut(source).filter(|state| !state.changed) {
             state.changed = true;
             self.changes.sources.push(source);
         }
@@ -204,11 +213,11 @@ impl Head {
         if self.clock.div_euclid(AGE_CHECK_MS) == before.div_euclid(AGE_CHECK_MS) {
             return;
         }
-        for id in 0..self.sources.len() {
+        for id in self.sources.ids() {
             let source = &self.sources[id];
             // Also what was opened by a clock that was ahead.
             if source.tile.is_some() && self.clock.abs_diff(source.opened) >= TILE_AGE_MS {
-                self.close(id as u32, index);
+                self.close(id, index);
             }
         }
     }
@@ -216,7 +225,7 @@ impl Head {
     /// Closes the open tile of a source.
     pub(crate) fn close(&mut self, id: u32, index: u64) {
         self.touch(id);
-        if self.sources[id as usize].close(index) {
+        if self.sources[id].close(index) {
             self.closed.push_back(id);
         }
     }
@@ -224,7 +233,7 @@ impl Head {
     /// Has a sample that a wrong clock put far ahead not make all later ones of its series late: where one of `slots` has such
     /// a one, and `timestamp` is not ahead itself, the source's tile is closed and the slots go on from `timestamp`.
     pub(crate) fn let_go(&mut self, id: u32, slots: &[u32], timestamp: i64, (index, clock): (u64, i64)) {
-        let source = &self.sources[id as usize];
+        let source = &self.sources[id];
         let is_held = |slot: &u32| {
             let last = source.slots[*slot as usize].last;
             last >= timestamp && is_ahead(last, clock)
@@ -234,7 +243,7 @@ impl Head {
         }
         self.close(id, index);
         for slot in slots {
-            let slot = &mut self.sources[id as usize].slots[*slot as usize];
+            let slot = &mut self.sources[id].slots[*slot as usize];
             if is_ahead(slot.last, clock) {
                 slot.last = timestamp.saturating_sub(1);
             }
@@ -243,7 +252,7 @@ impl Head {
 
     /// Puts `pages` into the place of the tile that was closed first, of source `id`; false when it is not `tile`.
     pub(crate) fn seal(&mut self, id: u32, tile: &Arc<Tile>, pages: Vec<BuiltPage>) -> bool {
-        let source = self.sources.get_mut(id as usize).filter(|_| self.closed.front() == Some(&id));
+        let source = self.sources.get_mut(id).filter(|_| self.closed.front() == Some(&id));
         let Some(source) = source.filter(|s| s.closed.first().is_some_and(|c| Arc::ptr_eq(&c.tile, tile)))
         else {
             return false;
@@ -263,7 +272,7 @@ impl Head {
 
     /// Adds an exemplar of the series of a slot, unless it is there already or older than the series' newest one.
     pub(crate) fn add_exemplar(&mut self, source: u32, slot: u32, exemplar: Exemplar) -> ExemplarDecision {
-        let state = &self.sources[source as usize];
+        let state = &self.sources[source];
         let (tenant, sid) = (state.tenant, state.slots[slot as usize].series);
         if sid == NO_SERIES {
             // It left memory: its exemplars are not asked for any more.
@@ -289,7 +298,7 @@ impl Head {
             of_source.iter().for_each(|(_, slot)| set_bit(&mut bits, *slot));
             let source = of_source[0].0;
             self.touch(source);
-            self.sources[source as usize].remove(&bits, range);
+            self.sources[source].remove(&bits, range);
         }
         Arc::make_mut(&mut self.tombstones).push(Tombstone { index, range, refs: refs.into() });
         self.changes.tombstones.push(index);
@@ -308,8 +317,8 @@ impl Head {
             let Some(sid) = self.series.by_ref(*reference) else { continue };
             let (source, slot) = self.series.place(sid);
             self.touch(source);
-            self.sources[source as usize].evicted += 1;
-            let target = std::mem::take(&mut self.sources[source as usize].slots[slot as usize].target);
+            self.sources[source].evicted += 1;
+            let target = std::mem::take(&mut self.sources[source].slots[slot as usize].target);
             self.targets.left(target);
             self.series.evict(sid);
             self.changes.series.push(sid);
@@ -325,7 +334,7 @@ impl Head {
     /// soon as their samples are on pages. So open tiles that hold those of many are closed.
     pub(crate) fn settle_evictions(&mut self, index: u64) {
         self.evicted_at = None;
-        for id in 0..self.sources.len() {
+        for id in self.sources.ids() {
             let source = &self.sources[id];
             if source.evicted == 0 {
                 continue;
@@ -338,7 +347,7 @@ impl Head {
                 left += usize::from(slot.series == NO_SERIES || self.series.is_evicted(slot.series));
             }
             if left > 0 && left * 4 >= there {
-                self.close(id as u32, index);
+                self.close(id, index);
             }
         }
     }

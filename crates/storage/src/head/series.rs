@@ -1,7 +1,7 @@
 //! The series of a head: found by hash of labels, by ref, and by position, which is the ordinal in the label index. The
 //! labels themselves stand in the index.
 
-use hashbrown::HashTable;
+use hashbrown::{HashMap, HashTable};
 use model::Labels;
 
 use crate::blocks::Blocks;
@@ -26,7 +26,8 @@ struct Series {
 pub(crate) struct SeriesTable {
     all: Blocks<Series>,
     by_hash: HashTable<u32>,
-    by_ref: Vec<Option<Box<[u32; BLOCK]>>>,
+    /// By `ref / BLOCK`.
+    by_ref: HashMap<usize, Box<[u32; BLOCK]>>,
     active: usize,
 }
 
@@ -39,8 +40,37 @@ fn table_hash(hash: [u64; 2], tenant: u32) -> u64 {
 }
 
 impl SeriesTable {
+    /// An empty table with room for that many active series.
+    pub(crate) fn with_capacity(series: usize) -> Self {
+        Self { by_hash: HashTable::with_capacity(series), ..Self::default() }
+    }
+
     /// Adds a series; the caller knows that ref and labels are new.
     pub(crate) fn insert(
+        &mut self,
+        series: (u32, &Labels),
+        reference: u64,
+        place: (u32, u32),
+        evicted: bool,
+    ) -> u32 {
+        let sid = self.insert_inactive(series, reference, place, evicted);
+        self.activate(sid);
+        sid
+    }
+
+    /// Lets writers find a series, unless it is evicted. In a loop of its own, the cache misses of this overlap.
+    #[inline]
+    pub(crate) fn activate(&mut self, sid: u32) {
+        let all = &self.all;
+        let hash = |sid: &u32| table_hash(all[*sid].hash, all[*sid].tenant);
+        if !all[sid].evicted {
+            self.by_hash.insert_unique(hash(&sid), sid, hash);
+            self.active += 1;
+        }
+    }
+
+    /// The first half of [`Self::insert`]; [`Self::activate`] must follow.
+    pub(crate) fn insert_inactive(
         &mut self,
         (tenant, labels): (u32, &Labels),
         reference: u64,
@@ -50,19 +80,8 @@ impl SeriesTable {
         let hash = halves(labels.hash128());
         let series = Series { hash, reference, source, slot, tenant, evicted };
         let sid = self.all.insert(series);
-        if !evicted {
-            let all = &self.all;
-            self.by_hash.insert_unique(table_hash(hash, tenant), sid, |other| {
-                let series = &all[*other];
-                table_hash(series.hash, series.tenant)
-            });
-            self.active += 1;
-        }
         let (block, at) = (reference as usize / BLOCK, reference as usize % BLOCK);
-        if block >= self.by_ref.len() {
-            self.by_ref.resize_with(block + 1, || None);
-        }
-        self.by_ref[block].get_or_insert_with(|| Box::new([NONE; BLOCK]))[at] = sid;
+        self.by_ref.entry(block).or_insert_with(|| Box::new([NONE; BLOCK]))[at] = sid;
         sid
     }
 
@@ -85,7 +104,7 @@ impl SeriesTable {
     /// The series of that ref, evicted or not.
     #[inline]
     pub(crate) fn by_any_ref(&self, reference: u64) -> Option<u32> {
-        let block = self.by_ref.get(usize::try_from(reference).ok()? / BLOCK)?.as_ref()?;
+        let block = self.by_ref.get(&(usize::try_from(reference).ok()? / BLOCK))?;
         Some(block[reference as usize % BLOCK]).filter(|sid| *sid != NONE)
     }
 
@@ -132,10 +151,10 @@ impl SeriesTable {
         let Some(series) = self.all.remove(sid) else { return };
         debug_assert!(series.evicted, "only evicted series are removed");
         let reference = series.reference as usize;
-        if let Some(Some(block)) = self.by_ref.get_mut(reference / BLOCK) {
+        if let Some(block) = self.by_ref.get_mut(&(reference / BLOCK)) {
             block[reference % BLOCK] = NONE;
             if block.iter().all(|sid| *sid == NONE) {
-                self.by_ref[reference / BLOCK] = None;
+                self.by_ref.remove(&(reference / BLOCK));
             }
         }
     }
@@ -164,7 +183,7 @@ impl SeriesTable {
 
     /// Bytes of memory in use.
     pub(crate) fn memory(&self) -> usize {
-        let blocks = self.by_ref.iter().flatten().count() * BLOCK * 4 + self.by_ref.capacity() * 8;
+        let blocks = self.by_ref.len() * BLOCK * 4 + self.by_ref.capacity() * 17;
         self.all.memory() + self.by_hash.capacity() * 5 + blocks
     }
 }

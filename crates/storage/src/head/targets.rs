@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 
 use super::is_ahead;
 use super::slots::{has_bit, ones};
-use super::source::Source;
+use super::sources::Sources;
 use crate::entry::SlotId;
 use model::is_stale;
 
@@ -119,7 +119,7 @@ impl Targets {
         id: u64,
         (timestamp, clock): (i64, i64),
         seen: &[(u32, Vec<u64>)],
-        sources: &mut [Source],
+        sources: &mut Sources,
     ) -> Vec<SlotId> {
         if !self.is_newest(id, timestamp, clock) {
             return Vec::new();
@@ -134,7 +134,7 @@ impl Targets {
         for (source, bits) in seen {
             let mut any = false;
             for slot in ones(bits) {
-                let Some(state) = sources[*source as usize].slots.get_mut(slot as usize) else { continue };
+                let Some(state) = sources[*source].slots.get_mut(slot as usize) else { continue };
                 n_seen += 1;
                 any = true;
                 if state.target != number {
@@ -154,7 +154,8 @@ impl Targets {
             for source in std::mem::take(&mut self.all[number as usize - 1].sources) {
                 let bits = seen.iter().find(|(s, _)| *s == source).map_or(&[][..], |(_, bits)| bits);
                 let mut owns = false;
-                for (slot, state) in (0u32..).zip(&mut sources[source as usize].slots) {
+                let Some(fed) = sources.get_mut(source) else { continue };
+                for (slot, state) in (0u32..).zip(&mut fed.slots) {
                     if state.target != number {
                         continue;
                     }
@@ -191,8 +192,10 @@ mod tests {
 
     #[test]
     fn what_is_missing_wants_a_marker_once() {
-        let mut sources = vec![Source::new(0, 1), Source::new(0, 2)];
-        for source in &mut sources {
+        let mut sources = Sources::default();
+        for id in 0..2 {
+            sources.insert(id, crate::head::source::Source::new(0, id.into()));
+            let source = &mut sources[id];
             source.reserve_slot(69);
             for slot in &mut source.slots {
                 slot.last = 100;

@@ -10,6 +10,25 @@ struct Block {
     offsets: [u32; BLOCK],
     bytes: Vec<u8>,
     live: usize,
+    /// Series that were removed and are still in `bytes`.
+    dead: usize,
+}
+
+impl Block {
+    /// Ordinals are reused, so under churn one long-lived series would make the block grow forever.
+    fn compact(&mut self) {
+        let old = std::mem::take(&mut self.bytes);
+        for offset in self.offsets.iter_mut().filter(|offset| **offset != ABSENT) {
+            let series = &old[*offset as usize..];
+            let mut rest = series;
+            for _ in 0..next(&mut rest).unwrap_or(0) {
+                next(&mut rest);
+            }
+            *offset = self.bytes.len() as u32;
+            self.bytes.extend_from_slice(&series[..series.len() - rest.len()]);
+        }
+        self.dead = 0;
+    }
 }
 
 /// The pairs of each series.
@@ -33,8 +52,9 @@ impl ForwardIndex {
         if self.blocks.len() <= block {
             self.blocks.resize_with(block + 1, || None);
         }
-        let block = self.blocks[block]
-            .get_or_insert_with(|| Box::new(Block { offsets: [ABSENT; BLOCK], bytes: Vec::new(), live: 0 }));
+        let block = self.blocks[block].get_or_insert_with(|| {
+            Box::new(Block { offsets: [ABSENT; BLOCK], bytes: Vec::new(), live: 0, dead: 0 })
+        });
         block.offsets[at] = block.bytes.len() as u32;
         for mut number in std::iter::once(pairs.len() as u32).chain(pairs.iter().copied()) {
             while number >= 0x80 {
@@ -57,8 +77,11 @@ impl ForwardIndex {
         if block.offsets[at] != ABSENT {
             block.offsets[at] = ABSENT;
             block.live -= 1;
+            block.dead += 1;
             if block.live == 0 {
                 *slot = None;
+            } else if block.dead >= BLOCK {
+                block.compact();
             }
         }
     }

@@ -56,13 +56,14 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    fn insert(&mut self, ordinal: u32) {
+    /// Adds the ordinals from `first` to `last`.
+    fn insert(&mut self, first: u32, last: u32) {
         let is_first = matches!(self.postings, Postings::None);
-        self.postings.insert(ordinal);
-        if is_first || ordinal > self.last.saturating_add(1) {
-            self.run = ordinal;
+        self.postings.insert_run(first..=last);
+        if is_first || first > self.last.saturating_add(1) {
+            self.run = first;
         }
-        (self.first, self.last) = (self.first.min(ordinal), self.last.max(ordinal));
+        (self.first, self.last) = (self.first.min(first), self.last.max(last));
     }
 }
 
@@ -98,7 +99,7 @@ impl MemIndex {
         let mut more = Vec::new();
         for (name, value) in labels {
             let number = self.pair(name, value);
-            self.pairs[number].insert(ordinal);
+            self.pairs[number].insert(ordinal, ordinal);
             match pairs.get_mut(len) {
                 Some(slot) => {
                     *slot = number;
@@ -112,7 +113,42 @@ impl MemIndex {
             }
         }
         self.forward.insert(ordinal, if more.is_empty() { &pairs[..len] } else { &more });
-        self.unoptimized += 1;
+        self.note_inserted(1);
+    }
+
+    /// Adds new series with the ordinals from `first` on. Neighbours share most label pairs, and each run of a pair costs
+    /// one lookup and one insertion.
+    pub fn insert_consecutive<'a>(&mut self, first: u32, series: impl IntoIterator<Item = &'a Labels>) {
+        // By position among the labels of the previous series: the pair and the beginning of its run, and its number.
+        let (mut runs, mut numbers) = (Vec::new(), Vec::new());
+        let mut ordinal = first;
+        for labels in series {
+            let mut len = 0;
+            for pair in labels {
+                if len == runs.len() {
+                    runs.push((pair, ordinal));
+                    numbers.push(self.pair(pair.0, pair.1));
+                } else if runs[len].0 != pair {
+                    self.pairs[numbers[len]].insert(runs[len].1, ordinal - 1);
+                    (runs[len], numbers[len]) = ((pair, ordinal), self.pair(pair.0, pair.1));
+                }
+                len += 1;
+            }
+            for ((_, start), number) in runs.drain(len..).zip(numbers.drain(len..)) {
+                self.pairs[number].insert(start, ordinal - 1);
+            }
+            self.forward.insert(ordinal, &numbers);
+            ordinal += 1;
+        }
+        for ((_, start), number) in runs.into_iter().zip(numbers) {
+            self.pairs[number].insert(start, ordinal - 1);
+        }
+        let added = self.all.insert_range(first..ordinal);
+        self.note_inserted(added);
+    }
+
+    fn note_inserted(&mut self, series: u64) {
+        self.unoptimized += series;
         if self.unoptimized >= 1024 && self.unoptimized * 4 >= self.all.len() {
             self.optimize();
         }

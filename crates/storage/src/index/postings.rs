@@ -45,6 +45,18 @@ impl Postings {
         }
     }
 
+    pub(super) fn insert_run(&mut self, run: RangeInclusive<u32>) {
+        for ordinal in run.clone() {
+            if let Self::Many(many) = self
+                && run.end() - ordinal >= 4
+            {
+                many.insert_range(ordinal..=*run.end());
+                return;
+            }
+            self.insert(ordinal);
+        }
+    }
+
     pub(super) fn remove_all(&mut self, ordinals: &RoaringBitmap) {
         match self {
             Self::None => {}

@@ -83,7 +83,8 @@ impl SharedIndex {
         !self.backlog.lock().is_empty()
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, MemIndex> {
+    /// Waits for readers.
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, MemIndex> {
         self.caught_up(self.index.write())
     }
 

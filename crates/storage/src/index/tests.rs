@@ -227,3 +227,30 @@ fn the_example_of_a_sealed_index_decodes() {
     index.seal(&mut block).unwrap();
     assert_eq!(block, bytes, "the example is what is written");
 }
+
+#[test]
+fn series_inserted_together_make_the_same_index() {
+    let series: Vec<Labels> = (0..3000)
+        .map(|n| {
+            let code = if n % 7 < 3 { (n % 2).to_string() } else { String::new() };
+            Labels::from_pairs([
+                ("code", code),
+                ("job", (n / 200 % 3).to_string()),
+                ("pod", (n / 5).to_string()),
+            ])
+            .unwrap()
+        })
+        .collect();
+    let (mut single, mut together) = (MemIndex::new(), MemIndex::new());
+    (9..).zip(&series).for_each(|(ordinal, labels)| single.insert(ordinal, labels));
+    (9..)
+        .step_by(512)
+        .zip(series.chunks(512))
+        .for_each(|(first, part)| together.insert_consecutive(first, part));
+    let [single, together] = [single, together].map(|index| {
+        let mut sealed = Vec::new();
+        index.seal(&mut sealed).unwrap();
+        sealed
+    });
+    assert_eq!(single, together);
+}

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::{Batch, Change, Cursor, Family, Kv, KvMemory, Versions};
+use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, MemoryFiles, Versions};
 use crate::StorageError;
 
 type Map = Arc<BTreeMap<(Family, Vec<u8>), Vec<u8>>>;
@@ -39,6 +39,8 @@ pub struct MemoryKv {
     refused: AtomicU64,
     visited: AtomicU64,
     versions: Versions,
+    /// Its day files.
+    pub day_files: Arc<MemoryFiles>,
 }
 
 impl MemoryKv {
@@ -111,6 +113,10 @@ impl Kv for MemoryKv {
             fails,
             visited: &self.visited,
         })
+    }
+
+    fn files(&self) -> Arc<dyn Files> {
+        Arc::clone(&self.day_files) as _
     }
 
     fn versions(&self) -> &Versions {

@@ -3,13 +3,16 @@
 //! [`RocksKv`] is the only code that uses RocksDB. [`MemoryKv`] is its in-memory counterpart for tests, with injectable
 //! faults, and a durable and a visible copy to simulate power cuts.
 
+mod files;
 mod memory;
 mod rocks;
 mod versions;
 
 use std::fmt::Debug;
 use std::path::Path;
+use std::sync::Arc;
 
+pub use files::{Files, MemoryFiles};
 pub use memory::{Faults, MemoryKv};
 pub use rocks::{RocksConfig, RocksKv};
 pub use versions::Versions;
@@ -118,6 +121,9 @@ pub trait Kv: Send + Sync + Debug {
         let _ = (family, from, until);
         Ok(())
     }
+    /// Its day files.
+    fn files(&self) -> Arc<dyn Files>;
+
     /// When its pages were written.
     fn versions(&self) -> &Versions;
     /// Makes the changes visible; durable only after [`Kv::flush`].

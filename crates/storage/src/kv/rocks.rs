@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Once, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
@@ -12,7 +12,8 @@ use rocksdb::{
 };
 use rustix::fs::{Advice, fadvise};
 
-use super::{Batch, Change, Cursor, Family, Kv, KvMemory, Versions};
+use super::files::DiskFiles;
+use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, Versions};
 use crate::StorageError;
 
 /// Bytes of disk beyond what is written that must stay free: for manifests, and for a compaction under way.
@@ -25,11 +26,13 @@ pub struct RocksConfig {
     pub cache_bytes: usize,
     /// Bytes a family may hold in memory.
     pub write_buffer_bytes: usize,
+    /// Compactions at a time. The first database of a process decides for all.
+    pub compaction_threads: usize,
 }
 
 impl Default for RocksConfig {
     fn default() -> Self {
-        Self { cache_bytes: 64 << 20, write_buffer_bytes: 32 << 20 }
+        Self { cache_bytes: 64 << 20, write_buffer_bytes: 32 << 20, compaction_threads: 1 }
     }
 }
 
@@ -39,6 +42,7 @@ pub struct RocksKv {
     cache: Cache,
     cache_bytes: usize,
     versions: Versions,
+    day_files: Arc<DiskFiles>,
     /// The first error after which RocksDB takes no writes until it is opened again.
     failure: OnceLock<String>,
     /// The first damaged block that was met.
@@ -66,7 +70,8 @@ impl RocksKv {
         if !damaged {
             expect_current(dir)?;
         }
-        start_compaction_thread();
+        let threads = config.compaction_threads.clamp(1, 256) as i32;
+        start_compaction_threads(threads);
         let mut options = Options::default();
         options.create_if_missing(!damaged);
         options.create_missing_column_families(!damaged);
@@ -74,7 +79,8 @@ impl RocksKv {
         options.set_disable_auto_compactions(damaged);
         options.set_atomic_flush(true);
         options.set_paranoid_checks(!damaged);
-        options.set_max_background_jobs(2);
+        // A quarter of the jobs, and at least one, are flushes.
+        options.set_max_background_jobs(threads + (threads / 3).max(1));
         options.set_db_write_buffer_size(config.write_buffer_bytes.saturating_mul(2));
         options.set_bytes_per_sync(1 << 20);
         options.set_max_open_files(512);
@@ -105,6 +111,7 @@ impl RocksKv {
             cache,
             cache_bytes: config.cache_bytes,
             versions: Versions::default(),
+            day_files: Arc::new(DiskFiles::new(dir)),
             failure: OnceLock::new(),
             damage: OnceLock::new(),
         })
@@ -135,6 +142,11 @@ impl RocksKv {
         }
         DB::repair(&Options::default(), dir).map_err(|e| io("repair", &e))?;
         Self::open(dir, config)
+    }
+
+    /// Shares the day files with the database in `dir`.
+    pub(crate) fn link_day_files(&self, dir: &Path) -> Result<(), StorageError> {
+        self.day_files.checkpoint(dir, || Ok(()))
     }
 
     /// Refuses when the disk lacks room for what is about to be written: RocksDB that ran into a full disk refuses every
@@ -192,7 +204,12 @@ impl RocksKv {
     }
 
     /// Names of the files that hold keys of `family` from `from` to `until` (excluded).
-    fn files(&self, family: Family, from: &[u8], until: &[u8]) -> Result<BTreeSet<String>, StorageError> {
+    fn table_files(
+        &self,
+        family: Family,
+        from: &[u8],
+        until: &[u8],
+    ) -> Result<BTreeSet<String>, StorageError> {
         let all = self.db.live_files().map_err(|e| io("list files", &e))?;
         let overlaps = |file: &LiveFile| {
             file.column_family_name == family.name()
@@ -213,7 +230,7 @@ impl RocksKv {
             .sum()
     }
 
-    fn family(&self, family: Family) -> Result<std::sync::Arc<rocksdb::BoundColumnFamily<'_>>, StorageError> {
+    fn family(&self, family: Family) -> Result<Arc<rocksdb::BoundColumnFamily<'_>>, StorageError> {
         self.db.cf_handle(family.name()).ok_or_else(|| {
             StorageError::corrupt("database", format!("column family {} is missing", family.name()))
         })
@@ -224,12 +241,12 @@ impl RocksKv {
 /// does. RocksDB's own lowering (to 19) would let queries starve them until writes stall.
 const COMPACTION_NICENESS: i32 = 7;
 
-/// Starts the one thread that compacts for all databases of the process, from a nice thread: it inherits that.
-fn start_compaction_thread() {
+/// Starts the threads that compact for all databases of the process, from a nice thread: they inherit that.
+fn start_compaction_threads(threads: i32) {
     static STARTED: Once = Once::new();
-    let start = || -> std::io::Result<()> {
+    let start = move || -> std::io::Result<()> {
         rustix::process::nice(COMPACTION_NICENESS)?;
-        Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(1);
+        Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(threads);
         Ok(())
     };
     STARTED.call_once(|| {
@@ -313,7 +330,7 @@ impl Kv for RocksKv {
     }
 
     fn uncache(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        for name in self.files(family, from, until)? {
+        for name in self.table_files(family, from, until)? {
             let file = std::fs::File::open(self.db.path().join(name.trim_start_matches('/')));
             // A compaction may have replaced it meanwhile.
             if let Err(error) = file.and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?)) {
@@ -325,6 +342,10 @@ impl Kv for RocksKv {
         cache.set_capacity(0);
         cache.set_capacity(self.cache_bytes);
         Ok(())
+    }
+
+    fn files(&self) -> Arc<dyn Files> {
+        Arc::clone(&self.day_files) as _
     }
 
     fn versions(&self) -> &Versions {
@@ -382,13 +403,13 @@ impl Kv for RocksKv {
         // Only what is in files can be compacted.
         self.flush()?;
         let handle = self.family(family)?;
-        let old = self.files(family, from, until)?;
+        let old = self.table_files(family, from, until)?;
         let mut options = CompactOptions::default();
         // The last level holds what was removed, so it is rewritten too.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db.compact_range_cf_opt(&handle, Some(from), Some(until), &options);
         // It does not say whether it failed; what it rewrote has another name.
-        let left: Vec<String> = self.files(family, from, until)?.intersection(&old).cloned().collect();
+        let left: Vec<String> = self.table_files(family, from, until)?.intersection(&old).cloned().collect();
         if left.is_empty() {
             return Ok(());
         }
@@ -416,7 +437,7 @@ impl Kv for RocksKv {
     fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         self.expect_room("checkpoint", self.unflushed())?;
         let checkpoint = Checkpoint::new(&self.db).map_err(|e| io("checkpoint", &e))?;
-        checkpoint.create_checkpoint(dir).map_err(|e| io("checkpoint", &e))
+        self.day_files.checkpoint(dir, || checkpoint.create_checkpoint(dir).map_err(|e| io("checkpoint", &e)))
     }
 
     fn memory(&self) -> KvMemory {

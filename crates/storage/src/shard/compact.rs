@@ -1,7 +1,10 @@
-//! Background work on stored data: compaction and retention, removal of deleted samples, eviction of inactive series,
+//! Background work on stored data: compaction, day files, retention, removal of deleted samples, eviction of inactive series,
 //! and checks for corruption.
 
 pub(super) mod check;
 pub(super) mod clean;
+mod day_files;
 pub(super) mod evict;
 pub(super) mod merge;
+mod rewrite;
+pub(super) mod shared;

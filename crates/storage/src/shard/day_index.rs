@@ -1,4 +1,5 @@
-//! The label indexes of days: of those that ended, and of live ones as far as series of theirs have left memory.
+//! The label indexes of a day. Its file has one. Its pages have one in the database if series of theirs have left memory, or
+//! if the day was sealed without a file.
 
 use std::sync::Arc;
 
@@ -9,71 +10,82 @@ use super::days::{PART_INDEX, PART_PLACES};
 use super::{Shard, keys};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, open_record};
-use crate::index::{SealedIndex, SeriesIndex};
+use crate::day_file::{DayFile, DayReader, LoadedIndex, SeriesLocation};
+use crate::index::SealedIndex;
 use crate::kv::Family;
 
 const PLACES_VERSION: u8 = 1;
-/// Bytes of indexes that a shard keeps in memory; one may be larger by itself.
-const CACHED_BYTES: usize = 32 << 20;
 
-/// The index of a day and tenant.
+/// An index of a day and tenant.
 #[derive(Debug)]
 pub(super) struct DayIndex {
-    pub(super) index: SealedIndex<Vec<u8>>,
-    places: Vec<(u32, u32, u64)>,
+    loaded: Arc<LoadedIndex>,
+    file: Option<Arc<DayFile>>,
 }
 
 impl DayIndex {
-    /// Source, slot and ref by ordinal.
-    pub(super) fn places(&self) -> &[(u32, u32, u64)] {
-        &self.places
+    /// `None` if the tenant has no series in the file.
+    pub(super) fn of_file(file: Arc<DayFile>, tenant: u32) -> Result<Option<Self>, StorageError> {
+        Ok(file.index(tenant)?.map(|loaded| Self { loaded, file: Some(file) }))
     }
 
-    /// Source, slot and ref of the series with that ordinal.
-    pub(super) fn place(&self, ordinal: u32) -> Option<(u32, u32, u64)> {
-        self.places.get(ordinal as usize).copied()
+    pub(super) fn labels(&self) -> &SealedIndex<Vec<u8>> {
+        &self.loaded.index
     }
 
-    fn memory(&self) -> usize {
-        self.index.memory() + self.places.len() * size_of::<(u32, u32, u64)>()
+    /// The location of each of these series.
+    pub(super) fn locations(
+        &self,
+        ordinals: impl IntoIterator<Item = u32>,
+    ) -> Result<Vec<SeriesLocation>, StorageError> {
+        let mut reader = self.file.as_ref().map(DayReader::new).transpose()?;
+        let missing = || StorageError::corrupt("a label index", "a series has no location");
+        let locate = |ordinal| match &mut reader {
+            Some(reader) => reader.location(ordinal),
+            None => self.loaded.locations.get(ordinal as usize).copied().ok_or_else(missing),
+        };
+        ordinals.into_iter().map(locate).collect()
     }
 }
 
-/// Indexes in memory, by day and tenant.
+/// By day, the key under which the node caches the indexes of its pages. It changes when they are rewritten.
 #[derive(Debug, Default)]
-pub(super) struct DayIndexes(Mutex<Cache>);
-
-#[derive(Debug, Default)]
-struct Cache {
-    known: HashMap<(i64, u32), Arc<DayIndex>>,
-    bytes: usize,
-    /// Counts what was dropped: what was read before that may be old.
-    generation: u64,
-}
-
-impl DayIndexes {
-    /// Drops the indexes of the days that `is_old` says yes to: they were written anew.
-    pub(super) fn drop_if(&self, is_old: impl Fn(i64) -> bool) {
-        let mut cache = self.0.lock();
-        cache.generation += 1;
-        cache.known.retain(|(day, _), _| !is_old(*day));
-        cache.bytes = cache.known.values().map(|index| index.memory()).sum();
-    }
-}
+pub(super) struct IndexKeys(Mutex<HashMap<i64, u128>>);
 
 impl Shard {
-    /// The index of a day for a tenant; `None` when the tenant has no series there.
-    pub(super) fn day_index(&self, day: i64, tenant: u32) -> Result<Option<Arc<DayIndex>>, StorageError> {
-        let generation = {
-            let cache = self.indexes.0.lock();
-            if let Some(found) = cache.known.get(&(day, tenant)) {
-                return Ok(Some(Arc::clone(found)));
-            }
-            cache.generation
-        };
+    /// The indexes in which a tenant has series of `day`.
+    pub(super) fn day_indexes(&self, day: i64, tenant: u32) -> Result<Vec<DayIndex>, StorageError> {
+        // In this order, because a new file is published before the index of its pages is deleted.
+        let of_pages = self.page_index(day, tenant)?.map(|loaded| DayIndex { loaded, file: None });
+        let of_file = self.days.get(day).file.map(|file| DayIndex::of_file(file, tenant)).transpose()?;
+        Ok(of_pages.into_iter().chain(of_file.flatten()).collect())
+    }
+
+    /// The index of a day's pages for a tenant; `None` when the tenant has no series there.
+    pub(super) fn page_index(&self, day: i64, tenant: u32) -> Result<Option<Arc<LoadedIndex>>, StorageError> {
+        if !self.days.get(day).has_pages {
+            return Ok(None);
+        }
+        let cache = &self.files.cache;
+        let owner = *self.indexes.0.lock().entry(day).or_insert_with(|| cache.new_owner());
+        let found = cache.indexes.get_or_load((owner, tenant.into()), || {
+            let (index, bytes) = self.read_page_index(day, tenant)?.map(LoadedIndex::with_size).unzip();
+            Ok((index.map(Arc::new), bytes.unwrap_or(0)))
+        })?;
+        Ok(Option::clone(&found))
+    }
+
+    /// Drops the cached page indexes of the days that were rewritten.
+    pub(super) fn forget_page_indexes(&self, is_rewritten: impl Fn(i64) -> bool) {
+        let owners: Vec<u128> =
+            self.indexes.0.lock().extract_if(|day, _| is_rewritten(*day)).map(|(_, owner)| owner).collect();
+        self.files.cache.forget(&owners);
+    }
+
+    fn read_page_index(&self, day: i64, tenant: u32) -> Result<Option<LoadedIndex>, StorageError> {
         let name = format!("index of day {day}, tenant {tenant}");
-        // Both parts as they were at one moment: the index may be written anew meanwhile.
-        let mut cursor = self.kv.cursor(Family::Index);
+        // Both parts as they were at one moment: the index may be rewritten meanwhile.
+        let mut cursor = self.kv.scan(Family::Index);
         let mut part = |part| -> Result<Option<Vec<u8>>, StorageError> {
             let key = keys::index(day, self.id, tenant, part);
             cursor.seek(&key);
@@ -84,24 +96,13 @@ impl Shard {
         let Some(bytes) = part(PART_INDEX)? else { return Ok(None) };
         let places = part(PART_PLACES)?
             .ok_or_else(|| self.damaged(&name, "its series locations are missing".into()))?;
-        let places = read_places(&places).map_err(|e| self.damaged(&name, e.to_string()))?;
+        let locations = read_places(&places).map_err(|e| self.damaged(&name, e.to_string()))?;
         let index = SealedIndex::open(bytes).map_err(|e| self.damaged(&name, e.to_string()))?;
-        let found = Arc::new(DayIndex { index, places });
-        let mut cache = self.indexes.0.lock();
-        if cache.generation == generation {
-            let bytes = found.memory();
-            if cache.bytes + bytes > CACHED_BYTES {
-                cache.known.clear();
-                cache.bytes = 0;
-            }
-            cache.bytes += bytes;
-            cache.known.insert((day, tenant), Arc::clone(&found));
-        }
-        Ok(Some(found))
+        Ok(Some(LoadedIndex { index, locations }))
     }
 }
 
-fn read_places(record: &[u8]) -> Result<Vec<(u32, u32, u64)>, DecodeError> {
+fn read_places(record: &[u8]) -> Result<Vec<SeriesLocation>, DecodeError> {
     let mut reader = Reader::new(open_record(PLACES_VERSION, record)?);
     let mut last = (0u32, 0u32, 0u64);
     (0..reader.count(3)?)

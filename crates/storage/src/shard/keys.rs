@@ -29,6 +29,10 @@ pub(crate) enum StateKind {
     Exemplar = 6,
     /// One.
     Fences = 7,
+    /// One: the next source id and the retired sources.
+    Retired = 8,
+    /// One.
+    SeriesFloors = 9,
 }
 
 fn biased32(day: i64) -> [u8; 4] {
@@ -177,6 +181,12 @@ pub(crate) fn describe_state(key: &[u8]) -> (String, RecordName) {
         k if k == StateKind::Fences as u8 => {
             (format!("owners of scrape targets in shard {shard}"), RecordName::Other)
         }
+        k if k == StateKind::Retired as u8 => {
+            (format!("retired sources of shard {shard}"), RecordName::Other)
+        }
+        k if k == StateKind::SeriesFloors as u8 => {
+            (format!("retention rules of shard {shard}"), RecordName::Other)
+        }
         _ => (format!("state record {key:02x?}"), RecordName::Other),
     }
 }
@@ -193,6 +203,17 @@ pub(crate) fn index(day_: i64, shard: ShardId, tenant: u32, part: u32) -> Vec<u8
     key.extend_from_slice(&tenant.to_be_bytes());
     key.extend_from_slice(&part.to_be_bytes());
     key
+}
+
+/// Key of the record of a day's file: the last one of the day among the indexes.
+pub(crate) fn file_key(day: i64, shard: ShardId) -> Vec<u8> {
+    index(day, shard, u32::MAX, 2)
+}
+
+/// The inverse of [`file_key`].
+pub(crate) fn file_of_key(key: &[u8]) -> Option<(ShardId, i64)> {
+    let (day, shard) = (day_of_key(key)?, ShardId(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?)));
+    (key == file_key(day, shard)).then_some((shard, day))
 }
 
 #[cfg(test)]

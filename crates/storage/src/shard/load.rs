@@ -13,11 +13,16 @@ use crate::StorageError;
 use crate::codec::{DecodeError, Reader, open_record};
 use crate::entry::{decode_values, read_bucket, read_histogram};
 use crate::head::exemplars::{Budget, NumberedExemplar};
+use crate::head::series::SeriesTable;
 use crate::head::source::{NO_SERIES, Slot, Source};
 use crate::head::tile::Tile;
 use crate::head::{Head, Tombstone};
 use crate::kv::{Family, Kv, scan_prefix};
 use crate::page::{PageReader, PageScratch};
+use crate::retention::SeriesFloors;
+
+/// Series that enter the label indexes at once; their labels stay in the processor's cache.
+const INDEXED_TOGETHER: usize = 512;
 
 fn read_mark(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
     let mut reader = Reader::new(body);
@@ -195,13 +200,13 @@ pub(crate) fn load(
         if source.tenant as usize >= head.tenants.len() {
             return Err(StorageError::corrupt(place("source"), "its tenant does not exist"));
         }
-        while head.sources.len() < id as usize {
-            head.sources.push(Source::new(u32::MAX, 0));
-        }
         head.by_key.insert((source.tenant, source.key), id);
-        head.sources.push(source);
+        head.sources.insert(id, source);
         Ok(())
     })?;
+    let active = head.sources.iter().map(|source| source.slots.len().saturating_sub(source.evicted as usize));
+    head.series = SeriesTable::with_capacity(active.sum());
+    let mut unindexed = Vec::new();
     scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Series), |key, value| {
         let what = "series";
         let reference =
@@ -209,8 +214,11 @@ pub(crate) fn load(
         if head.is_far_ref(reference) {
             return Err(StorageError::corrupt(place(what), "its ref is far beyond the last"));
         }
-        let record = read_series(&open(what, value)?).map_err(bad(what))?;
-        let Some(source) = head.sources.get_mut(record.source as usize) else {
+        // `open` and `bad` allocate, so they only name an error.
+        let record = open_record(STATE_VERSION, value)
+            .and_then(read_series)
+            .or_else(|error| open(what, value).and(Err(bad(what)(error))))?;
+        let Some(source) = head.sources.get_mut(record.source) else {
             return Err(StorageError::corrupt(place(what), "its source does not exist"));
         };
         let Some(slot) = source.slots.get_mut(record.slot as usize).filter(|s| s.series == NO_SERIES) else {
@@ -218,14 +226,25 @@ pub(crate) fn load(
         };
         let tenant = source.tenant;
         let at = (record.source, record.slot);
-        slot.series = head.series.insert((tenant, &record.labels), reference, at, record.evicted);
-        head.indexes[tenant as usize].insert(slot.series, &record.labels);
+        slot.series = head.series.insert_inactive((tenant, &record.labels), reference, at, record.evicted);
+        unindexed.push((tenant, slot.series, record.labels));
+        if unindexed.len() == INDEXED_TOGETHER {
+            index_series(&head, &mut unindexed);
+        }
         Ok(())
     })?;
+    index_series(&head, &mut unindexed);
+    // The table was empty, so the positions have no gaps.
+    (0..head.series.len() as u32).for_each(|sid| head.series.activate(sid));
     load_targets(kv, shard, &mut head, &open, &bad)?;
-    if let Some(record) = kv.get(Family::State, &keys::state(shard, StateKind::Fences))? {
-        let what = "fences";
-        read_fences(&open(what, &record)?, &mut head).map_err(bad(what))?;
+    for (kind, what, read) in [
+        (StateKind::Fences, "fences", read_fences as fn(&[u8], &mut Head) -> _),
+        (StateKind::Retired, "retired sources", read_retired),
+        (StateKind::SeriesFloors, "retention rules", read_series_floors),
+    ] {
+        if let Some(record) = kv.get(Family::State, &keys::state(shard, kind))? {
+            read(&open(what, &record)?, &mut head).map_err(bad(what))?;
+        }
     }
     scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Metadata), |key, value| {
         let what = "metadata";
@@ -284,6 +303,31 @@ pub(crate) fn load(
     Ok((head, mark))
 }
 
+/// Moves series, each with its tenant and position, into the label indexes.
+fn index_series(head: &Head, series: &mut Vec<(u32, u32, Labels)>) {
+    for run in series.chunk_by(|a, b| (a.0, a.1 + 1) == (b.0, b.1)) {
+        let (tenant, first, _) = run[0];
+        head.indexes[tenant as usize]
+            .write()
+            .insert_consecutive(first, run.iter().map(|(.., labels)| labels));
+    }
+    series.clear();
+}
+
+fn read_retired(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
+    let mut reader = Reader::new(body);
+    head.sources.next_id = head.sources.next_id.max(reader.varint32("source")?);
+    while !reader.is_empty() {
+        head.set_retired(reader.varint32("source")?);
+    }
+    Ok(())
+}
+
+fn read_series_floors(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
+    head.series_floors = Arc::new(SeriesFloors::read(&mut Reader::new(body))?);
+    Ok(())
+}
+
 fn read_fences(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     let mut reader = Reader::new(body);
     for _ in 0..reader.count(3)? {
@@ -321,8 +365,8 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
         read().map_err(bad(what))?;
     }
     let salvaged = kv.get(Family::State, &keys::state(shard, StateKind::Targets))?.is_none();
-    for (id, source) in (0u32..).zip(&mut head.sources) {
-        for slot in source.slots.iter_mut().filter(|s| s.target != 0) {
+    for id in head.sources.ids() {
+        for slot in head.sources[id].slots.iter_mut().filter(|s| s.target != 0) {
             if salvaged {
                 // The record was damaged and moved away: nobody owns the slots any more.
                 slot.target = 0;

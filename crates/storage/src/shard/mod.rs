@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `write` | batches and decisions → log entries → the head → sealed pages |
 //! | `read` | series selection, samples, label names and values |
-//! | `compact` | compaction, retention, eviction, checks for corruption |
+//! | `compact` | compaction, day files, retention, eviction, checks for corruption |
 //! | `persist`, `load`, `keys` | head ⇄ records of the database |
 //! | `days`, `day_index` | partitions and their sealed indexes |
 //! | `transfer` | snapshot export and import |
@@ -29,13 +29,15 @@ use model::seam::{HaPairStatus, RejectReason, SeriesSource, ShardBatch, ShardRep
 use model::{Epoch, Failure, LogIndex, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
 
+use crate::day_file::ShardFiles;
 use crate::head::exemplars::Budget;
 use crate::head::source::TileWork;
 use crate::kv::{Family, Kv};
 use crate::metrics::Metrics;
 use crate::out_of_order::OutOfOrder;
+use crate::store::SharedParts;
 use crate::{StorageError, StoreConfig};
-use day_index::DayIndexes;
+use day_index::IndexKeys;
 use days::Days;
 use persist::{FlushImage, Mark};
 use read::spans::Spans;
@@ -44,11 +46,12 @@ use write::outcome::{ApplyError, ApplyWork};
 use write::planner::Planner;
 
 pub use compact::check::{CheckedUpTo, Digest, DigestBuilder};
-pub(crate) use keys::{PageKey, RecordName, describe_state};
+pub(crate) use compact::shared::SharedCompaction;
+pub(crate) use keys::{PageKey, RecordName, describe_state, file_key, file_of_key};
 pub(crate) use load::source_of_series;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
-pub(crate) use transfer::{clear, ranges, replace, stored_replica};
+pub(crate) use transfer::{ranges, remove, replace, stored_replica};
 
 /// What the leader proposes for some batches.
 #[derive(Debug, Default)]
@@ -81,7 +84,7 @@ pub struct FlushStats {
     pub entry_bytes: u64,
     /// Series that take samples: a flush writes the open rows of all that took any.
     pub series: u64,
-    /// Whether so many late samples are in memory that further ones will soon have to wait for a flush.
+    /// Whether a day waits for the flush to be sealed, or further out-of-order samples will soon have to wait for it.
     pub is_urgent: bool,
 }
 
@@ -99,7 +102,7 @@ pub struct MergeProgress {
 /// What a cleaning did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CleanupStats {
-    /// Pages written anew.
+    /// Pages and day files that were rewritten.
     pub pages: u64,
     /// Bytes of pages saved by that, before compaction.
     pub freed_bytes: u64,
@@ -120,11 +123,13 @@ pub struct Shard {
     exemplars: Arc<Budget>,
     page_cache: Arc<PageCache>,
     out_of_order: Arc<OutOfOrder>,
+    compaction: Arc<SharedCompaction>,
     oldest: read::status::OldestSamples,
     state: RwLock<State>,
     planner: Mutex<Planner>,
     days: Days,
-    indexes: DayIndexes,
+    indexes: IndexKeys,
+    files: Arc<ShardFiles>,
     /// Days with files that hold deleted samples, since a compaction failed.
     uncompacted: Mutex<BTreeSet<i64>>,
     /// Held while a flush is under way: no series leaves memory then.
@@ -140,8 +145,6 @@ pub struct Shard {
     /// Pages that flushes wrote since the last step of background work.
     fresh_pages: Mutex<Vec<PageKey>>,
     durable: Mutex<(u64, Vec<u8>)>,
-    /// The first damaged record that was met.
-    damage: Mutex<Option<String>>,
 }
 
 /// What apply changes.
@@ -190,19 +193,21 @@ impl Shard {
         id: ShardId,
         replica: ReplicaId,
         kv: Arc<dyn Kv>,
-        config: StoreConfig,
-        metrics: Metrics,
-        exemplars: Arc<Budget>,
-        page_cache: Arc<PageCache>,
-        out_of_order: Arc<OutOfOrder>,
+        shared: SharedParts,
     ) -> Result<Self, StorageError> {
+        let SharedParts { config, metrics, exemplars, page_cache, day_cache, out_of_order, compaction } =
+            shared;
+        let files = ShardFiles::new(id, kv.files(), day_cache, metrics.corruptions.clone());
         let (head, mark) = load::load(&*kv, id, replica, &exemplars).inspect_err(|e| {
             if matches!(e, StorageError::Corrupt { .. }) {
                 metrics.corruptions.inc();
             }
         })?;
-        let days = Days::load(&*kv, id)?;
-        days.revive(&head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect());
+        let days = Days::load(&*kv, &files)?;
+        days.note_loaded(
+            mark.index,
+            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect(),
+        );
         metrics.series.inc_by(head.n_active() as i64);
         // Whether the files of deletions that are still there were written anew is not known.
         let is_touched = |day: &i64| {
@@ -210,7 +215,7 @@ impl Shard {
         };
         let uncompacted: BTreeSet<i64> = days.known.read().keys().copied().filter(is_touched).collect();
         let durable = (mark.index, mark.bytes.clone());
-        days.note_hidden((i64::MIN, i64::MAX), mark.index);
+
         let state = State::new(head, mark, &days);
         Ok(Self {
             id,
@@ -224,7 +229,9 @@ impl Shard {
             state: RwLock::new(state),
             planner: Mutex::default(),
             days,
-            indexes: DayIndexes::default(),
+            indexes: IndexKeys::default(),
+            files,
+            compaction,
             uncompacted: Mutex::new(uncompacted),
             flushing: Mutex::new(()),
             picking: RwLock::new(()),
@@ -233,7 +240,6 @@ impl Shard {
             merging: Mutex::default(),
             fresh_pages: Mutex::default(),
             durable: Mutex::new(durable),
-            damage: Mutex::default(),
         })
     }
 
@@ -317,7 +323,7 @@ impl Shard {
         }
         let before = state.head.n_active();
         let is_behind = !state.head.closed.is_empty();
-        let hidden = (state.head.tombstones.len(), state.head.floor);
+        let hidden = (state.head.tombstones.len(), state.head.floor, Arc::clone(&state.head.series_floors));
         let applied = match write::apply::apply(&mut state.head, index.0, entry, &mut state.work) {
             Ok(applied) => applied,
             Err(error) => {
@@ -405,7 +411,7 @@ impl Shard {
             entries: state.entries,
             entry_bytes: state.entry_bytes,
             series: state.head.n_active() as u64,
-            is_urgent: changes.late_samples > self.config.max_late_samples / 2,
+            is_urgent: changes.completes_day || changes.late_samples > self.config.max_late_samples / 2,
         }
     }
 
@@ -460,6 +466,11 @@ impl Shard {
                 Err(StorageError::Io { what: "flush".into(), message, full })
             }
         }
+    }
+
+    /// Counts and remembers corruption, and returns it as an error.
+    fn damaged(&self, what: &str, message: String) -> StorageError {
+        self.files.corrupt(what, message)
     }
 
     /// They stay this shard's while `flushing` or `merging` is held.

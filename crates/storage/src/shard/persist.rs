@@ -69,8 +69,8 @@ pub(crate) struct FlushImage {
     sources: Vec<SourceImage>,
     /// To be written by [`put_series`].
     pub(crate) series: Vec<ChangedSeries>,
-    targets: Option<Vec<u8>>,
-    fences: Option<Vec<u8>>,
+    /// The changed records of the kinds that exist once.
+    single_records: Vec<(StateKind, Vec<u8>)>,
     metadata: Vec<(Vec<u8>, Vec<u8>)>,
     tombstones: Vec<Tombstone>,
     exemplars: Vec<(u32, NumberedExemplar)>,
@@ -93,7 +93,7 @@ impl FlushImage {
         let changes = std::mem::take(&mut head.changes);
         let mut sources = Vec::with_capacity(changes.sources.len());
         for id in &changes.sources {
-            let source = &mut head.sources[*id as usize];
+            let source = &mut head.sources[*id];
             source.changed = false;
             sources.push(SourceImage {
                 id: *id,
@@ -119,8 +119,12 @@ impl FlushImage {
             ChangedSeries { sid: *sid, reference, evicted }
         };
         let series = changes.series.iter().map(changed).collect();
-        let targets = changes.targets.then(|| targets_record(head));
-        let fences = changes.fences.then(|| fences_record(head));
+        let single_records = [
+            changes.targets.then(|| (StateKind::Targets, targets_record(head))),
+            changes.fences.then(|| (StateKind::Fences, fences_record(head))),
+            changes.retired.then(|| (StateKind::Retired, retired_record(head))),
+            changes.series_floors.then(|| (StateKind::SeriesFloors, series_floors_record(head))),
+        ];
         let metadata = changes
             .metadata
             .iter()
@@ -143,8 +147,7 @@ impl FlushImage {
             changes,
             sources,
             series,
-            targets,
-            fences,
+            single_records: single_records.into_iter().flatten().collect(),
             metadata,
             tombstones,
             exemplars,
@@ -204,11 +207,8 @@ impl FlushImage {
             let key = keys::state32(shard, StateKind::Source, source.id);
             batch.put(Family::State, key, source_record(source, &mut work));
         }
-        if let Some(record) = self.targets.take() {
-            batch.put(Family::State, keys::state(shard, StateKind::Targets), record);
-        }
-        if let Some(record) = self.fences.take() {
-            batch.put(Family::State, keys::state(shard, StateKind::Fences), record);
+        for (kind, record) in self.single_records.drain(..) {
+            batch.put(Family::State, keys::state(shard, kind), record);
         }
         for (suffix, record) in std::mem::take(&mut self.metadata) {
             let mut key = keys::state(shard, StateKind::Metadata);
@@ -239,7 +239,7 @@ impl FlushImage {
     /// After the batch became durable: takes what it holds out of the head. That is freed with the image, outside the lock.
     pub(crate) fn settle(&mut self, head: &mut Head) {
         for image in &mut self.sources {
-            let source = &mut head.sources[image.id as usize];
+            let source = &mut head.sources[image.id];
             let written = source.sealed.partition_point(|page| page.number < image.pages);
             let rest = source.sealed.split_off(written);
             // The image holds the same pages: only the list itself is freed here.
@@ -269,6 +269,8 @@ impl FlushImage {
         now.old_exemplars.extend(self.changes.old_exemplars);
         now.targets |= self.changes.targets;
         now.fences |= self.changes.fences;
+        now.retired |= self.changes.retired;
+        now.series_floors |= self.changes.series_floors;
         now.tombstones.extend(self.changes.tombstones);
         head.exemplars.put_removed(self.removed_exemplars);
         let now = &mut head.changes;
@@ -452,6 +454,20 @@ fn fences_record(head: &Head) -> Vec<u8> {
         put_varint(&mut out, epoch);
         put_signed(&mut out, from);
     }
+    seal_record(STATE_VERSION, &out)
+}
+
+fn retired_record(head: &Head) -> Vec<u8> {
+    let mut out = Vec::new();
+    for id in [&head.sources.next_id].into_iter().chain(&head.sources.retired) {
+        put_varint(&mut out, u64::from(*id));
+    }
+    seal_record(STATE_VERSION, &out)
+}
+
+fn series_floors_record(head: &Head) -> Vec<u8> {
+    let mut out = Vec::new();
+    head.series_floors.put(&mut out);
     seal_record(STATE_VERSION, &out)
 }
 

@@ -12,13 +12,18 @@
 //! | `pieces.rs` | large batches in several entries |
 //! | `present.rs` | label calls, series that left memory |
 //! | `arrivals.rs` | eviction and sealing during an import |
+//! | `day_files.rs` | sealing under faults, bytes read, transfers, corruption |
+//! | `retention.rs` | retention by tenant and matcher |
+//! | `churn.rs` | retirement of sources |
 //! | `refs.rs` | refs, epochs, ranges |
 //! | `fences.rs` | scrapes of former owners |
 //! | `corruption.rs` | corrupt records, and a database on disk |
 //! | `format.rs` | the examples of FORMAT.md |
 
 mod arrivals;
+mod churn;
 mod corruption;
+mod day_files;
 mod deltas;
 mod extras;
 mod fences;
@@ -29,11 +34,13 @@ mod pairs;
 mod pieces;
 mod present;
 mod refs;
+mod retention;
 mod status;
 mod steps;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use model::histogram::{ResetHint, Span};
 use model::seam::{
@@ -115,11 +122,54 @@ impl Node {
         self.commit(entry);
     }
 
+    fn commit_if_any(&mut self, entry: Vec<u8>) {
+        if !entry.is_empty() {
+            self.commit(entry);
+        }
+    }
+
+    /// Switches to day files, lets the days that are over become quiet, and flushes them.
+    fn complete_days(&mut self) {
+        self.shard.compaction.writes_day_files.store(true, Ordering::Relaxed);
+        self.now += crate::head::arrivals::QUIET_MS;
+        self.commit_if_any(self.shard.plan_retire(usize::MAX, self.now));
+        self.shard.flush().unwrap();
+    }
+
+    fn compact(&self) {
+        while self.shard.merge_step(1 << 16).unwrap().more {}
+    }
+
+    fn seal(&mut self) {
+        self.complete_days();
+        self.compact();
+    }
+
+    fn file_names(&self) -> Vec<String> {
+        self.kv.files().list("").unwrap()
+    }
+
+    fn delete(&mut self, name: &str, range: TimeRange) {
+        let selectors = [vec![Matcher::equal("__name__", name)]];
+        self.commit_if_any(
+            self.shard.plan_delete(&TenantId::anonymous(), &selectors, range, self.now).unwrap(),
+        );
+    }
+
+    /// Another replica that has applied the whole log, without flushing.
+    fn follower(&self) -> Self {
+        let mut other = Self { now: self.now, ..Self::new() };
+        self.log.iter().for_each(|entry| drop(other.commit(entry.clone())));
+        other
+    }
+
     /// Loses what was not flushed, and replays the log from there.
     fn crash(&mut self) {
         let (_, hash) = self.shard.state_hash();
         self.kv.cut_power();
+        let writes_files = self.shard.compaction.writes_day_files.load(Ordering::Relaxed);
         self.shard = open(&self.kv).unwrap();
+        self.shard.compaction.writes_day_files.store(writes_files, Ordering::Relaxed);
         let (durable, mark) = self.shard.durable();
         let from = if mark.is_empty() { 0 } else { durable.0 + 1 };
         for index in from..self.log.len() as u64 {
@@ -247,4 +297,26 @@ pub(super) fn batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<ScrapeMa
 
 pub(super) fn any_series() -> Vec<Matcher> {
     vec![Matcher::new("__name__", MatchOp::NotEqual, "").unwrap()]
+}
+
+/// One batch with the floats of each metric and instance.
+fn floats(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>)>) -> ShardBatch {
+    let mut out = batch(&[], None);
+    for (name, instance, samples) in series {
+        let labels = Labels::from_pairs([("__name__", name), ("instance", instance)]).unwrap();
+        out.series.push(ShardSeries::New { labels, key: 0 });
+        out.samples.extend(samples.into_iter().map(|(timestamp, value)| Sample { timestamp, value }));
+        out.ends.push((out.samples.len() as u32, 0));
+    }
+    out
+}
+
+/// The number of samples of each series that has any.
+fn counts(node: &Node, request: &SelectRequest) -> Result<BTreeMap<Labels, usize>, model::Failure> {
+    let (reader, mut data, mut all) = (node.shard.reader(), SeriesData::default(), BTreeMap::new());
+    let mut series = reader.select(request)?;
+    while series.next_series(&mut data)? {
+        all.extend((!data.stamps.is_empty()).then(|| (data.labels.clone(), data.stamps.len())));
+    }
+    Ok(all)
 }

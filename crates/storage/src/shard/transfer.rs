@@ -1,6 +1,7 @@
 //! A shard's state given to another node, and taken over from one.
 
 use std::collections::HashSet;
+use std::sync::atomic::Ordering;
 
 use model::{ReplicaId, ShardId};
 
@@ -9,8 +10,9 @@ use super::keys::{self, StateKind};
 use super::{Shard, State, load, persist};
 use crate::StorageError;
 use crate::codec::{Reader, open_record, put_varint, seal_record};
+use crate::day_file::{FileRecord, file_name, name_prefix};
 use crate::kv::{Batch, Family, Kv, prefix_end};
-use crate::transfer::{IncomingState, Packer, PieceSink, Subject, write_all};
+use crate::transfer::{IncomingState, Packer, PieceSink, Subject, send_file, write_all};
 
 /// The families that a shard has records in.
 const FAMILIES: [Family; 3] = [Family::State, Family::Pages, Family::Index];
@@ -20,21 +22,31 @@ impl Shard {
     /// then the state records. Pieces in `known` are only named. Writes and flushes go on meanwhile. Ends early when
     /// `give` wants no more.
     pub fn export(&self, known: &HashSet<u128>, give: &mut PieceSink<'_>) -> Result<(), StorageError> {
+        // Files come first, so that the mark is recent when the transfer ends.
+        let mut sent = HashSet::new();
+        for file in self.data_days().into_iter().filter_map(|day| self.days.get(day).file) {
+            if !send_file(&file, known, give)? {
+                return Ok(());
+            }
+            sent.insert(file.record.id);
+        }
         // Neither flushes nor merges write while the cursors are made: they see one state.
         let merging = self.merging.lock();
         self.flush()?;
         let flushing = self.flushing.lock();
         let mark = self.durable();
-        let days: Vec<i64> = self.days.known.read().keys().copied().collect();
-        let [mut state, mut pages, mut index] = FAMILIES.map(|family| self.kv.cursor(family));
+        let (days, files) = (self.data_days(), self.days.files());
+        let [mut state, mut pages, mut index] = FAMILIES.map(|family| self.kv.scan(family));
         drop((flushing, merging));
         let mut packer = Packer::begin(Subject::Shard(self.id), &mark, known, give);
         for day in days {
-            let prefix = keys::day(day, self.id);
+            let (prefix, file_key) = (keys::day(day, self.id), keys::file_key(day, self.id));
             for (family, cursor) in [(Family::Pages, &mut pages), (Family::Index, &mut index)] {
                 packer.part(family);
                 cursor.seek(&prefix);
-                while let Some((key, value)) = cursor.entry().filter(|(key, _)| key.starts_with(&prefix)) {
+                while let Some((key, value)) =
+                    cursor.entry().filter(|(key, _)| key.starts_with(&prefix) && *key != file_key)
+                {
                     packer.record(key, value);
                     if !packer.wanted() {
                         return Ok(());
@@ -44,6 +56,11 @@ impl Shard {
                 cursor.check()?;
             }
         }
+        // In one piece: a piece for each day would make a transfer cost more with the retention.
+        packer.part(Family::Index);
+        files
+            .iter()
+            .for_each(|file| packer.record(&keys::file_key(file.day, self.id), &file.record.encode()));
         packer.part(Family::State);
         let prefix = self.id.0.to_be_bytes();
         state.seek(&prefix);
@@ -55,8 +72,17 @@ impl Shard {
             state.advance();
         }
         state.check()?;
+        files.iter().filter(|file| !sent.contains(&file.record.id)).try_for_each(|file| packer.file(file))?;
+        packer.list_files(&files.iter().map(|file| file.record.id).collect::<Vec<_>>());
         packer.end();
         Ok(())
+    }
+
+    pub(crate) fn stage_day_files(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
+        if self.damage().is_some() {
+            return Ok(());
+        }
+        self.days.files().iter().try_for_each(|file| incoming.link_file(&*self.files.files, file))
     }
 
     /// Replaces everything by what `incoming` holds, as `replica`. Reads and writes wait meanwhile. Durable when it
@@ -72,8 +98,9 @@ impl Shard {
     pub(crate) fn clear(&self, replica: ReplicaId, reason: String) -> Result<HashSet<i64>, StorageError> {
         let mut days = HashSet::new();
         self.load_anew(replica, Some(reason), "failed to delete the state", || {
-            days = clear(&*self.kv, self.id)?;
-            self.kv.flush()
+            self.files.is_removed.store(true, Ordering::SeqCst);
+            days = remove(&*self.kv, self.id)?;
+            Ok(())
         })?;
         Ok(days)
     }
@@ -93,13 +120,14 @@ impl Shard {
         prepare: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let mut position = self.merging.lock();
+        *position = super::compact::merge::Position::default();
         let _no_flush = self.flushing.lock();
         let _no_picks = self.picking.write();
         let mut planner = self.planner.lock();
         let mut state = self.state.write();
         let loaded = prepare()
             .and_then(|()| load::load(&*self.kv, self.id, replica, &self.exemplars))
-            .and_then(|loaded| Ok((loaded, Days::load(&*self.kv, self.id)?)));
+            .and_then(|loaded| Ok((loaded, Days::load(&*self.kv, &self.files)?)));
         let ((head, mark), days) = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
@@ -109,13 +137,16 @@ impl Shard {
         };
         self.metrics.series.inc_by(head.n_active() as i64 - state.head.n_active() as i64);
         self.days.replace(days);
-        self.indexes.drop_if(|_| true);
-        self.days.revive(&head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect());
+        self.forget_page_indexes(|_| true);
+        self.days.note_loaded(
+            mark.index,
+            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect(),
+        );
         *self.durable.lock() = (mark.index, mark.bytes.clone());
-        self.days.note_hidden((i64::MIN, i64::MAX), mark.index);
-        *self.damage.lock() = None;
+
+        *self.files.corruption.lock() = None;
         self.fresh_pages.lock().clear();
-        *position = super::compact::merge::Position::default();
+
         *planner = super::Planner::default();
         *state = State { withheld, ..State::new(head, mark, &self.days) };
         Ok(())
@@ -140,13 +171,35 @@ pub(crate) fn replace(
         if of_shard != Some(&prefix[..]) {
             return Err(StorageError::corrupt("state from another node", "a record of another shard"));
         }
+        if let Some((_, day)) = keys::file_of_key(key).filter(|_| family == Family::Index) {
+            let id = FileRecord::decode(value)
+                .map_err(|error| StorageError::corrupt("state from another node", error.to_string()))?
+                .id;
+            let name = file_name(shard, day, id);
+            kv.files()
+                .link_in(&incoming.file_path(id), &name)
+                .map_err(|error| StorageError::io(format!("install day file {name}"), &error))?;
+        }
         Ok(value.to_vec())
     })?;
     kv.flush()
 }
 
+/// Deletes a shard's files and records, durably; returns the days in which there were some.
+pub(crate) fn remove(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
+    // Files first: after a crash, the records are what makes this run again.
+    let files = kv.files();
+    let removed = files
+        .list(&name_prefix(shard))
+        .and_then(|names| names.iter().try_for_each(|name| files.remove(name)));
+    removed.map_err(|error| StorageError::io(format!("remove the day files of shard {shard}"), &error))?;
+    let days = clear(kv, shard)?;
+    kv.flush()?;
+    Ok(days)
+}
+
 /// Deletes a shard's records, not durably yet; gives the days in which there were some.
-pub(crate) fn clear(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
+fn clear(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
     let mut days = HashSet::new();
     for family in [Family::Pages, Family::Index] {
         scan_days(kv, family, shard, &mut days)?;

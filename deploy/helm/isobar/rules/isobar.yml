@@ -64,6 +64,19 @@ groups:
     annotations:
       summary: The p99 latency of WAL writes on {{ $labels.instance }} is {{ $value | humanizeDuration }}
       runbook_url: docs/operate/runbooks.md#isobardiskslow
+  - alert: IsobarBackupStale
+    expr: max without (instance, pod) (time() - isobar_backup_last_success_timestamp_seconds{trigger="schedule"} > ignoring (trigger) 2 * (isobar_backup_interval_seconds > 0))
+    for: 1h
+    labels: {severity: ticket}
+    annotations:
+      summary: No scheduled backup was completed for two intervals
+      runbook_url: docs/operate/runbooks.md#isobarbackupstale
+  - alert: IsobarDayFilesFail
+    expr: increase(isobar_storage_day_file_failures_total[2h]) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: Day files cannot be written on {{ $labels.instance }}
+      runbook_url: docs/operate/runbooks.md#isobardayfilesfail
   - alert: IsobarDataDamaged
     expr: increase(isobar_storage_corruptions_total[1h]) > 0 or increase(isobar_log_damaged_records_total[1h]) > 0
     labels: {severity: ticket}

@@ -54,3 +54,19 @@ tests:
         runbook_url: docs/operate/runbooks.md#isobardiskfillsup
   - eval_time: 90m
     alertname: IsobarCertificateRunsOut
+- interval: 1m
+  input_series:
+  - {series: 'isobar_backup_interval_seconds{instance="a:9090", job="scheduled"}', values: 1800x200}
+  - {series: 'isobar_backup_last_success_timestamp_seconds{instance="a:9090", job="scheduled", trigger="schedule"}', values: 600x200}
+  - {series: 'isobar_backup_interval_seconds{instance="b:9090", job="unscheduled"}', values: 0x200}
+  - {series: 'isobar_backup_last_success_timestamp_seconds{instance="b:9090", job="unscheduled", trigger="schedule"}', values: 0x200}
+  alert_rule_test:
+  - eval_time: 125m
+    alertname: IsobarBackupStale
+  - eval_time: 135m
+    alertname: IsobarBackupStale
+    exp_alerts:
+    - exp_labels: {job: scheduled, severity: ticket}
+      exp_annotations:
+        summary: No scheduled backup was completed for two intervals
+        runbook_url: docs/operate/runbooks.md#isobarbackupstale

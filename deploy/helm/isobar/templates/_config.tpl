@@ -44,6 +44,12 @@
 {{- with .Values.regions }}
 {{- $_ := merge (ternary $frontend $config $.Values.frontends.enabled) (dict "isobar" (dict "federation" (dict "regions" .))) }}
 {{- end }}
+{{- with .Values.backup }}
+{{- if .objstoreSecret }}
+{{- $schedule := dict "objstore_config_file" (printf "/etc/isobar/backup/%s" .objstoreKey) "interval" .interval "keep" (int .keep) }}
+{{- $config = merge $config (dict "isobar" (dict "backup" $schedule)) }}
+{{- end }}
+{{- end }}
 data:
   replicas: {{ .Values.replicas | quote }}
   prometheus.yml: |

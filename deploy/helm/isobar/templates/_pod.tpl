@@ -118,6 +118,9 @@ spec:
     {{- if .Values.filesSecret }}
     - {name: secrets, mountPath: /etc/isobar/secrets, readOnly: true}
     {{- end }}
+    {{- if and $stores (.Values.backup).objstoreSecret }}
+    - {name: backup, mountPath: /etc/isobar/backup, readOnly: true}
+    {{- end }}
     {{- with $own.extraVolumeMounts }}{{ toYaml . | nindent 4 }}{{ end }}
   volumes:
   {{- if not $stores }}
@@ -140,6 +143,11 @@ spec:
   {{- with .Values.filesSecret }}
   - name: secrets
     secret: {secretName: {{ . }}, defaultMode: 0440}
+  {{- end }}
+  {{- if and $stores (.Values.backup).objstoreSecret }}
+  {{- /* Optional: a missing Secret fails the backups, not the pods. */}}
+  - name: backup
+    secret: {secretName: {{ .Values.backup.objstoreSecret | quote }}, defaultMode: 0440, optional: true}
   {{- end }}
   {{- with $own.extraVolumes }}{{ toYaml . | nindent 2 }}{{ end }}
   topologySpreadConstraints:

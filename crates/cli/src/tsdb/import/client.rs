@@ -119,7 +119,10 @@ impl Endpoint {
     }
 }
 
-pub(super) async fn read_body(response: &mut StreamedResponse, limit: usize) -> Result<Vec<u8>, String> {
+pub(in crate::tsdb) async fn read_body(
+    response: &mut StreamedResponse,
+    limit: usize,
+) -> Result<Vec<u8>, String> {
     let mut body = Vec::new();
     while let Some(piece) = response.piece().await? {
         if body.len() + piece.len() > limit {

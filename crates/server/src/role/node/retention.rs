@@ -9,7 +9,7 @@ use config::flags::ServeFlags;
 use ingest::Ingest;
 use model::seam::Clock;
 use model::{size, time};
-use replication::Replication;
+use replication::{Replication, SelectorTable, SeriesSelector};
 
 /// How often ingest is told what is too old.
 const LOOK: Duration = Duration::from_secs(1);
@@ -34,6 +34,16 @@ pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<Strin
     };
     let time = time_ms.map(|ms| ("retention".to_owned(), time::format_duration(ms)));
     time.into_iter().chain(limit.map(|limit| ("retention-size".to_owned(), limit))).collect()
+}
+
+/// The retention rules of the file.
+pub(in crate::role) fn rules(loaded: &LoadedConfig) -> SelectorTable {
+    let rules = loaded.isobar.retention.iter().cloned();
+    SelectorTable(
+        rules
+            .map(|rule| (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms))
+            .collect(),
+    )
 }
 
 /// Logs the retention at startup: the `requested` one, which the cluster may not have applied yet, or else the cluster's.

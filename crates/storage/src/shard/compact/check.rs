@@ -14,16 +14,23 @@ use crate::codec::open_record;
 use crate::entry::put_histogram;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::kv::{Family, prefix_end};
+use crate::retention::SeriesFloors;
 use crate::salvage::{check_index, check_page, name_of};
-use crate::shard::read::pick::times_of;
+use crate::shard::read::pick::{overlaps, times_of};
 use crate::shard::{Shard, keys, persist};
 
 /// Memory that reading the series of one metric may take.
 const MEMORY: u64 = 256 << 20;
 const NAME: &str = "__name__";
 
-/// How far [`Shard::check`] is: the family among those of a day, and the next key.
-pub type CheckedUpTo = (usize, Vec<u8>);
+/// How far [`Shard::check`] is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckedUpTo {
+    /// The family among those of a day, and the next key.
+    Record(usize, Vec<u8>),
+    /// The offset in the day's file.
+    File(u64),
+}
 
 /// What a day of a shard holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,23 +58,25 @@ impl Shard {
         &self,
         head: &Head,
         days: &BTreeSet<i64>,
-        (deletions, floor): (usize, i64),
+        (deletions, floor, series_floors): (usize, i64, Arc<SeriesFloors>),
         index: u64,
     ) {
         if !days.is_empty() {
             self.days.note_change(days, index);
         }
-        if head.tombstones.len() > deletions {
-            self.days.note_hidden((i64::MIN, i64::MAX), index);
+        if let Some(tombstone) = head.tombstones.get(deletions) {
+            self.days.note_affected(index, |day| overlaps(tombstone.range, times_of(day)));
+        } else if !Arc::ptr_eq(&head.series_floors, &series_floors) {
+            self.days.note_affected(index, |day| series_floors.differs_on(&head.series_floors, day));
         } else if head.floor != floor {
-            let between = (day_of(head.floor.min(floor)), day_of(head.floor.max(floor)));
-            self.days.note_hidden(between, index);
+            let between = day_of(head.floor.min(floor))..=day_of(head.floor.max(floor));
+            self.days.note_affected(index, |day| between.contains(&day));
         }
     }
 
     /// The first damaged record of this shard that was met, if one was.
     pub fn damage(&self) -> Option<String> {
-        self.damage.lock().clone()
+        self.files.corruption.lock().clone()
     }
 
     /// Reads about `max_bytes` of the records of `day` (`None` = those beside the days) from `from` on, and checks all checksums that
@@ -82,19 +91,31 @@ impl Shard {
             Some(day) => (&[Family::Pages, Family::Index], keys::day(day, self.id)),
             None => (&[Family::State], self.id.0.to_be_bytes().to_vec()),
         };
-        if from.is_none() {
+        if from.is_none() && !day.is_some_and(|day| self.is_in_file(day)) {
             // What is read often would never be checked, and be found damaged at the next start.
             let until = prefix_end(&prefix).unwrap_or_else(|| vec![0xff; 10]);
             families.iter().try_for_each(|family| self.kv.uncache(*family, &prefix, &until))?;
         }
-        let (first, mut key) = from.unwrap_or_else(|| (0, prefix.clone()));
+        let file = day.and_then(|day| self.days.get(day).file);
+        let (first, mut key) = match from {
+            None => (0, prefix.clone()),
+            Some(CheckedUpTo::Record(family, key)) => (family, key),
+            Some(CheckedUpTo::File(offset)) => {
+                let Some(file) = file else { return Ok((0, None)) };
+                let bytes = file.read_verified(offset, max_bytes)?.len() as u64;
+                return Ok((
+                    bytes,
+                    (offset + bytes < file.record.id.size).then_some(CheckedUpTo::File(offset + bytes)),
+                ));
+            }
+        };
         let mut bytes = 0;
         for (at, family) in families.iter().enumerate().skip(first) {
             let mut cursor = self.kv.scan(*family);
             cursor.seek(&key);
             while let Some((found, value)) = cursor.entry().filter(|(found, _)| found.starts_with(&prefix)) {
                 if bytes >= max_bytes {
-                    return Ok((bytes, Some((at, found.to_vec()))));
+                    return Ok((bytes, Some(CheckedUpTo::Record(at, found.to_vec()))));
                 }
                 bytes += (found.len() + value.len()) as u64;
                 let checked = match family {
@@ -108,7 +129,7 @@ impl Shard {
             cursor.check()?;
             key.clone_from(&prefix);
         }
-        Ok((bytes, None))
+        Ok((bytes, file.map(|file| file.uncache().map(|()| CheckedUpTo::File(0))).transpose()?))
     }
 
     /// Whether a day is over, so that little comes for it any more.

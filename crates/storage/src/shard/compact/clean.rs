@@ -1,4 +1,4 @@
-//! Removes deleted samples from disk: rewrites the pages that still hold some, and drops deletions that no longer match any
+//! Removes deleted samples from disk: rewrites the pages and day files that still hold some, and drops deletions that no longer match any
 //! page. Like all background work, this is not part of the replicated state.
 
 use std::collections::BTreeSet;
@@ -8,11 +8,13 @@ use hashbrown::HashMap;
 
 use super::merge::{MERGED, TARGET_ROWS};
 use crate::StorageError;
+use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::kv::{Batch, Family, scan_prefix};
 use crate::page::{Mask, MergeInput, PageReader, merge};
 use crate::shard::keys::{self, PageKey, StateKind};
+use crate::shard::read::pick::{overlaps, times_of};
 use crate::shard::{CleanupStats, Shard};
 
 /// Refs of series that are no longer in the head, by source and slot.
@@ -23,7 +25,7 @@ impl Shard {
     /// What is deleted and lies in memory waits for a flush and another call. A damaged page is left as it is, and with
     /// it the deletions. One at a time, and not beside merges.
     pub fn clean_deleted(&self) -> Result<CleanupStats, StorageError> {
-        let _merging = self.merging.lock();
+        let mut position = self.merging.lock();
         let mut done = CleanupStats::default();
         let durable = self.durable.lock().0;
         let known = Arc::clone(&self.state.read().head.tombstones);
@@ -31,14 +33,23 @@ impl Shard {
         if known.is_empty() {
             return Ok(done);
         }
-        let days: Vec<i64> = self.days.known.read().keys().copied().collect();
+        // It may have begun before these deletions.
+        position.files.abandon();
+        let mut days = self.data_days();
+        days.retain(|day| known.iter().any(|tombstone| overlaps(tombstone.range, times_of(*day))));
         let mut rewritten: BTreeSet<i64> = BTreeSet::new();
         for day in days {
-            if self.clean_day(day, &known, &mut done)? {
+            let stored = self.days.get(day);
+            if let Some(file) = stored.file {
+                self.clean_file(&file, &mut done)?;
+            }
+            if stored.has_pages && self.clean_day(day, &known, &mut done)? {
                 rewritten.insert(day);
                 self.prune_index(day)?;
             }
         }
+        self.remove_unused_files(&mut position.files)?;
+        self.compaction.reclaim(&*self.kv, 0)?;
         // The old pages are in the database's files until these are written anew. Where that fails, the deletions stay: they
         // have it tried again, and whoever asked is told.
         rewritten.extend(self.uncompacted.lock().iter());
@@ -55,6 +66,15 @@ impl Shard {
             done.deletions = known.len() as u64;
         }
         Ok(done)
+    }
+
+    fn clean_file(&self, file: &Arc<DayFile>, done: &mut CleanupStats) -> Result<(), StorageError> {
+        let Some(rewrite) = self.begin_cleaning(file)? else { return Ok(()) };
+        rewrite.step(self, u64::MAX)?;
+        let size = self.days.get(file.day).file.map_or(0, |new| new.record.id.size);
+        done.pages += 1;
+        done.freed_bytes += file.record.id.size.saturating_sub(size);
+        Ok(())
     }
 
     /// Cleans the pages of a day; whether any was written anew.
@@ -107,7 +127,7 @@ impl Shard {
     ) -> Result<Option<Vec<Mask>>, StorageError> {
         let in_head: Vec<Option<u64>> = {
             let head = &self.state.read().head;
-            let slots = head.sources.get(source as usize).map_or(&[][..], |source| &source.slots);
+            let slots = head.sources.get(source).map_or(&[][..], |source| &source.slots);
             let known =
                 |slot: u32| slots.get(slot as usize).map(|s| s.series).filter(|sid| *sid != NO_SERIES);
             page.series().map(|series| Some(head.series.reference(known(series.slot)?))).collect()
@@ -141,9 +161,9 @@ impl Shard {
         let n_tenants = self.state.read().head.tenants.len() as u32;
         let mut all = EvictedRefs::new();
         for tenant in 0..n_tenants {
-            let Some(sealed) = self.day_index(day, tenant)? else { continue };
+            let Some(sealed) = self.page_index(day, tenant)? else { continue };
             all.extend(
-                sealed.places().iter().map(|(source, slot, reference)| ((*source, *slot), *reference)),
+                sealed.locations.iter().map(|(source, slot, reference)| ((*source, *slot), *reference)),
             );
         }
         Ok(all)

@@ -17,6 +17,7 @@ use crate::StorageError;
 use crate::codec::seal_record;
 use crate::head::day_of;
 use crate::head::source::{NO_SERIES, Source};
+use crate::head::sources::Sources;
 use crate::index::SeriesIndex;
 use crate::kv::{Batch, Family, scan_prefix};
 use crate::page::{MAX_SERIES, PageReader};
@@ -60,6 +61,32 @@ impl Shard {
         Ok(false)
     }
 
+    /// Removes the retired sources of which nothing is left in memory.
+    pub(super) fn remove_retired_sources(&self) -> Result<(), StorageError> {
+        // Unchanged since the last flush: the retirement is durable, so no entry that is replayed names the source.
+        let removable = |sources: &Sources| -> Vec<u32> {
+            sources
+                .retired
+                .iter()
+                .copied()
+                .filter(|id| !sources[*id].changed && sources[*id].is_vacant())
+                .collect()
+        };
+        if removable(&self.state.read().head.sources).is_empty() {
+            return Ok(());
+        }
+        let _no_flush = self.flushing.lock();
+        let (mut state, mut batch) = (self.state.write(), Batch::default());
+        let ids = removable(&state.head.sources);
+        for id in &ids {
+            state.head.sources.remove(*id);
+            batch.delete(Family::State, keys::state32(self.id, keys::StateKind::Source, *id));
+        }
+        drop(state);
+        self.metrics.sources_removed.inc_by(ids.len() as u64);
+        self.kv.write(batch)
+    }
+
     /// The evicted series without samples in memory.
     fn idle_series(&self) -> Vec<Idle> {
         let state = self.state.read();
@@ -69,7 +96,7 @@ impl Shard {
             return found;
         }
         let fresh = fresh_evictions(&state);
-        for (id, source) in (0u32..).zip(&head.sources).filter(|(_, source)| source.evicted > 0) {
+        for (id, source) in head.sources.with_ids().filter(|(_, source)| source.evicted > 0) {
             let Some(oldest) = oldest_in_memory(source) else { continue };
             for (slot, known) in (0u32..).zip(&source.slots) {
                 let is_idle = known.series != NO_SERIES
@@ -95,7 +122,7 @@ impl Shard {
         let mut gone: HashMap<u32, RoaringBitmap> = HashMap::new();
         let mut oldest: HashMap<u32, Option<i64>> = HashMap::new();
         for idle in idle.iter().take(MAX_FORGET) {
-            let source = &mut head.sources[idle.source as usize];
+            let source = &mut head.sources[idle.source];
             let oldest = *oldest.entry(idle.source).or_insert_with(|| oldest_in_memory(source));
             let slot = &mut source.slots[idle.slot as usize];
             // An entry that was planned before the eviction may have come after the look.
@@ -152,7 +179,7 @@ impl Shard {
                 batch.put(Family::Index, keys::index(day, self.id, SEAL_TENANT, part), seal_record(1, text));
             }
             self.kv.write(batch)?;
-            self.indexes.drop_if(|of| of == day);
+            self.forget_page_indexes(|of| of == day);
             self.days.known.write().entry(day).or_default().indexed = true;
         }
         Ok(())
@@ -191,7 +218,7 @@ impl Shard {
             }
         }
         self.kv.write(batch)?;
-        self.indexes.drop_if(|of| of == day);
+        self.forget_page_indexes(|of| of == day);
         Ok(())
     }
 
@@ -222,10 +249,10 @@ impl Shard {
         tenant: u32,
         mut each: impl FnMut(Labels, (u32, u32, u64)),
     ) -> Result<(), StorageError> {
-        let Some(known) = self.day_index(day, tenant)? else { return Ok(()) };
+        let Some(known) = self.page_index(day, tenant)? else { return Ok(()) };
         let all = known.index.all().into_owned();
         let visited = known.index.visit_labels(&all, &mut |ordinal, labels| {
-            if let Some(place) = known.place(ordinal) {
+            if let Some(place) = known.locations.get(ordinal as usize).copied() {
                 each(labels, place);
             }
             true

@@ -1,14 +1,16 @@
 //! Background work of a shard, in bounded steps: turns closed tiles into pages, drops expired data, compacts small pages,
-//! seals the label indexes of completed days, and removes series that left the head.
+//! seals completed days, and removes series that left the head.
 //!
 //! None of it changes query results or is part of the replicated state, so each replica does it on its own schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use hashbrown::HashSet;
 use model::{Labels, ShardId, TimeRange};
 
+use super::day_files::FileWork;
 use crate::StorageError;
 use crate::codec::seal_record;
 use crate::head::source::NO_SERIES;
@@ -45,6 +47,7 @@ pub(in crate::shard) struct Position {
     /// Whether the pages of live days were looked through since the start.
     looked: bool,
     waiting: BTreeMap<(i64, u32, u32), Waiting>,
+    pub(super) files: FileWork,
 }
 
 impl Position {
@@ -64,6 +67,10 @@ impl Shard {
     /// what lies before the retention floor. One at a time.
     pub fn merge_step(&self, max_bytes: u64) -> Result<MergeProgress, StorageError> {
         let mut position = self.merging.lock();
+        if self.state.read().broken.is_some() || self.files.is_removed.load(Ordering::SeqCst) {
+            // The records and files are no longer those that this state describes.
+            return Ok(MergeProgress::default());
+        }
         self.seal_closed(usize::MAX, true);
         self.state.write().head.exemplars.trim();
         let floor = self.floor();
@@ -77,18 +84,23 @@ impl Shard {
         // A day that is still being imported would be compacted and sealed again after each flush.
         let mut days: BTreeSet<i64> = position.waiting.keys().map(|(day, ..)| *day).collect();
         days.extend(self.days.live());
-        days.retain(|day| self.is_over(*day) && self.state.read().head.is_quiet(*day));
+        days.retain(|day| self.is_complete(*day));
+        let writes_files = self.compaction.writes_day_files.load(Ordering::Relaxed);
+        let mut for_files: BTreeSet<i64> = position.files.day().into_iter().collect();
+        for_files.extend(days.iter().filter(|day| writes_files && !position.files.is_postponed(**day)));
+        days.retain(|day| !for_files.contains(day));
         let is_over = |day: i64| days.contains(&day);
         let ready: Vec<(i64, u32, u32)> = position
             .waiting
             .iter()
+            .filter(|((day, ..), _)| !for_files.contains(day))
             .filter(|((day, ..), w)| {
                 w.small >= ENOUGH || w.late >= ENOUGH || is_over(*day) && (w.small >= 2 || w.late >= 1)
             })
             .map(|(group, _)| *group)
             .collect();
         for group in ready {
-            if progress.read_bytes >= max_bytes {
+            if progress.read_bytes > max_bytes {
                 progress.more = true;
                 return Ok(progress);
             }
@@ -104,8 +116,21 @@ impl Shard {
                 return Ok(progress);
             }
         }
-        progress.more = self.forget_series()?;
+        progress.more = writes_files && self.file_step(&mut position.files, max_bytes);
+        if position.files.day().is_none() {
+            for_files.retain(|day| !self.days.get(*day).has_pages);
+            position.waiting.retain(|(day, ..), _| !for_files.contains(day));
+            progress.more |= self.forget_series()?;
+            self.remove_retired_sources()?;
+            self.remove_unused_files(&mut position.files)?;
+        }
         Ok(progress)
+    }
+
+    /// Whether a day is over and quiet by the shard's clock.
+    pub(super) fn is_complete(&self, day: i64) -> bool {
+        let head = &self.state.read().head;
+        head.is_complete(day, self.config.late_window_ms, head.clock)
     }
 
     /// Drops the days that lie wholly before the floor.
@@ -117,8 +142,9 @@ impl Shard {
             self.kv.drop_range(Family::Pages, &from, &until)?;
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
+            position.files.forget(day);
             self.spans().forget(day);
-            self.indexes.drop_if(|of| of == day);
+            self.forget_page_indexes(|of| of == day);
             position.waiting.retain(|(d, ..), _| *d != day);
         }
         Ok(())
@@ -241,7 +267,7 @@ impl Shard {
         Ok(Some(all))
     }
 
-    /// Seals the label index of a day: of each series that has a sample on one of its pages.
+    /// Seals a day without a file, by an index of each series that has a sample on one of its pages.
     fn seal_day(&self, day: i64) -> Result<(), StorageError> {
         let mut places: Vec<(u32, u32)> = Vec::new();
         scan_prefix(&*self.kv, Family::Pages, &keys::day(day, self.id), |key, value| {
@@ -289,7 +315,7 @@ impl Shard {
         }
         // It names all that the index before it named, so it may stand before the day is marked.
         self.kv.write(batch)?;
-        self.indexes.drop_if(|of| of == day);
+        self.forget_page_indexes(|of| of == day);
         // A flush that adds pages to the day meanwhile makes it live again: it is held off until the day is marked.
         let _no_flush = self.flushing.lock();
         if self.day_has_other_pages(day, &places)? {
@@ -351,7 +377,7 @@ pub(in crate::shard) fn put_index(
 }
 
 /// Whether samples of the day are not in pages of the database yet.
-fn is_in_memory(head: &Head, day: i64) -> bool {
+pub(super) fn is_in_memory(head: &Head, day: i64) -> bool {
     let range = day.saturating_mul(DAY_MS)..=day.saturating_mul(DAY_MS).saturating_add(DAY_MS - 1);
     let overlaps = |first: i64, last: i64| first <= *range.end() && last >= *range.start();
     head.sources.iter().any(|source| {
@@ -363,8 +389,8 @@ fn is_in_memory(head: &Head, day: i64) -> bool {
     })
 }
 
-fn series_of(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
-    let sid = head.sources.get(source as usize)?.slots.get(slot as usize)?.series;
+pub(super) fn series_of(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
+    let sid = head.sources.get(source)?.slots.get(slot as usize)?.series;
     (sid != NO_SERIES).then(|| (head.series.tenant(sid), head.labels(sid), head.series.reference(sid)))
 }
 

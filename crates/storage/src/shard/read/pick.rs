@@ -4,13 +4,14 @@
 //! query's thread is descheduled. No series is evicted meanwhile (`Shard::picking`), so positions keep referring to the same
 //! series.
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 use model::seam::{Projection, SelectRequest};
 use model::{Code, Failure, Labels, MatchOp, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use parking_lot::RwLockReadGuard;
 use roaring::RoaringBitmap;
 
 use crate::StorageError;
+use crate::day_file::SeriesLocation;
 use crate::head::{DAY_MS, Head, Tombstone};
 use crate::index::{IndexError, SeriesIndex};
 use crate::page::MAX_SERIES;
@@ -34,6 +35,10 @@ impl SampleLocation {
         Self { source, slot, reference: head.series.reference(sid) }
     }
 
+    pub(super) fn in_file(self) -> SeriesLocation {
+        (self.source, self.slot, self.reference)
+    }
+
     pub(in crate::shard) fn group(&self) -> (u32, u32) {
         (self.source, self.slot / MAX_SERIES as u32)
     }
@@ -50,9 +55,24 @@ pub(in crate::shard) struct SelectedSeries {
     pub(in crate::shard) sure: bool,
     /// Its newest sample in the range, where only that was asked for and the head has it at hand.
     pub(in crate::shard) newest: Option<(i64, f64)>,
+    /// Its samples before this have expired.
+    pub(in crate::shard) floor: i64,
 }
 
 impl SelectedSeries {
+    /// One whose labels are not known yet.
+    pub(super) fn at(place: SampleLocation) -> Self {
+        Self { labels: Labels::empty(), place, more: Vec::new(), sure: false, newest: None, floor: i64::MIN }
+    }
+
+    /// Returns whether anything of `range` is left.
+    fn set_floor(&mut self, floor: i64, range: TimeRange) -> bool {
+        if floor > range.after.saturating_add(1) {
+            (self.floor, self.sure, self.newest) = (floor, false, None);
+        }
+        floor <= range.until
+    }
+
     pub(in crate::shard) fn places(&self) -> impl Iterator<Item = &SampleLocation> {
         std::iter::once(&self.place).chain(&self.more)
     }
@@ -80,8 +100,12 @@ pub(in crate::shard) fn locate(
 
 /// Whether a series of the head has samples in `range`, staleness markers aside.
 #[inline]
-fn presence(head: &Head, SampleLocation { source, slot, .. }: SampleLocation, range: TimeRange) -> Presence {
-    let source = &head.sources[source as usize];
+pub(super) fn presence(
+    head: &Head,
+    SampleLocation { source, slot, .. }: SampleLocation,
+    range: TimeRange,
+) -> Presence {
+    let source = &head.sources[source];
     let state = &source.slots[slot as usize];
     if state.last <= range.after {
         return Presence::None;
@@ -92,7 +116,7 @@ fn presence(head: &Head, SampleLocation { source, slot, .. }: SampleLocation, ra
 
 /// The newest sample at a place of the head, unless it may be a histogram or have a start timestamp.
 fn newest_float(head: &Head, place: SampleLocation) -> Option<(i64, f64)> {
-    let source = &head.sources[place.source as usize];
+    let source = &head.sources[place.source];
     let slot = &source.slots[place.slot as usize];
     source.extras.is_none().then(|| (slot.last, f64::from_bits(slot.bits)))
 }
@@ -155,10 +179,11 @@ impl Shard {
             refs.extend(found.iter().map(|sid| series.reference(sid)));
         }
         for day in self.indexed_days(range) {
-            let Some(sealed) = self.day_index(day, tenant)? else { continue };
-            for matchers in selectors {
-                let found = sealed.index.select(matchers).map_err(damaged)?;
-                refs.extend(found.iter().filter_map(|ordinal| Some(sealed.place(ordinal)?.2)));
+            for sealed in self.day_indexes(day, tenant)? {
+                for matchers in selectors {
+                    let found = sealed.labels().select(matchers).map_err(damaged)?;
+                    refs.extend(sealed.locations(found)?.into_iter().map(|(.., reference)| reference));
+                }
             }
         }
         refs.sort_unstable();
@@ -194,12 +219,12 @@ impl Shard {
         refs: Option<&HashSet<u64>>,
         projection: &Projection,
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let ((tenant, index), range, among, tombstones) = {
+        let ((tenant, index), range, among, tombstones, floors) = {
             let head = &self.readable()?.head;
             let Some(found) = head.index_of(&request.tenant) else { return Ok(Vec::new()) };
             let among: Option<RoaringBitmap> = refs
                 .map(|refs| refs.iter().filter_map(|reference| head.series.by_any_ref(*reference)).collect());
-            (found, clip(head, request.range), among, head.tombstones.clone())
+            (found, clip(head, request.range), among, head.tombstones.clone(), head.series_floors.clone())
         };
         let mut ids =
             index.read_within(&request.budget)?.select(&request.matchers).map_err(|e| index_failure(&e))?;
@@ -208,7 +233,8 @@ impl Shard {
         }
         request.budget.spend(SERIES_WORK * ids.len())?;
         let days = self.indexed_days(range);
-        let names = projection.labels.as_deref().filter(|_| days.is_empty());
+        let has_floors = floors.highest(&request.tenant) > range.after.saturating_add(1);
+        let names = projection.labels.as_deref().filter(|_| days.is_empty() && !has_floors);
         let mut picks = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
         let mut found = Vec::with_capacity(picks.capacity().min(CHUNK));
         let mut may_repeat = false;
@@ -243,51 +269,18 @@ impl Shard {
                     more: Vec::new(),
                     sure,
                     newest: newest.filter(|_| sure),
+                    floor: i64::MIN,
                 }
             }));
         }
         if !days.is_empty() {
-            let mut known: HashMap<(u32, u32), usize> =
-                (0..).zip(&picks).map(|(at, p)| ((p.place.source, p.place.slot), at)).collect();
-            for day in days {
-                request.budget.check()?;
-                let Some(found) = self.day_index(day, tenant)? else { continue };
-                let mut ids = found.index.select(&request.matchers).map_err(|e| index_failure(&e))?;
-                if let Some(refs) = refs {
-                    let wanted = |id: &u32| found.place(*id).is_some_and(|(.., r)| refs.contains(&r));
-                    ids = ids.iter().filter(wanted).collect();
-                }
-                let whole = is_whole(day, range);
-                let mut fresh = RoaringBitmap::new();
-                for id in &ids {
-                    let Some((source, slot, reference)) = found.place(id) else { continue };
-                    match known.get(&(source, slot)) {
-                        None => {
-                            fresh.insert(id);
-                        }
-                        Some(at) if whole && !picks[*at].sure => {
-                            picks[*at].sure = !is_deleted(&tombstones, reference, times_of(day));
-                        }
-                        Some(_) => {}
-                    }
-                }
-                let visited = found.index.visit_labels(&fresh, &mut |id, labels| {
-                    if let Some((source, slot, reference)) = found.place(id) {
-                        known.insert((source, slot), picks.len());
-                        let sure = whole && !is_deleted(&tombstones, reference, times_of(day));
-                        picks.push(SelectedSeries {
-                            labels,
-                            place: SampleLocation { source, slot, reference },
-                            more: Vec::new(),
-                            sure,
-                            newest: None,
-                        });
-                        may_repeat = true;
-                    }
-                    true
-                });
-                visited.map_err(|e| index_failure(&e))?;
-            }
+            let in_head = picks.len();
+            picks = self.add_sealed_series(picks, request, tenant, (range, days), &tombstones)?;
+            may_repeat |= picks.len() > in_head;
+            picks.retain(|pick| refs.is_none_or(|refs| refs.contains(&pick.place.reference)));
+        }
+        if has_floors {
+            picks.retain_mut(|pick| pick.set_floor(floors.of(&request.tenant, &pick.labels), range));
         }
         Ok(if may_repeat { unite(picks) } else { picks })
     }

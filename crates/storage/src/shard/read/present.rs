@@ -11,7 +11,7 @@ use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::pick::{SampleLocation, SelectedSeries, index_failure};
-use super::select::Charge;
+use super::samples::Charge;
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::index::SeriesIndex;
@@ -41,7 +41,7 @@ impl Shard {
                 if !counts {
                     request.budget.check()?;
                     for place in pick.places() {
-                        counts = counts || samples.has_any(*place)?;
+                        counts = counts || samples.has_any(*place, pick.floor)?;
                     }
                 }
                 if counts {
@@ -66,8 +66,8 @@ impl Shard {
         let mut digest = index.read().digest().map_err(|e| index_failure(&e))?;
         for day in self.indexed_days(request.range) {
             request.budget.check()?;
-            if let Some(sealed) = self.day_index(day, tenant)? {
-                digest.join(sealed.index.digest().map_err(|e| index_failure(&e))?);
+            for sealed in self.day_indexes(day, tenant)? {
+                digest.join(sealed.labels().digest().map_err(|e| index_failure(&e))?);
             }
         }
         Ok(digest)
@@ -79,7 +79,7 @@ impl Shard {
         let (mut deleted, candidates, tombstones) = {
             let head = &self.state.read().head;
             let mut candidates: Vec<(u32, u32, SampleLocation)> = Vec::new();
-            for (id, source) in (0u32..).zip(&head.sources) {
+            for (id, source) in head.sources.with_ids() {
                 for slot in &source.gone {
                     let sid = source.slots.get(*slot as usize).map(|slot| slot.series);
                     if let Some(sid) = sid.filter(|sid| *sid != NO_SERIES) {
@@ -106,7 +106,7 @@ impl Shard {
         for (tenant, sid, place) in &candidates {
             let is_gone = whole.iter().any(|t| t.refs.binary_search(&place.reference).is_ok());
             // What cannot be read is there.
-            if is_gone || matches!(samples.has_any(*place), Ok(false)) {
+            if is_gone || matches!(samples.has_any(*place, i64::MIN), Ok(false)) {
                 deleted[*tenant as usize].insert(*sid);
             }
         }

@@ -33,8 +33,7 @@ impl Shard {
         let mut totals = Totals::default();
         let (found, floor) = {
             let head = &self.state.read().head;
-            let sources =
-                |number| (0u32..).zip(&head.sources).filter(move |(_, source)| source.tenant == number);
+            let sources = |number| head.sources.with_ids().filter(move |(_, source)| source.tenant == number);
             let found = head.index_of(tenant).map(|(number, index)| {
                 (number, index, sources(number).map(|(id, _)| id).collect::<Vec<_>>())
             });
@@ -45,7 +44,7 @@ impl Shard {
         for ids in sources.chunks(SOURCES) {
             let mut pages = Vec::new();
             let state = self.state.read();
-            for source in ids.iter().filter_map(|id| state.head.sources.get(*id as usize)) {
+            for source in ids.iter().filter_map(|id| state.head.sources.get(*id)) {
                 add_times(source, floor, &mut totals);
                 pages.extend(source.sealed.iter().map(|page| Arc::clone(&page.content.bytes)));
             }
@@ -55,7 +54,7 @@ impl Shard {
                 totals.chunks += PageReader::open(bytes).map_err(damaged)?.len() as u64;
             }
         }
-        totals.min_time = totals.min_time.min(self.oldest_on_disk(tenant, &sources, floor)?);
+        totals.min_time = totals.min_time.min(self.oldest_on_disk((tenant, number), &sources, floor)?);
 
         let _picking = self.picking.read();
         let deleted = self.deleted_series().into_iter().nth(number as usize).unwrap_or_default();
@@ -66,7 +65,12 @@ impl Shard {
     }
 
     /// The oldest timestamp from `floor` on in the stored pages of `sources`; `i64::MAX` when there is none.
-    fn oldest_on_disk(&self, tenant: &TenantId, sources: &[u32], floor: i64) -> Result<i64, StorageError> {
+    fn oldest_on_disk(
+        &self,
+        (tenant, number): (&TenantId, u32),
+        sources: &[u32],
+        floor: i64,
+    ) -> Result<i64, StorageError> {
         for day in self.data_days().into_iter().filter(|day| *day >= day_of(floor)) {
             let version = (day, self.days.changed_at(day));
             if let Some((known, oldest)) = self.oldest.0.lock().get(tenant)
@@ -75,7 +79,11 @@ impl Shard {
                 return Ok(*oldest);
             }
             let is_flushed = version.1 <= self.durable().0.0;
-            let Some(oldest) = self.oldest_of_day(day, sources, floor)? else { continue };
+            let in_pages = self.oldest_of_day(day, sources, floor)?;
+            let in_file = self.days.get(day).file.map(|file| file.min_time(number)).transpose()?.flatten();
+            let Some(oldest) = in_pages.into_iter().chain(in_file.map(|time| time.max(floor))).min() else {
+                continue;
+            };
             if is_flushed {
                 self.oldest.0.lock().insert(tenant.clone(), (version, oldest));
             }

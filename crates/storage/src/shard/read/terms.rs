@@ -8,10 +8,13 @@ use std::sync::Arc;
 use model::seam::{SelectRequest, Terms};
 use model::{Failure, StringSet, TimeRange};
 
-use super::pick::{Presence, SampleLocation, clip, index_failure, is_deleted, is_whole, locate, times_of};
-use super::select::Charge;
+use super::pick::{
+    Presence, SampleLocation, clip, index_failure, is_deleted, is_whole, locate, presence, times_of,
+};
+use super::samples::Charge;
 use crate::head::{Tombstone, day_of};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, Witnesses};
+use crate::retention::SeriesFloors;
 use crate::shard::day_index::DayIndex;
 use crate::shard::{CHUNK, Shard};
 
@@ -27,6 +30,8 @@ struct Search<'a> {
     head_index: Arc<SharedIndex>,
     range: TimeRange,
     tombstones: Arc<Vec<Tombstone>>,
+    /// If samples in the range may have expired.
+    floors: Option<Arc<SeriesFloors>>,
     /// Every series of the head has samples in a range without end, unless some were deleted.
     is_head_whole: bool,
 }
@@ -34,7 +39,7 @@ struct Search<'a> {
 /// The index of the head, or of a day.
 enum Index {
     Head,
-    Day(i64, Arc<DayIndex>),
+    Day(i64, DayIndex),
 }
 
 impl Shard {
@@ -65,25 +70,41 @@ impl Shard {
             let head = &self.readable()?.head;
             let Some((tenant, head_index)) = head.index_of(&request.tenant) else { return Ok(()) };
             let (range, tombstones) = (clip(head, request.range), Arc::clone(&head.tombstones));
-            let is_head_whole = range.after < head.floor.max(i64::MIN + 1)
+            let floors = (head.series_floors.highest(&request.tenant) > range.after.saturating_add(1))
+                .then(|| Arc::clone(&head.series_floors));
+            let is_head_whole = floors.is_none()
+                && range.after < head.floor.max(i64::MIN + 1)
                 && range.until == i64::MAX
                 && tombstones.is_empty()
                 && head.sources.iter().all(|source| source.gone.is_empty());
-            Search { shard: self, request, terms, tenant, head_index, range, tombstones, is_head_whole }
+            Search {
+                shard: self,
+                request,
+                terms,
+                tenant,
+                head_index,
+                range,
+                tombstones,
+                floors,
+                is_head_whole,
+            }
         };
-        if !self.is_indexed(search.range) {
+        let add_day = |day: i64, found: &mut StringSet| {
+            request.budget.check()?;
+            self.day_indexes(day, search.tenant)?
+                .into_iter()
+                .try_for_each(|sealed| search.add(&Index::Day(day, sealed), found))
+        };
+        // Before the days are listed: one may be sealed meanwhile.
+        let needs_head = !self.is_indexed(search.range);
+        // The head and a part of a day may need samples to decide, so they come when little is missing.
+        let (whole, partial): (Vec<_>, Vec<_>) =
+            self.indexed_days(search.range).into_iter().partition(|day| is_whole(*day, search.range));
+        whole.into_iter().try_for_each(|day| add_day(day, found))?;
+        if needs_head {
             search.add(&Index::Head, found)?;
         }
-        let mut days = self.indexed_days(search.range);
-        // Of a part of a day only samples tell: last, when little is missing.
-        days.sort_by_key(|day| !is_whole(*day, search.range));
-        for day in days {
-            request.budget.check()?;
-            if let Some(sealed) = self.day_index(day, search.tenant)? {
-                search.add(&Index::Day(day, sealed), found)?;
-            }
-        }
-        Ok(())
+        partial.into_iter().try_for_each(|day| add_day(day, found))
     }
 
     /// Whether the indexes of ended days name every series with samples in `range`, so that the head need not be asked.
@@ -100,11 +121,18 @@ impl Search<'_> {
     /// Adds what `index` has beyond `found`.
     fn add(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
         let matchers = &self.request.matchers;
-        let (matching, Witnesses { terms, series }) = self.ask(index, |index| {
-            let matching = (!matchers.is_empty()).then(|| index.select(matchers)).transpose()?;
-            let witnesses = index.witnesses(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
+        let (matching, Witnesses { terms, series }) = self.ask(index, |labels| {
+            let mut matching = (!matchers.is_empty()).then(|| labels.select(matchers)).transpose()?;
+            if let (Some(floors), Index::Day(day, _)) = (&self.floors, index) {
+                *matching.get_or_insert_with(|| labels.all().into_owned()) -=
+                    floors.expired(&self.request.tenant, labels, *day)?;
+            }
+            let witnesses = labels.witnesses(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
             Ok((matching, witnesses))
         })?;
+        if series.is_empty() {
+            return Ok(());
+        }
         let mut has_samples = vec![false; terms.len()];
         let mut asked: Vec<(usize, u32)> = series.iter().copied().enumerate().collect();
         asked.chunks(CHUNK).try_for_each(|part| self.decide(index, part, &mut has_samples))?;
@@ -142,7 +170,7 @@ impl Search<'_> {
     ) -> Result<T, Failure> {
         let answer = match index {
             Index::Head => question(&*self.head_index.read_within(&self.request.budget)?),
-            Index::Day(_, sealed) => question(&sealed.index),
+            Index::Day(_, sealed) => question(sealed.labels()),
         };
         answer.map_err(|error| index_failure(&error))
     }
@@ -150,30 +178,37 @@ impl Search<'_> {
     /// Sets `has_samples` for the terms of which one of the series `asked` (position of the term, ordinal) has any.
     fn decide(&self, index: &Index, asked: &[(usize, u32)], has_samples: &mut [bool]) -> Result<(), Failure> {
         self.request.budget.check_after(asked.len())?;
-        let mut doubtful: Vec<(SampleLocation, usize)> = Vec::new();
+        let mut doubtful: Vec<(SampleLocation, usize, i64)> = Vec::new();
         let mut note = |at: usize, place: SampleLocation, known: Presence, times: TimeRange| match known {
             Presence::None => {}
             Presence::Some if !is_deleted(&self.tombstones, place.reference, times) => has_samples[at] = true,
-            Presence::Some | Presence::Unknown => doubtful.push((place, at)),
+            Presence::Some | Presence::Unknown => doubtful.push((place, at, times.after.saturating_add(1))),
         };
         match index {
             Index::Head => {
-                let located =
-                    locate(&self.shard.readable()?.head, asked.iter().map(|(_, id)| *id), self.range);
-                for ((at, _), (place, known)) in asked.iter().zip(located) {
-                    note(*at, place, if self.is_head_whole { Presence::Some } else { known }, self.range);
+                let head = &self.shard.readable()?.head;
+                for ((at, id), (place, known)) in
+                    asked.iter().zip(locate(head, asked.iter().map(|(_, id)| *id), self.range))
+                {
+                    if let Some(floors) = &self.floors {
+                        let floor = floors.of(&self.request.tenant, &head.labels(*id));
+                        let kept =
+                            TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
+                        note(*at, place, presence(head, place, kept), kept);
+                    } else {
+                        note(*at, place, if self.is_head_whole { Presence::Some } else { known }, self.range);
+                    }
                 }
             }
             Index::Day(day, sealed) => {
                 let known = if is_whole(*day, self.range) { Presence::Some } else { Presence::Unknown };
-                for (at, id) in asked {
-                    if let Some((source, slot, reference)) = sealed.place(*id) {
-                        note(*at, SampleLocation { source, slot, reference }, known, times_of(*day));
-                    }
+                let locations = sealed.locations(asked.iter().map(|(_, id)| *id))?;
+                for ((at, _), (source, slot, reference)) in asked.iter().zip(locations) {
+                    note(*at, SampleLocation { source, slot, reference }, known, times_of(*day));
                 }
             }
         }
-        doubtful.retain(|(_, at)| !has_samples[*at]);
+        doubtful.retain(|(_, at, _)| !has_samples[*at]);
         if doubtful.is_empty() {
             return Ok(());
         }
@@ -181,10 +216,10 @@ impl Search<'_> {
         doubtful.sort_unstable();
         let charge = Charge::new(&self.request.budget, 0)?;
         let mut samples =
-            self.shard.samples(doubtful.iter().map(|(place, _)| *place), self.request, charge)?;
-        for (place, at) in doubtful {
+            self.shard.samples(doubtful.iter().map(|(place, ..)| *place), self.request, charge)?;
+        for (place, at, floor) in doubtful {
             self.request.budget.check()?;
-            has_samples[at] = has_samples[at] || samples.has_any(place)?;
+            has_samples[at] = has_samples[at] || samples.has_any(place, floor)?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::seam::{RejectReason, ScrapeMark, ShardBatch};
-use model::{Labels, LogIndex, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
+use model::{Labels, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 use proptest::prelude::*;
 
 use super::*;
@@ -88,6 +88,8 @@ enum Step {
     FailedFlush,
     Merge,
     Clean,
+    /// That many of the smallest steps of background work with day files.
+    Seal(usize),
     Crash,
     Pass(i64),
 }
@@ -123,6 +125,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Flush),
         1 => Just(Step::FailedFlush),
         2 => Just(Step::Merge),
+        4 => prop_oneof![0usize..20, Just(1000)].prop_map(Step::Seal),
         1 => Just(Step::Clean),
         2 => Just(Step::Crash),
         2 => prop_oneof![Just(60_000), Just(3_600_000), Just(30 * 3_600_000)].prop_map(Step::Pass),
@@ -145,7 +148,8 @@ fn check_reads(node: &Node, wanted: &Wanted) {
 /// A projection has the newest sample of each of `all` series, and the digest their labels.
 fn check_short_cuts(node: &Node, range: TimeRange, all: &BTreeMap<Labels, Vec<(i64, u64)>>) {
     let (reader, request) = (node.shard.reader(), request(any_series(), range));
-    let projection = model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true };
+    let projection =
+        model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true, windows: None };
     let instance = |labels: &Labels| labels.get("instance").map(str::to_owned);
     let mut series = reader.select_projected(&request, &projection).unwrap();
     let (mut found, mut data) = (Vec::new(), SeriesData::default());
@@ -268,6 +272,10 @@ fn run(steps: Vec<Step>) {
             Step::Clean => {
                 node.shard.clean_deleted().unwrap();
             }
+            Step::Seal(steps) => {
+                node.complete_days();
+                (0..steps).all(|_| node.shard.merge_step(0).unwrap().more);
+            }
             Step::Crash => node.crash(),
             Step::Pass(ms) => {
                 node.now += ms;
@@ -276,19 +284,25 @@ fn run(steps: Vec<Step>) {
         }
         check_reads(&node, &wanted);
     }
-    let other = Node::new();
-    for (index, entry) in (0..).zip(&node.log) {
-        other.shard.apply(LogIndex(index), entry, b"m").unwrap();
-    }
+    node.now += 3 * DAY_MS;
+    node.shard.flush().unwrap();
+    node.seal();
+    let mut other = node.follower();
     assert_eq!(other.shard.state_hash(), node.shard.state_hash(), "equal logs, equal states");
     check_reads(&other, &wanted);
+    other.seal();
+    for replica in [&node, &other] {
+        check_reads(replica, &wanted);
+        assert_eq!(replica.kv.keys(Family::Pages), [[0; 0]; 0], "all days are in files");
+    }
+    assert_eq!(node.file_names(), other.file_names(), "equal samples, equal files");
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_shard_is_a_map(steps in proptest::collection::vec(step(), 1..30)) {
+    fn a_shard_is_a_map(steps in proptest::collection::vec(step(), 1..40)) {
         run(steps);
     }
 }

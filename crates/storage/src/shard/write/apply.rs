@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::apply_write::apply_write;
 use super::outcome::{ApplyError, ApplyOutcome, ApplyWork, BatchOutcome};
 use crate::entry::{self, Decision, Entry, fold};
-use crate::head::Head;
+use crate::head::{Head, day_of};
 
 /// Applies the entry `bytes` at `index`. After an error the head is in no defined state.
 pub(crate) fn apply(
@@ -56,7 +56,20 @@ pub(crate) fn apply(
         }
         Entry::Decision(decision) => match decision {
             Decision::Delete { refs, after, until } => head.delete(index, refs, TimeRange { after, until }),
-            Decision::Retention { floor } => head.floor = floor,
+            Decision::Retention { floor } => {
+                head.floor = floor;
+                head.day_arrivals.forget_before(day_of(floor));
+            }
+            Decision::SeriesFloors(floors) => {
+                head.series_floors = floors.into();
+                head.changes.series_floors = true;
+            }
+            Decision::Retire { sources, mut closed } => {
+                head.changes.completes_day |= sources.is_empty() || !closed.is_empty();
+                closed.retain(|id| head.sources.is_open(*id));
+                closed.into_iter().for_each(|id| head.close(id, index));
+                sources.into_iter().for_each(|id| head.retire(id, index));
+            }
             Decision::Evict { refs } if refs.is_empty() => head.settle_evictions(index),
             Decision::Evict { refs } => head.evict(&refs, head.clock_at(entry_head.now_ms)),
             Decision::Range { epoch, first, last } => {

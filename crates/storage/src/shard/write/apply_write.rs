@@ -112,7 +112,7 @@ impl Writing<'_> {
             self.last_day = Some(day);
             applied.days.insert(day);
         }
-        let Some(source) = head.sources.get_mut(row.source as usize) else {
+        let Some(source) = head.sources.get_mut(row.source) else {
             return Err(ApplyError::Misfit(format!("row of source {} that does not exist", row.source)));
         };
         row_slots(source, &row, &mut work.slots)?;
@@ -136,7 +136,7 @@ impl Writing<'_> {
         self.check = check;
         head.note_arrival(row.source, &work.slots, row.timestamp, place.1);
         head.let_go(row.source, &work.slots, row.timestamp, *place);
-        let source = &mut head.sources[row.source as usize];
+        let source = &mut head.sources[row.source];
         let cells = (&work.slots[..], &work.values[..]);
         let result = apply_row(source, row.timestamp, cells, starts, *place, &mut work.rows);
         outcome.written.samples += result.written;
@@ -160,7 +160,7 @@ impl Writing<'_> {
 
     /// Takes note that a source has changed; closes its tile when that is full.
     fn changed(&mut self, source: u32) {
-        let is_full = self.head.sources[source as usize].is_full();
+        let is_full = self.head.sources[source].is_full();
         self.head.touch(source);
         if is_full {
             self.head.close(source, self.place.0);
@@ -176,16 +176,15 @@ impl Writing<'_> {
     ) -> Result<(), ApplyError> {
         for _ in 0..write.n_histograms()? {
             let sources = &self.head.sources;
-            let newest = |(source, slot): SlotId| {
-                sources.get(source as usize)?.extras.as_deref()?.newest(slot).cloned()
-            };
+            let newest =
+                |(source, slot): SlotId| sources.get(source)?.extras.as_deref()?.newest(slot).cloned();
             let HistogramRecord { slot: (id, slot), timestamp, start, histogram } =
                 write.histogram(newest)?;
             check_slot(self.head, id, slot)?;
             self.applied.days.insert(day_of(timestamp));
             self.head.note_arrival(id, &[slot], timestamp, self.place.1);
             self.head.let_go(id, &[slot], timestamp, self.place);
-            let source = &mut self.head.sources[id as usize];
+            let source = &mut self.head.sources[id];
             match apply_histogram(source, (slot, timestamp), histogram, start, self.place) {
                 Ok(late) => {
                     outcome.written.histograms += 1;
@@ -246,7 +245,7 @@ impl Writing<'_> {
             let slots: Vec<u32> = of_source.iter().map(|(_, slot)| *slot).collect();
             let values = vec![STALE_NAN_BITS; slots.len()];
             let id = of_source[0].0;
-            let source = &mut self.head.sources[id as usize];
+            let source = &mut self.head.sources[id];
             apply_row(source, mark.timestamp, (&slots, &values), None, self.place, &mut self.work.rows);
             self.changed(id);
         }
@@ -256,19 +255,15 @@ impl Writing<'_> {
 
 fn define_source(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
     let tenant = head.tenant(&def.tenant)?;
-    let at = def.id as usize;
-    if at > head.sources.len() + MAX_GAP {
+    if def.id as usize > head.sources.next_id as usize + MAX_GAP {
         return Err(ApplyError::Misfit(format!("source {} is far beyond the last", def.id)));
     }
-    while head.sources.len() <= at {
-        head.sources.push(Source::new(u32::MAX, 0));
-    }
-    let known = &head.sources[at];
-    if known.tenant == u32::MAX {
-        head.sources[at] = Source::new(tenant, def.key);
+    let known = head.sources.get(def.id).map(|known| (known.tenant, known.key));
+    if known.is_none() {
+        head.sources.insert(def.id, Source::new(tenant, def.key));
         head.by_key.insert((tenant, def.key), def.id);
         head.touch(def.id);
-    } else if (known.tenant, known.key) != (tenant, def.key) {
+    } else if known != Some((tenant, def.key)) {
         return Err(ApplyError::Misfit(format!("source {} is defined as another", def.id)));
     }
     Ok(())
@@ -276,7 +271,8 @@ fn define_source(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
 
 fn define_series(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
     let misfit = |what: &str| Err(ApplyError::Misfit(format!("series {}: {what}", def.reference)));
-    let Some(tenant) = head.sources.get(def.source as usize).map(|s| s.tenant).filter(|t| *t != u32::MAX)
+    let Some(tenant) =
+        head.sources.get(def.source).map(|s| s.tenant).filter(|_| head.sources.is_open(def.source))
     else {
         return misfit("its source does not exist");
     };
@@ -290,7 +286,7 @@ fn define_series(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
     if head.is_far_ref(def.reference) {
         return misfit("its ref is far beyond the last");
     }
-    let source = &mut head.sources[def.source as usize];
+    let source = &mut head.sources[def.source];
     if def.slot as usize > source.slots.len() + MAX_GAP {
         return misfit("its slot is far beyond the last");
     }
@@ -309,7 +305,7 @@ fn define_series(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
 }
 
 fn check_slot(head: &Head, source: u32, slot: u32) -> Result<(), ApplyError> {
-    let known = head.sources.get(source as usize).and_then(|s| s.slots.get(slot as usize));
+    let known = head.sources.get(source).and_then(|s| s.slots.get(slot as usize));
     if !known.is_some_and(Slot::is_known) {
         return Err(ApplyError::Misfit(format!("slot {slot} of source {source} does not exist")));
     }

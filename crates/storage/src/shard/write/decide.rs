@@ -5,8 +5,9 @@ use model::{Epoch, Matcher, STALE_NAN_BITS, TenantId, TimeRange};
 
 use crate::StorageError;
 use crate::entry::Decision;
-use crate::head::Head;
 use crate::head::source::{NEVER, NO_SERIES};
+use crate::head::{Head, day_of};
+use crate::retention::SeriesFloors;
 use crate::shard::Shard;
 
 impl Shard {
@@ -41,6 +42,36 @@ impl Shard {
         self.decide(now_ms, |head| {
             (floor_ms != head.floor).then_some(Decision::Retention { floor: floor_ms })
         })
+    }
+
+    /// Leader: an entry of data format 3 that sets the floors of series. Empty when they are there already.
+    pub fn plan_series_floors(&self, floors: &SeriesFloors, now_ms: i64) -> Vec<u8> {
+        self.decide(now_ms, |head| {
+            (*floors != *head.series_floors).then(|| Decision::SeriesFloors(floors.clone()))
+        })
+    }
+
+    /// Leader: an entry of data format 3 that retires up to `limit` sources whose series have left memory. It also lets the days
+    /// be sealed that are complete at `now_ms`: it closes their open tiles and advances the shard's clock, which stands still
+    /// without writes. Empty when there is nothing of this to do.
+    pub fn plan_retire(&self, limit: usize, now_ms: i64) -> Vec<u8> {
+        let mut planner = self.planner.lock();
+        let head = &self.state.read().head;
+        let (window, clock) = (self.config.late_window_ms, head.clock_at(now_ms));
+        let is_complete = |day: i64| head.is_complete(day, window, clock);
+        let oldest_days = head
+            .sources
+            .with_ids()
+            .filter_map(|(id, source)| Some((id, day_of(source.tile.as_ref()?.time_range()?.0))));
+        let closed: Vec<u32> =
+            oldest_days.filter(|(_, day)| is_complete(*day)).map(|(id, _)| id).take(limit).collect();
+        let mut days = self.days.live().into_iter().chain(head.day_arrivals.days());
+        let completes_day = days.any(|day| is_complete(day) && !head.is_complete(day, window, head.clock));
+        let sources = planner.retire(head, limit);
+        if sources.is_empty() && closed.is_empty() && !completes_day {
+            return Vec::new();
+        }
+        Decision::Retire { sources, closed }.encode(&planner.head_of(head.epoch, now_ms))
     }
 
     /// The retention floor in force, ms; `i64::MIN` where there never was one.
@@ -102,7 +133,7 @@ impl Shard {
 /// The series (positions) that take samples and were last written before `idle_before_ms`, or before `ended_before_ms` if
 /// their newest sample is a staleness marker.
 fn inactive(head: &Head, idle_before_ms: i64, ended_before_ms: i64) -> impl Iterator<Item = u32> + '_ {
-    head.sources.iter().enumerate().flat_map(move |(id, source)| {
+    head.sources.with_ids().flat_map(move |(id, source)| {
         source.slots.iter().enumerate().filter_map(move |(at, slot)| {
             let has_ended = slot.bits == STALE_NAN_BITS;
             let before = if has_ended { idle_before_ms.max(ended_before_ms) } else { idle_before_ms };

@@ -113,7 +113,7 @@ impl PairSeries {
     ) -> Self {
         let (place, applied, newest) = (order.place, order.applied.min(order.newest), order.newest);
         if let Some(place) = place.filter(|_| !state.is_loaded && applied != NEVER) {
-            let has_ended = head.sources[place.0 as usize].slots[place.1 as usize].bits == STALE_NAN_BITS;
+            let has_ended = head.sources[place.0].slots[place.1 as usize].bits == STALE_NAN_BITS;
             state = SeriesState::created(0, applied, has_ended);
             let mut later = applied;
             for spacing in &mut state.spacings {
@@ -289,6 +289,6 @@ fn falls(earlier: Candidate<'_>, later: Candidate<'_>, is_counter: impl Fn() -> 
 }
 
 fn is_counter(head: &Head, (source, slot): SlotId) -> bool {
-    let labels = head.labels(head.sources[source as usize].slots[slot as usize].series);
+    let labels = head.labels(head.sources[source].slots[slot as usize].series);
     COUNTER_SUFFIXES.iter().any(|suffix| labels.metric_name().ends_with(suffix))
 }

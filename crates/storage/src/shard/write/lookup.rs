@@ -4,9 +4,11 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use hashbrown::HashMap;
 use model::seam::SeriesData;
 use model::{LogIndex, TimeRange};
 
+use crate::day_file::{DayReader, SeriesLocation};
 use crate::head::source::StoredSample;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::kv::Family;
@@ -27,6 +29,18 @@ pub(in crate::shard) struct SampleLookup<'a> {
     pages: Vec<OpenPage>,
     /// The same three of the group or day that was open before.
     before: (Option<GroupDay>, i64, Vec<OpenPage>),
+    /// By day.
+    files: HashMap<i64, FileSeries>,
+}
+
+/// How far around a timestamp a day file is decoded for the lookups that follow, ms.
+const NEARBY_MS: i64 = 1_800_000;
+
+/// A day file, and the samples that were read from it last.
+struct FileSeries {
+    reader: DayReader,
+    of: Option<(SeriesLocation, TimeRange)>,
+    data: SeriesData,
 }
 
 /// Source, group and day.
@@ -42,7 +56,16 @@ struct OpenPage {
 
 impl<'a> SampleLookup<'a> {
     pub(in crate::shard) fn new(shard: &'a Shard, head: &'a Head, spans: &'a Spans) -> Self {
-        Self { shard, head, spans, of: None, after: i64::MAX, pages: Vec::new(), before: Default::default() }
+        Self {
+            shard,
+            head,
+            spans,
+            of: None,
+            after: i64::MAX,
+            pages: Vec::new(),
+            before: Default::default(),
+            files: HashMap::new(),
+        }
     }
 
     /// The sample stored at (`source`, `slot`, `timestamp`). A damaged page is no answer: apply decides without it, and
@@ -52,7 +75,7 @@ impl<'a> SampleLookup<'a> {
         (source, slot): (u32, u32),
         timestamp: i64,
     ) -> Option<StoredSample> {
-        let state = self.head.sources.get(source as usize)?;
+        let state = self.head.sources.get(source)?;
         if let Some(stored) = state.stored(slot, timestamp) {
             return Some(stored);
         }
@@ -74,13 +97,21 @@ impl<'a> SampleLookup<'a> {
             }
         }
         self.open((source, slot / MAX_SERIES as u32), timestamp)?;
+        let head = self.head;
+        if let Some((data, sequence)) =
+            self.in_file(day_of(timestamp), (source, slot, reference), (timestamp, timestamp))
+            && !head.hides(reference, sequence + 1, timestamp)
+            && let Some(stored) = sample_at(data, timestamp)
+        {
+            return Some(stored);
+        }
         for open in &mut self.pages {
             if !(open.page.min_time()..=open.page.max_time()).contains(&timestamp) {
                 continue;
             }
-            let Some((bits, histogram)) = open.sample(slot, timestamp)? else { continue };
+            let Some(stored) = sample_at(open.series(slot)?, timestamp) else { continue };
             if !self.head.hides(reference, open.page.meta().last_sequence.0, timestamp) {
-                consider(open.page.meta().precedence(), histogram.unwrap_or(StoredSample::Float(bits)));
+                consider(open.page.meta().precedence(), stored);
             }
         }
         if let Some(late) = state.late.as_ref().and_then(|late| late.get(slot, timestamp)) {
@@ -104,7 +135,7 @@ impl<'a> SampleLookup<'a> {
         range: RangeInclusive<i64>,
     ) -> Option<i64> {
         let head = self.head;
-        let state = &head.sources[source as usize];
+        let state = &head.sources[source];
         let reference = head.series.reference(state.slots[slot as usize].series);
         let newest_visible =
             |stamps: &[i64], sequence| stamps.iter().copied().rfind(|t| !head.hides(reference, sequence, *t));
@@ -119,6 +150,10 @@ impl<'a> SampleLookup<'a> {
             }
         }
         let (first, last) = range.into_inner();
+        let newest_within = |stamps: &[i64], sequence| {
+            let within = stamps.partition_point(|t| *t < first)..stamps.partition_point(|t| *t <= last);
+            newest_visible(stamps.get(within)?, sequence)
+        };
         (day_of(first)..=day_of(last)).rev().find_map(|day| {
             self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
             let newest_of_page = |open: &mut OpenPage| {
@@ -126,12 +161,39 @@ impl<'a> SampleLookup<'a> {
                 if meta.late || open.page.max_time() < first || open.page.min_time() > last {
                     return None;
                 }
-                let stamps = &open.series(slot)?.stamps;
-                let within = stamps.partition_point(|t| *t < first)..stamps.partition_point(|t| *t <= last);
-                newest_visible(stamps.get(within)?, meta.last_sequence.0)
+                newest_within(&open.series(slot)?.stamps, meta.last_sequence.0)
             };
-            self.pages.iter_mut().filter_map(newest_of_page).max()
+            let in_pages = self.pages.iter_mut().filter_map(newest_of_page).max();
+            let in_file = self.in_file(day, (source, slot, reference), (first, last));
+            in_pages.max(in_file.and_then(|(data, sequence)| newest_within(&data.stamps, sequence + 1)))
         })
+    }
+
+    /// At least the samples from `first` to `last` that the file of `day` has of a series, and the file's sequence. To be called
+    /// after the day's pages were opened, which a new file replaces.
+    fn in_file(
+        &mut self,
+        day: i64,
+        location: SeriesLocation,
+        (first, last): (i64, i64),
+    ) -> Option<(&SeriesData, u64)> {
+        let file = self.shard.days.get(day).file?;
+        if self.files.get(&day).is_none_or(|open| !Arc::ptr_eq(&open.reader.file, &file)) {
+            self.files.insert(
+                day,
+                FileSeries { reader: DayReader::new(&file).ok()?, of: None, data: SeriesData::default() },
+            );
+        }
+        let open = self.files.get_mut(&day)?;
+        if !open.of.is_some_and(|(of, range)| of == location && range.contains(first) && range.contains(last))
+        {
+            let range = TimeRange::closed(first.saturating_sub(NEARBY_MS), last.saturating_add(NEARBY_MS));
+            open.of = None;
+            open.data.clear();
+            open.reader.read(location, range, None, &mut open.data).ok()?;
+            open.of = Some((location, range));
+        }
+        Some((&open.data, file.record.sequence))
     }
 
     /// Opens the pages of a group, in memory and stored, from those with `timestamp` to the end of its day.
@@ -159,7 +221,7 @@ impl<'a> SampleLookup<'a> {
             });
             Some(())
         };
-        let sealed = &self.head.sources.get(source as usize)?.sealed;
+        let sealed = &self.head.sources.get(source)?.sealed;
         for page in sealed.iter().filter(|page| (page.group, page.day) == (group, day)) {
             add(Arc::clone(&page.content.bytes))?;
         }
@@ -195,14 +257,12 @@ impl OpenPage {
         }
         Some(&self.data)
     }
+}
 
-    /// Bits and, if it is one, histogram of the sample of `slot` at `timestamp`; `None` outside when the page is damaged.
-    #[allow(clippy::option_option, reason = "damage is not the same as no sample")]
-    fn sample(&mut self, slot: u32, timestamp: i64) -> Option<Option<(u64, Option<StoredSample>)>> {
-        let data = self.series(slot)?;
-        let Ok(row) = data.stamps.binary_search(&timestamp) else { return Some(None) };
-        let histogram = data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize).ok();
-        let histogram = histogram.map(|at| StoredSample::Histogram(Arc::clone(&data.histograms[at].1)));
-        Some(Some((data.values[row].to_bits(), histogram)))
-    }
+fn sample_at(data: &SeriesData, timestamp: i64) -> Option<StoredSample> {
+    let row = data.stamps.binary_search(&timestamp).ok()?;
+    Some(match data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize) {
+        Ok(at) => StoredSample::Histogram(Arc::clone(&data.histograms[at].1)),
+        Err(_) => StoredSample::Float(data.values[row].to_bits()),
+    })
 }

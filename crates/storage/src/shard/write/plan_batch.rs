@@ -69,9 +69,19 @@ impl Planner {
             out: PendingBatch { report, slots, ..PendingBatch::default() },
         };
         self.samples.clear();
+        let has_floors = may_have_expired(batch, head.series_floors.highest(tenant));
         let mut from = (0usize, 0usize);
         for (at, resolved) in resolved.into_iter().enumerate() {
             let until = batch.ends.get(at).map_or(from, |end| (end.0 as usize, end.1 as usize));
+            if has_floors {
+                let labels = match &batch.series[at] {
+                    ShardSeries::New { labels, .. } => labels.clone(),
+                    ShardSeries::Known(reference) => {
+                        head.series.by_ref(reference.0).map(|sid| head.labels(sid)).unwrap_or_default()
+                    }
+                };
+                plan.order.times = oldest.max(head.series_floors.of(tenant, &labels))..=newest;
+            }
             self.plan_series(work, &mut plan, (at, resolved), (from.0..until.0, from.1..until.1), look_up);
             from = until;
         }
@@ -196,4 +206,16 @@ impl Planner {
         }
         found.place
     }
+}
+
+/// Whether a batch has a sample before the highest floor of any series.
+fn may_have_expired(batch: &ShardBatch, floor: i64) -> bool {
+    let histograms = batch.histograms.iter().map(|(timestamp, _)| *timestamp);
+    floor != i64::MIN
+        && batch
+            .samples
+            .iter()
+            .map(|sample| sample.timestamp)
+            .chain(histograms)
+            .any(|timestamp| timestamp < floor)
 }

@@ -71,7 +71,7 @@ impl Planner {
                     if series.is_in_flight() {
                         return Err(ShardWriteError::Failed(in_flight()));
                     }
-                    let extras = work.head.sources[place.0 as usize].extras.as_deref();
+                    let extras = work.head.sources[place.0].extras.as_deref();
                     let start = extras.map_or(0, |extras| extras.newest_start(place.1));
                     (Some(place).filter(|_| series.newest != NEVER), series.newest, start)
                 }

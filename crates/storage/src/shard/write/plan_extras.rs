@@ -89,7 +89,7 @@ impl PlanWork<'_> {
             let applied = self
                 .head
                 .sources
-                .get(source as usize)
+                .get(source)
                 .filter(|_| *is_fresh && !self.extras.floats.contains(&record.slot))
                 .and_then(|state| state.extras.as_deref()?.newest(slot));
             self.builder.records.push_histogram(record, applied.map(|h| &**h));

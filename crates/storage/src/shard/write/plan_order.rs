@@ -29,19 +29,19 @@ const SHOWN_LABELS: usize = 300;
 
 /// The newest timestamp that was planned for each slot, by source: plans do not wait for those before them to be applied.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct PlannedTimes(Vec<Vec<i64>>);
+pub(in crate::shard) struct PlannedTimes(hashbrown::HashMap<u32, Vec<i64>>);
 
 impl PlannedTimes {
+    pub(super) fn forget(&mut self, source: u32) {
+        self.0.remove(&source);
+    }
+
     fn get(&self, (source, slot): SlotId) -> i64 {
-        self.0.get(source as usize).and_then(|slots| slots.get(slot as usize)).copied().unwrap_or(NEVER)
+        self.0.get(&source).and_then(|slots| slots.get(slot as usize)).copied().unwrap_or(NEVER)
     }
 
     pub(in crate::shard) fn set(&mut self, (source, slot): SlotId, timestamp: i64) {
-        let (source, slot) = (source as usize, slot as usize);
-        if self.0.len() <= source {
-            self.0.resize_with(source + 1, Vec::new);
-        }
-        let slots = &mut self.0[source];
+        let (slots, slot) = (self.0.entry(source).or_default(), slot as usize);
         if slots.len() <= slot {
             slots.resize(slot + 1, NEVER);
         }
@@ -123,7 +123,7 @@ impl SeriesOrder {
     /// share them, which distorts no rate. Only the name shows it: remote write and the pieces of a large scrape have no mark.
     fn is_scrape_report(&self, head: &Head) -> bool {
         self.place.is_some_and(|(source, slot)| {
-            let labels = head.labels(head.sources[source as usize].slots[slot as usize].series);
+            let labels = head.labels(head.sources[source].slots[slot as usize].series);
             model::SCRAPE_REPORT_NAMES.contains(&labels.metric_name())
         })
     }
@@ -250,8 +250,8 @@ impl Planner {
     ) -> SeriesOrder {
         let planned = place.map_or(NEVER, |place| self.planned.get(place));
         let place = place.filter(|_| is_applied);
-        let applied = place
-            .map_or(NEVER, |(source, slot)| work.head.sources[source as usize].slots[slot as usize].last);
+        let applied =
+            place.map_or(NEVER, |(source, slot)| work.head.sources[source].slots[slot as usize].last);
         let credible = |timestamp| if is_ahead(timestamp, work.now_ms) { NEVER } else { timestamp };
         SeriesOrder {
             at,

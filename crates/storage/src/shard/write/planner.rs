@@ -47,6 +47,8 @@ pub(crate) struct Planner {
     new_series: HashMap<(TenantId, u128), PendingSeries>,
     new_sources: HashMap<(TenantId, u128), u32>,
     next_slot: HashMap<u32, u32>,
+    /// Sources whose retirement may not be applied yet.
+    retiring: BTreeSet<u32>,
     /// Sources that plans not applied yet feed, by scrape target.
     target_sources: HashMap<u64, BTreeSet<u32>>,
     pub(in crate::shard) samples: Vec<PlanSample>,
@@ -126,10 +128,27 @@ impl Planner {
     pub(in crate::shard) fn begin_term(&mut self, incarnation: u64) {
         let (next_ref, next_source) = (self.next_ref, self.next_source);
         // One may still be on its way through the log.
-        let fences = std::mem::take(&mut self.fences);
+        let (fences, retiring) = (std::mem::take(&mut self.fences), std::mem::take(&mut self.retiring));
         let mut pairs = std::mem::take(&mut self.pairs);
         pairs.forget_series();
-        *self = Self { incarnation, next_ref, next_source, fences, pairs, ..Self::default() };
+        *self = Self { incarnation, next_ref, next_source, fences, retiring, pairs, ..Self::default() };
+    }
+
+    /// Chooses up to `limit` sources to retire. No pending plan names them, and no later one will.
+    pub(super) fn retire(&mut self, head: &Head, limit: usize) -> Vec<u32> {
+        self.retiring.retain(|id| head.sources.is_open(*id));
+        let vacant = head.sources.with_ids().filter(|(_, source)| source.is_vacant()).map(|(id, _)| id);
+        let ids: Vec<u32> = vacant
+            .filter(|id| head.sources.is_open(*id) && !self.touched.contains_key(id))
+            .take(limit)
+            .collect();
+        for id in &ids {
+            self.retiring.insert(*id);
+            self.next_slot.remove(id);
+            self.planned.forget(*id);
+        }
+        self.new_sources.retain(|_, id| !self.retiring.contains(id));
+        ids
     }
 
     pub(in crate::shard) fn head_of(&mut self, epoch: u64, now_ms: i64) -> EntryHead {
@@ -314,20 +333,21 @@ impl Planner {
             .map(|id| (id, true))
             .or_else(|| head.by_key.get(&(tenant_number?, source_key)).map(|id| (*id, false)));
         let usable = known.filter(|(id, _)| {
-            let state = head.sources.get(*id as usize);
+            let state = head.sources.get(*id);
             let len =
                 state.map_or(0, |s| s.slots.len()).max(self.next_slot.get(id).map_or(0, |n| *n as usize));
             len < MAX_SLOTS
+                && !self.retiring.contains(id)
                 && state.is_none_or(|s| s.slots.len() < 1024 || s.evicted as usize * 2 <= s.slots.len())
         });
         let (source, is_new) = usable.unwrap_or_else(|| {
-            self.next_source = self.next_source.max(head.sources.len() as u32);
+            self.next_source = self.next_source.max(head.sources.next_id);
             let id = self.next_source;
             self.next_source += 1;
             self.new_sources.insert((tenant.clone(), source_key), id);
             (id, true)
         });
-        let applied_slots = head.sources.get(source as usize).map_or(0, |s| s.slots.len() as u32);
+        let applied_slots = head.sources.get(source).map_or(0, |s| s.slots.len() as u32);
         let next = self.next_slot.entry(source).or_insert(0);
         let slot = (*next).max(applied_slots);
         *next = slot + 1;
@@ -406,7 +426,7 @@ impl Planner {
         bases.clear();
         slots.extend(row.iter().map(|s| s.slot));
         values.extend(row.iter().map(|s| s.bits));
-        let state = head.sources.get(source as usize).filter(|_| !self.touched.contains_key(&source));
+        let state = head.sources.get(source).filter(|_| !self.touched.contains_key(&source));
         let first_in_entry = sources.insert(source);
         let mut same = false;
         let base = match state {

@@ -30,7 +30,7 @@ impl Shard {
                 let mut tiles: Vec<(u32, ClosedTile)> = Vec::new();
                 let mut size = 0;
                 for (id, nth) in nth_of_each(state.head.closed.iter().copied()) {
-                    let Some(tile) = state.head.sources[id as usize].closed.get(nth) else { break };
+                    let Some(tile) = state.head.sources[id].closed.get(nth) else { break };
                     size += tile.tile.samples() + tile.tile.slots();
                     tiles.push((id, tile.clone()));
                     if size >= STEP {
@@ -70,7 +70,7 @@ impl Shard {
         let mut state = self.state.write();
         let mut work = TileWork::default();
         while let Some(id) = state.head.closed.front().copied() {
-            let Some(tile) = state.head.sources[id as usize].closed.first().cloned() else { break };
+            let Some(tile) = state.head.sources[id].closed.first().cloned() else { break };
             let pages = tile.pages(&mut work);
             if !state.head.seal(id, &tile.tile, pages) {
                 break;

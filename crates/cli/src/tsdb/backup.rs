@@ -1,0 +1,143 @@
+//! `isobar tsdb backup` and `isobar tsdb restore`. Exit codes: 0 success, 1 failure, 2 usage error.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+
+mod client;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use backup::{BackupProgress, Repository};
+use clap::{Args, Parser};
+use config::backup::Destination;
+use model::Failure;
+use model::seam::{BackupSource as _, Clock as _, SystemClock};
+use promql::quote::printable;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Args, Debug)]
+struct LocationArgs {
+    /// Object storage configuration file in the format of Thanos, of type S3 or FILESYSTEM.
+    #[arg(long = "objstore.config-file", value_name = "FILE")]
+    objstore_config: Option<PathBuf>,
+    /// Where the backups are: file:///PATH or s3://BUCKET/PREFIX [default: as in --objstore.config-file].
+    location: Option<String>,
+}
+
+#[derive(Parser, Debug)]
+#[command(
+    name = "isobar tsdb backup",
+    about = "Back up a cluster incrementally",
+    disable_version_flag = true
+)]
+struct BackupCommand {
+    /// A node of the cluster that runs with --web.enable-admin-api.
+    #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
+    server: String,
+    /// HTTP client configuration file for the server (TLS, credentials, headers), in the format of Prometheus's http_config.
+    #[arg(long = "http.config.file", value_name = "FILE")]
+    http_config: Option<PathBuf>,
+    /// Afterwards, delete all but this many backups; 0 keeps all.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep: usize,
+    #[command(flatten)]
+    destination: LocationArgs,
+}
+
+#[derive(Parser, Debug)]
+#[command(
+    name = "isobar tsdb restore",
+    about = "Restore a backup into a data directory that starts as a single node",
+    disable_version_flag = true
+)]
+struct RestoreCommand {
+    /// The data directory to create. It must be empty, or hold an interrupted restore.
+    #[arg(long = "storage.tsdb.path", value_name = "DIR", required_unless_present = "list")]
+    data_dir: Option<PathBuf>,
+    /// The backup to restore [default: the newest].
+    #[arg(long, value_name = "NAME")]
+    backup: Option<String>,
+    /// Print the names of the complete backups, oldest first, instead of restoring one.
+    #[arg(long, conflicts_with_all = ["data_dir", "backup"])]
+    list: bool,
+    #[command(flatten)]
+    source: LocationArgs,
+}
+
+pub(super) fn back_up(args: Vec<String>) -> ExitCode {
+    let command: BackupCommand = match crate::parse("isobar tsdb backup", args, 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
+    run(&command.destination, async |destination| {
+        let server = client::BackupClient::new(&command.server, command.http_config.as_deref())?;
+        let repository = Repository::create(destination)?;
+        let done =
+            backup::back_up(&server, &repository, SystemClock::new().now_ms(), &mut progress_printer())
+                .await?;
+        println!("backup {} is complete: {done}", done.name);
+        server.record_manual_backup().await?;
+        repository
+            .prune(&done.name, command.keep)
+            .await?
+            .iter()
+            .for_each(|name| println!("deleted backup {}", printable(name)));
+        Ok(())
+    })
+}
+
+pub(super) fn restore(args: Vec<String>) -> ExitCode {
+    let command: RestoreCommand = match crate::parse("isobar tsdb restore", args, 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
+    run(&command.source, async |source| {
+        let repository = Repository::open(source)?;
+        let Some(dir) = &command.data_dir else {
+            repository.backups().await?.iter().for_each(|name| println!("{}", printable(name)));
+            return Ok(());
+        };
+        let done =
+            backup::restore(&repository, command.backup.as_deref(), dir, &mut progress_printer()).await?;
+        println!("backup {} is restored: {done}", printable(&done.name));
+        println!(
+            "start one node with --storage.tsdb.path={} and the cluster's configuration, without --cluster.join",
+            dir.display()
+        );
+        Ok(())
+    })
+}
+
+fn run(location: &LocationArgs, command: impl AsyncFnOnce(&Destination) -> Result<(), Failure>) -> ExitCode {
+    let fail = |code: u8, error: &str| {
+        eprintln!("isobar: {}", printable(error));
+        ExitCode::from(code)
+    };
+    let (destination, ignored) =
+        match Destination::new(location.location.as_deref(), location.objstore_config.as_deref()) {
+            Ok(found) => found,
+            Err(error) => return fail(2, &error),
+        };
+    if !ignored.is_empty() {
+        eprintln!("warning: these keys of --objstore.config-file have no effect: {}", ignored.join(", "));
+    }
+    crate::logging::init("warn", "logfmt");
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    match runtime.map(|runtime| runtime.block_on(command(&destination))) {
+        Ok(Ok(())) => ExitCode::SUCCESS,
+        Ok(Err(failure)) => fail(1, &failure.message),
+        Err(error) => fail(1, &format!("starting: {error}")),
+    }
+}
+
+fn progress_printer() -> impl FnMut(&BackupProgress) + Send {
+    let clock = SystemClock::new();
+    let mut printed = clock.monotonic();
+    move |progress| {
+        if clock.monotonic() >= printed + PROGRESS_INTERVAL {
+            printed = clock.monotonic();
+            eprintln!("{progress}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The sizes of caches, buffers and thread pools. Their defaults follow the machine's memory and cores.
+
+use std::path::Path;
+
+use clap::Args;
+
+use super::{Bytes, byte_size};
+
+const MIB: u64 = 1 << 20;
+/// Assumed if the kernel does not report the memory.
+const FALLBACK_MEMORY: u64 = 4 << 30;
+
+/// The flags that override [`NodeSizes`].
+#[derive(Args, Debug, Clone, Default)]
+pub struct SizeFlags {
+    /// Memory for routing series to their shards, about 100 bytes per active series [default: 1/8 of the memory].
+    #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = size)]
+    pub series_cache: Option<Bytes>,
+    /// Memory for caching stored samples [default: 1/16 of the memory].
+    #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = size)]
+    pub sample_cache: Option<Bytes>,
+    /// Memory for caching the label indexes of sealed days [default: 1/32 of the memory].
+    #[arg(long = "storage.index-cache-size", value_name = "SIZE", value_parser = size)]
+    pub index_cache: Option<Bytes>,
+    /// Unflushed data above which shards are flushed; a restart replays up to this much [default: 1/64 of the memory, 16MiB to 1GiB].
+    #[arg(long = "storage.flush-size", value_name = "SIZE", value_parser = size)]
+    pub flush_size: Option<Bytes>,
+    /// WAL size above which entries are purged although a replica lacks them [default: 1/16 of the memory or 5 % of the disk if that is less, 512MiB to 8GiB].
+    #[arg(long = "storage.wal-size", value_name = "SIZE", value_parser = wal_size)]
+    pub wal_size: Option<Bytes>,
+    /// Threads that apply committed writes [default: half of the cores, 2 to 32].
+    #[arg(long = "storage.apply-threads", value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    pub apply_threads: Option<u8>,
+    /// Threads for flushes, for writing day files, and for the database's compactions, each [default: a quarter of the cores, 1 to 16].
+    #[arg(long = "storage.compaction-threads", value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    pub compaction_threads: Option<u8>,
+}
+
+fn size(text: &str) -> Result<Bytes, String> {
+    let size = byte_size(text)?;
+    if (MIB..=1 << 40).contains(&size.0) {
+        Ok(size)
+    } else {
+        Err(format!("{text:?} is not between 1MiB and 1TiB"))
+    }
+}
+
+/// The WAL is purged in segments of 64 MiB, down to half of its size.
+fn wal_size(text: &str) -> Result<Bytes, String> {
+    Some(size(text)?)
+        .filter(|size| size.0 >= 256 * MIB)
+        .ok_or_else(|| format!("{text:?} is less than 256MiB"))
+}
+
+/// The values of [`SizeFlags`] in force.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the flags document them")]
+pub struct NodeSizes {
+    pub series_cache: u64,
+    pub sample_cache: u64,
+    pub index_cache: u64,
+    pub flush: u64,
+    pub wal: u64,
+    pub apply_threads: usize,
+    pub compaction_threads: usize,
+}
+
+impl SizeFlags {
+    /// The sizes on this machine, within the limits of the process's cgroup.
+    pub fn resolve(&self) -> NodeSizes {
+        let memory = memory_limit(Path::new("/")).unwrap_or(FALLBACK_MEMORY);
+        self.resolve_for(memory, std::thread::available_parallelism().map_or(1, usize::from))
+    }
+
+    fn resolve_for(&self, memory: u64, cores: usize) -> NodeSizes {
+        let size =
+            |flag: Option<Bytes>, default: u64| flag.map_or(default.next_multiple_of(MIB), |given| given.0);
+        NodeSizes {
+            series_cache: size(self.series_cache, memory / 8),
+            sample_cache: size(self.sample_cache, memory / 16),
+            index_cache: size(self.index_cache, memory / 32),
+            flush: size(self.flush_size, (memory / 64).clamp(16 * MIB, 1024 * MIB)),
+            wal: size(self.wal_size, (memory / 16).clamp(512 * MIB, 8192 * MIB)),
+            apply_threads: self.apply_threads.map_or((cores / 2).clamp(2, 32), usize::from),
+            compaction_threads: self.compaction_threads.map_or((cores / 4).clamp(1, 16), usize::from),
+        }
+    }
+}
+
+impl NodeSizes {
+    /// By the names of their flags.
+    pub fn values(&self) -> [(&'static str, String); 7] {
+        [
+            ("ingest.series-cache-size", model::size::format(self.series_cache)),
+            ("storage.cache-size", model::size::format(self.sample_cache)),
+            ("storage.index-cache-size", model::size::format(self.index_cache)),
+            ("storage.flush-size", model::size::format(self.flush)),
+            ("storage.wal-size", model::size::format(self.wal)),
+            ("storage.apply-threads", self.apply_threads.to_string()),
+            ("storage.compaction-threads", self.compaction_threads.to_string()),
+        ]
+    }
+}
+
+/// The machine's memory, or the lowest limit of the process's cgroup and its ancestors, bytes. In a container the cgroup's
+/// path may not exist; its limit is then at the top of the hierarchy.
+fn memory_limit(root: &Path) -> Option<u64> {
+    let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    let total =
+        |line: &str| line.strip_prefix("MemTotal:")?.trim_end_matches("kB").trim().parse::<u64>().ok();
+    let mut limits: Vec<u64> =
+        read("proc/meminfo".as_ref()).lines().filter_map(total).map(|kib| kib << 10).collect();
+    for line in read("proc/self/cgroup".as_ref()).lines() {
+        let (mount, group, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("sys/fs/cgroup", group, "memory.max"),
+            [_, "memory", group] => ("sys/fs/cgroup/memory", group, "memory.limit_in_bytes"),
+            _ => continue,
+        };
+        let groups = Path::new(group.trim_start_matches('/')).ancestors();
+        limits.extend(
+            groups.filter_map(|group| {
+                read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok()
+            }),
+        );
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
+        let root = tempfile::tempdir().unwrap();
+        let common =
+            [("proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n"), ("proc/self/cgroup", cgroup)];
+        for (path, text) in common.iter().chain(files) {
+            std::fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
+            std::fs::write(root.path().join(path), text).unwrap();
+        }
+        memory_limit(root.path())
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_machine_and_its_cgroups_counts() {
+        assert_eq!(limit("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]), Some(8192));
+        let nested = [("sys/fs/cgroup/a/memory.max", "500\n"), ("sys/fs/cgroup/a/b/memory.max", "700\n")];
+        assert_eq!(limit("0::/a/b\n", &nested), Some(500));
+        let version_1 = [("sys/fs/cgroup/memory/memory.limit_in_bytes", "600\n")];
+        assert_eq!(limit("5:cpu:/x\n4:memory:/docker/1\n", &version_1), Some(600));
+    }
+
+    #[test]
+    fn defaults_follow_the_machine_and_flags_override_them() {
+        let small = SizeFlags::default().resolve_for(512 * MIB, 1);
+        assert_eq!(
+            (small.series_cache, small.flush, small.wal, small.apply_threads),
+            (64 * MIB, 16 * MIB, 512 * MIB, 2)
+        );
+        let large =
+            SizeFlags { flush_size: Some(Bytes(MIB)), ..SizeFlags::default() }.resolve_for(64 << 30, 32);
+        assert_eq!(
+            (large.series_cache, large.flush, large.wal, large.compaction_threads),
+            (8 << 30, MIB, 4 << 30, 8)
+        );
+    }
+}

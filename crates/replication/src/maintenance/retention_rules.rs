@@ -1,0 +1,161 @@
+//! The retention rules in force. Rules that were replaced keep their samples for the retention delay, so a change applies at
+//! once where it keeps more, and after the delay where it keeps less.
+
+use storage::{SelectorTable, SeriesFloors, SeriesSelector};
+
+use super::retention_state::DAY_MS;
+
+/// Times are in ms. A `default` retention of 0 means forever.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RetentionRules {
+    pub(super) current: SelectorTable,
+    /// Oldest first, each with the monotonic time since it was replaced.
+    replaced: Vec<(SelectorTable, i64)>,
+}
+
+fn with_default(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
+    let default = (SeriesSelector::default(), if default == 0 { i64::MAX } else { default });
+    rules.0.iter().cloned().chain([default]).collect()
+}
+
+/// The shortest time that `new` may give a series that `old` keeps for longer.
+fn shortened_to(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
+    let (old, new) = (with_default(old, default), with_default(new, default));
+    let has =
+        |rows: &[(SeriesSelector, i64)], selector: &SeriesSelector| rows.iter().any(|row| row.0 == *selector);
+    // The first matching rule applies, so a series cannot pass a selector that it matches in the other list.
+    let may_move = |from: usize, to: usize| {
+        let tenants = old[from].0.tenant.as_ref().zip(new[to].0.tenant.as_ref());
+        tenants.is_none_or(|(a, b)| a == b)
+            && !has(&new[..to], &old[from].0)
+            && !has(&old[..from], &new[to].0)
+    };
+    let is_shorter = |to: &usize| (0..old.len()).any(|from| old[from].1 > new[*to].1 && may_move(from, *to));
+    (0..new.len()).filter(is_shorter).map(|to| new[to].1).min()
+}
+
+impl RetentionRules {
+    pub(super) fn tables(&self) -> impl Iterator<Item = &SelectorTable> {
+        [&self.current].into_iter().chain(self.replaced.iter().map(|(rules, _)| rules))
+    }
+
+    /// Follows the `requested` rules, if the nodes agree on any, `elapsed` ms after the last call.
+    pub(super) fn follow(
+        &mut self,
+        requested: Option<SelectorTable>,
+        default: i64,
+        delay: i64,
+        elapsed: i64,
+    ) {
+        self.replaced.iter_mut().for_each(|(_, waited)| *waited = waited.saturating_add(elapsed));
+        if let Some(requested) = requested.filter(|requested| *requested != self.current) {
+            self.replaced.push((std::mem::replace(&mut self.current, requested), 0));
+        }
+        self.replaced
+            .retain(|(old, waited)| *waited < delay && shortened_to(old, &self.current, default).is_some());
+    }
+
+    /// Of the changes that wait: the shortest time that they give a series, and how long the oldest has waited.
+    pub(super) fn pending(&self, default: i64) -> Option<(i64, i64)> {
+        let shortest =
+            self.replaced.iter().filter_map(|(old, _)| shortened_to(old, &self.current, default)).min()?;
+        Some((shortest, self.replaced.first()?.1))
+    }
+
+    /// The longest retention of any series.
+    pub(super) fn longest(&self, default: i64) -> i64 {
+        let times = self.tables().flat_map(|rules| &rules.0).map(|(_, time)| *time);
+        if default == 0 { 0 } else { times.fold(default, i64::max) }
+    }
+
+    /// The floors at `now`.
+    pub(super) fn floors(&self, now: i64, default: i64) -> SeriesFloors {
+        if self.tables().all(|rules| rules.0.is_empty()) {
+            return SeriesFloors::default();
+        }
+        let floor = |time: i64| if time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
+        let floors =
+            |rules| with_default(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)));
+        SeriesFloors(self.tables().map(|rules| SelectorTable(floors(rules).collect())).collect())
+    }
+
+    /// Its lines in the retention record: `rules WAITED HEX`, the current ones first. There are none without rules.
+    pub(super) fn encode(&self) -> String {
+        if *self == Self::default() {
+            return String::new();
+        }
+        let waited = [0].into_iter().chain(self.replaced.iter().map(|(_, waited)| *waited));
+        let hex = |rules: &SelectorTable| {
+            rules.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        };
+        self.tables().zip(waited).map(|(rules, waited)| format!("rules {waited} {}\n", hex(rules))).collect()
+    }
+
+    pub(super) fn decode(record: &str) -> Option<Self> {
+        let mut lines = record.lines().filter_map(|line| line.strip_prefix("rules ")).map(|line| {
+            let (waited, hex) = line.split_once(' ')?;
+            let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
+            Some((SelectorTable::decode(&bytes.collect::<Option<Vec<u8>>>()?).ok()?, waited.parse().ok()?))
+        });
+        let Some(first) = lines.next() else { return Some(Self::default()) };
+        Some(Self { current: first?.0, replaced: lines.collect::<Option<_>>()? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{Labels, Matcher, TenantId};
+
+    use super::*;
+
+    const DEFAULT: i64 = 15 * DAY_MS;
+    const NOW: i64 = 20_000 * DAY_MS;
+
+    fn table(days: &[(&str, i64)]) -> SelectorTable {
+        let selector =
+            |job: &str| SeriesSelector { tenant: None, matchers: vec![Matcher::equal("job", job)] };
+        SelectorTable(days.iter().map(|(job, days)| (selector(job), days * DAY_MS)).collect())
+    }
+
+    /// The days that the jobs a, b and c keep after requesting `days`, `hours` later.
+    fn kept(rules: &mut RetentionRules, days: &[(&str, i64)], hours: i64) -> [i64; 3] {
+        rules.follow(Some(table(days)), DEFAULT, DAY_MS, hours * 3_600_000);
+        assert_eq!(RetentionRules::decode(&rules.encode()).as_ref(), Some(&*rules));
+        ["a", "b", "c"].map(|job| {
+            let labels = Labels::from_pairs([("job", job)]).unwrap();
+            let floor = rules.floors(NOW, DEFAULT).of(&TenantId::anonymous(), &labels);
+            (NOW - floor.max(NOW - rules.longest(DEFAULT))) / DAY_MS
+        })
+    }
+
+    #[test]
+    fn longer_times_apply_at_once_and_shorter_ones_after_the_delay() {
+        let mut rules = RetentionRules::default();
+        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
+        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
+        assert_eq!(rules.pending(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
+        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
+        assert_eq!(kept(&mut rules, &[], 100), [400, 15, 15], "removing a longer rule waits too");
+        assert_eq!(kept(&mut rules, &[], 24), [15, 15, 15]);
+        assert_eq!(rules, RetentionRules::default());
+    }
+
+    #[test]
+    fn each_replaced_list_gets_the_whole_delay_and_an_undone_change_deletes_nothing() {
+        let mut rules = RetentionRules::default();
+        kept(&mut rules, &[("a", 400), ("b", 2)], 0);
+        kept(&mut rules, &[("b", 2)], 23);
+        assert_eq!(kept(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
+        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
+        assert_eq!(rules.pending(DEFAULT), None);
+    }
+
+    #[test]
+    fn only_a_change_that_can_shorten_a_retention_is_pending() {
+        let shortened = |old, new| shortened_to(&table(old), &table(new), DEFAULT).map(|ms| ms / DAY_MS);
+        assert_eq!(shortened(&[("a", 400)], &[("a", 400), ("b", 90)]), None);
+        assert_eq!(shortened(&[("a", 2)], &[("a", 3)]), None);
+        assert_eq!(shortened(&[("a", 400)], &[("b", 90), ("a", 400)]), Some(90));
+        assert_eq!(shortened(&[("a", 400)], &[]), Some(15));
+    }
+}

@@ -1,0 +1,162 @@
+//! The cluster as the source of a backup. Any node exports any group: from its own replica, or from the leader's.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
+use model::{Failure, LogIndex, NodeId};
+use storage::Subject;
+use storage::transfer::Piece;
+use tokio::sync::mpsc;
+
+use super::Replication;
+use crate::error::RETRY;
+use crate::raft::command::Command;
+use crate::shard::{LocalShards, catch_up};
+
+/// Pieces of a shard that wait for the consumer.
+const SHARD_QUEUE: usize = 4;
+/// The meta group applies nothing while it is exported, so it must not wait for the consumer.
+const META_QUEUE: usize = 1 << 16;
+
+/// What started a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupTrigger {
+    /// `isobar tsdb backup`.
+    Manual,
+    /// `isobar.backup`.
+    Schedule,
+}
+
+impl BackupTrigger {
+    /// Its value in a label.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Manual => "manual",
+            Self::Schedule => "schedule",
+        }
+    }
+}
+
+impl Replication {
+    /// With the cluster's id, because a restored cluster inherits the coordination store but not the backups.
+    fn backup_key(&self, trigger: BackupTrigger) -> Result<Vec<u8>, Failure> {
+        Ok(format!("backup/{:016x}/{}", self.parts.context.cluster()?.id, trigger.as_str()).into_bytes())
+    }
+
+    /// When the cluster's last such backup was complete, ms.
+    pub fn last_backup(&self, trigger: BackupTrigger) -> Result<Option<i64>, Failure> {
+        let stored = self.duties().get(&self.backup_key(trigger)?)?;
+        Ok(stored.and_then(|bytes| Some(i64::from_le_bytes(bytes.try_into().ok()?))))
+    }
+
+    /// Records that a backup is complete now.
+    pub async fn record_backup(&self, trigger: BackupTrigger) -> Result<(), Failure> {
+        let now = self.agreed_clock().now_ms().to_le_bytes().to_vec();
+        self.duties().change(Vec::new(), vec![(self.backup_key(trigger)?, Some(now))]).await.map(drop)
+    }
+}
+
+impl BackupSource for Replication {
+    fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+        Box::pin(async {
+            let cluster = self.parts.context.cluster()?;
+            // The meta group last: its retention floor must not be behind those of the shards.
+            let subjects = cluster.map.all_shards().into_iter().map(Subject::Shard).chain([Subject::Meta]);
+            Ok(BackupPlan {
+                cluster_id: format!("{:016x}", cluster.id),
+                groups: subjects.map(Subject::number).collect(),
+            })
+        })
+    }
+
+    fn export(&self, group: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+        Box::pin(async move {
+            let exists = self.plan().await?.groups.contains(&group);
+            let subject = Subject::from_number(group).filter(|_| exists);
+            let subject =
+                subject.ok_or_else(|| Failure::invalid(format!("the cluster has no group {group}")))?;
+            let local = Arc::clone(&self.parts.local);
+            let (node, index) = find_replica(&local, subject).await?;
+            let (sender, pieces) =
+                mpsc::channel(if subject == Subject::Meta { META_QUEUE } else { SHARD_QUEUE });
+            self.parts.context.raft.data.spawn(async move {
+                if let Err(failure) =
+                    send(&local, node, catch_up::ask_for(subject, &known), sender.clone()).await
+                {
+                    // The consumer may have left.
+                    let _ = sender.send(Err(failure)).await;
+                }
+            });
+            Ok(Box::new(ExportedPieces { pieces, index }) as _)
+        })
+    }
+
+    fn record_manual_backup(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(self.record_backup(BackupTrigger::Manual))
+    }
+}
+
+/// The node to export a group from, and the log index that its state must have reached.
+async fn find_replica(local: &Arc<LocalShards>, subject: Subject) -> Result<(NodeId, LogIndex), Failure> {
+    let context = &local.context;
+    let no_leader = || Failure::unavailable(format!("group {} has no leader", subject.number()), RETRY);
+    let Subject::Shard(shard) = subject else {
+        // The leader that commits this has applied everything that was acknowledged.
+        context.command(&Command { expect: Vec::new(), writes: Vec::new() }).await?;
+        return Ok((context.meta_group()?.leader().ok_or_else(no_leader)?.1, context.store.meta().mark().0));
+    };
+    let index = local.read_index(shard).await?;
+    match local.ready_replica(shard) {
+        Some(handle) if handle.group.wait_applied(index, context.config.leader_wait).await.is_ok() => {
+            Ok((context.node, index))
+        }
+        _ => Ok((*local.others(shard).first().ok_or_else(no_leader)?, index)),
+    }
+}
+
+async fn send(
+    local: &LocalShards,
+    from: NodeId,
+    request: bytes::Bytes,
+    sender: mpsc::Sender<Result<Vec<u8>, Failure>>,
+) -> Result<(), Failure> {
+    let context = &local.context;
+    if from == context.node {
+        let export = catch_up::pieces(local, &request)?;
+        return context
+            .raft
+            .pool
+            .run_blocking(move || export(&mut |piece| sender.blocking_send(Ok(piece)).is_ok()))
+            .await?;
+    }
+    let mut pieces = context.peers.snapshot(from, request, catch_up::PIECE).await?;
+    let stalled = |_| {
+        Failure::unavailable(format!("the export from node {} has stalled", context.name_of(from)), RETRY)
+    };
+    while let Some(piece) = tokio::time::timeout(catch_up::PIECE, pieces.next()).await.map_err(stalled)?
+        && sender.send(Ok(piece?.into())).await.is_ok()
+    {}
+    Ok(())
+}
+
+struct ExportedPieces {
+    pieces: mpsc::Receiver<Result<Vec<u8>, Failure>>,
+    index: LogIndex,
+}
+
+impl PieceStream for ExportedPieces {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
+        Box::pin(async {
+            let piece = self.pieces.recv().await.transpose()?;
+            if matches!(piece.as_deref().map(Piece::decode).transpose()?, Some(Piece::Begin(_, mark, _)) if mark < self.index)
+            {
+                return Err(Failure::unavailable(
+                    format!("the replica has not applied entry {} yet", self.index),
+                    RETRY,
+                ));
+            }
+            Ok(piece)
+        })
+    }
+}

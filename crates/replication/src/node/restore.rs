@@ -1,0 +1,76 @@
+//! Turns the downloaded states of a backup into a data directory like that of a snapshot.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use model::ReplicaId;
+use prometheus_client::registry::Registry;
+use storage::{IncomingState, StorageError, Store, StoreConfig, Subject};
+
+use super::snapshot::{ShardLocation, make_standalone};
+use crate::config::DATA_FORMAT;
+use crate::data_dir::{Identity, RESTORING, keep_private, lock, refused, write_identity};
+use crate::{ReplicationError, meta};
+
+/// A locked data directory that is being restored. No node starts on it before [`RestoreDir::finish`].
+#[derive(Debug)]
+pub struct RestoreDir {
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl RestoreDir {
+    /// Opens a directory that is missing, empty, or holds an incomplete restore, whose downloads are reused.
+    pub fn open(dir: &Path) -> Result<Self, ReplicationError> {
+        let failed = || ReplicationError::io(dir.display().to_string(), "prepare");
+        fs::create_dir_all(dir).map_err(failed())?;
+        for entry in fs::read_dir(dir).map_err(failed())? {
+            let name = entry.map_err(failed())?.file_name();
+            if !dir.join(RESTORING).is_dir() && name != "lost+found" && name != "LOCK" {
+                return Err(refused(
+                    dir,
+                    format!("it is not empty (it holds {}); restore into a new directory", name.display()),
+                ));
+            }
+        }
+        keep_private(dir)?;
+        let restore = Self { dir: dir.to_owned(), _lock: lock(dir)? };
+        fs::create_dir_all(dir.join(RESTORING)).map_err(failed())?;
+        Ok(restore)
+    }
+
+    /// Where the state of a group is collected.
+    pub fn incoming(&self, subject: Subject) -> Result<IncomingState, StorageError> {
+        IncomingState::open(&self.dir.join(RESTORING).join(subject.number().to_string()), subject)
+    }
+
+    /// Builds the directory from the states of all groups. Blocks.
+    pub fn finish(self) -> Result<(), ReplicationError> {
+        let dir = &self.dir;
+        let failed = || ReplicationError::io(dir.display().to_string(), "restore");
+        let complete = |subject| match self.incoming(subject)? {
+            incoming if incoming.is_complete() => Ok(incoming),
+            _ => Err(refused(dir, format!("the backup lacks group {}", subject.number()))),
+        };
+        for earlier in ["db", "log"].map(|name| dir.join(name)).iter().filter(|path| path.is_dir()) {
+            fs::remove_dir_all(earlier).map_err(failed())?;
+        }
+        let store = Store::open(&dir.join("db"), StoreConfig::default(), &mut Registry::default())?;
+        store.install(Subject::Meta, ReplicaId(0), &complete(Subject::Meta)?)?;
+        let empty = || refused(dir, "the backup holds no cluster");
+        let cluster = meta::read(store.meta())?.ok_or_else(empty)?;
+        let member = cluster.storing().next().ok_or_else(empty)?.1.clone();
+        let mut shards = BTreeMap::new();
+        for shard in cluster.map.all_shards() {
+            shards.insert(shard, ShardLocation::Fetched(complete(Subject::Shard(shard))?));
+        }
+        let (node, standing) = make_standalone(dir, store, &cluster, member, shards)?;
+        write_identity(
+            dir,
+            &Identity { cluster_name: cluster.name, name_chosen: false, node, standing },
+            DATA_FORMAT,
+        )?;
+        fs::remove_dir_all(dir.join(RESTORING)).and_then(|()| File::open(dir)?.sync_all()).map_err(failed())
+    }
+}

@@ -1,0 +1,91 @@
+//! The members for which a leader keeps its log beyond the WAL's bound, so that a catch-up ends however slow it is.
+//!
+//! The first snapshot may take days, and the log is purged meanwhile. If it was, a second snapshot follows, which has only the
+//! days that changed. The log is kept during that one, and after either for as long as the member's lag shrinks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// How long a member may go without reducing its lag.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    SecondSnapshot,
+    Replaying { least_lag: u64, until: Instant },
+}
+
+/// By replica.
+#[derive(Debug, Default)]
+pub(crate) struct CatchingUp(Mutex<BTreeMap<u64, Phase>>);
+
+/// A snapshot that a member is fetching. Dropping it counts as a failure.
+pub(super) struct SnapshotGuard<'a> {
+    members: &'a CatchingUp,
+    replica: u64,
+    pub(super) is_installed: bool,
+}
+
+impl CatchingUp {
+    pub(super) fn begin_snapshot(&self, replica: u64) -> SnapshotGuard<'_> {
+        self.0.lock().entry(replica).and_modify(|phase| *phase = Phase::SecondSnapshot);
+        SnapshotGuard { members: self, replica, is_installed: false }
+    }
+
+    /// Whether there is any such member, given the entries that each one lacks now.
+    pub(super) fn any(&self, lag_of: impl Fn(u64) -> Option<u64>) -> bool {
+        let mut members = self.0.lock();
+        members.retain(|replica, phase| {
+            let Phase::Replaying { least_lag, until } = phase else { return true };
+            let Some(lag) = lag_of(*replica).filter(|lag| *lag > 0) else { return false };
+            if lag < *least_lag {
+                (*least_lag, *until) = (lag, Instant::now() + PATIENCE);
+            }
+            Instant::now() < *until
+        });
+        !members.is_empty()
+    }
+}
+
+impl Drop for SnapshotGuard<'_> {
+    fn drop(&mut self) {
+        let mut members = self.members.0.lock();
+        members.remove(&self.replica);
+        if self.is_installed {
+            members.insert(
+                self.replica,
+                Phase::Replaying { least_lag: u64::MAX, until: Instant::now() + PATIENCE },
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_log_is_kept_from_the_first_installation_on_while_the_member_makes_progress() {
+        let members = CatchingUp::default();
+        let is_kept = |lag| members.any(|_| Some(lag));
+        let mut first = members.begin_snapshot(7);
+        assert!(!is_kept(100));
+        first.is_installed = true;
+        drop(first);
+        let mut second = members.begin_snapshot(7);
+        tokio::time::sleep(PATIENCE * 100).await;
+        assert!(is_kept(900));
+        second.is_installed = true;
+        drop(second);
+        for (lag, expected) in [(900, true), (800, true), (800, false)] {
+            tokio::time::sleep(PATIENCE).await;
+            assert_eq!(is_kept(lag), expected);
+        }
+        members.begin_snapshot(7).is_installed = true;
+        drop(members.begin_snapshot(7));
+        assert!(!is_kept(100), "a failed transfer keeps nothing");
+    }
+}

@@ -1,0 +1,188 @@
+//! Day files: the samples and label indexes of one shard and sealed day, ordered by metric. `FORMAT.md` specifies the bytes.
+//!
+//! A file is a function of its series and samples, and is named by its hash. Replicas that seal a day independently
+//! therefore have the same file, and neither a transfer nor a backup copies it twice.
+//!
+//! | file | content |
+//! |---|---|
+//! | `layout.rs` | blocks, the directory and the series table |
+//! | `samples.rs` | the records of timelines and series |
+//! | `write.rs` | series → a file, in bounded memory |
+//! | `read.rs` | a file → the samples of a series; all series in order |
+//! | `cache.rs` | the node's caches of indexes and blocks |
+//! | `salvage.rs` | rewrites a corrupt file with what is intact |
+
+mod cache;
+pub(crate) mod fuzz;
+mod layout;
+mod read;
+pub(crate) mod salvage;
+mod samples;
+#[cfg(test)]
+mod tests;
+mod write;
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use model::{Failure, ShardId};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+use crate::StorageError;
+use crate::codec::{DecodeError, Reader, open_record, put_varint, seal_record};
+use crate::head::DAY_MS;
+use crate::kv::Files;
+
+pub(crate) use cache::{DayCache, LoadedIndex};
+pub(crate) use read::{DayReader, SeriesScan};
+pub(crate) use write::DayWriter;
+
+/// The end of the name of a complete file.
+pub(crate) const SUFFIX: &str = ".day";
+const VERSION: u8 = 1;
+
+/// Source, slot and ref of a series.
+pub(crate) type SeriesLocation = (u32, u32, u64);
+
+/// What a day file stores about a series besides its samples.
+#[derive(Clone, Debug)]
+pub(crate) struct SeriesIdentity {
+    pub(crate) tenant: u32,
+    pub(crate) labels: model::Labels,
+    pub(crate) location: SeriesLocation,
+}
+
+/// Identifies the contents of a day file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FileId {
+    /// xxh3-128 of its bytes.
+    pub hash: u128,
+    /// Their number.
+    pub size: u64,
+}
+
+impl FileId {
+    pub(crate) fn put(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.hash.to_le_bytes());
+        put_varint(out, self.size);
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { hash: reader.u128()?, size: reader.varint()? })
+    }
+}
+
+/// The database's record of a day's file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FileRecord {
+    pub(crate) id: FileId,
+    /// Deletions up to this log index are applied to the file. Later ones apply to all of its samples.
+    pub(crate) sequence: u64,
+}
+
+impl FileRecord {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.id.put(&mut out);
+        put_varint(&mut out, self.sequence);
+        seal_record(VERSION, &out)
+    }
+
+    pub(crate) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(open_record(VERSION, record)?);
+        Ok(Self { id: FileId::read(&mut reader)?, sequence: reader.varint()? })
+    }
+}
+
+/// The date of a day, such as `2026-01-31`.
+pub(crate) fn date(day: i64) -> String {
+    model::time::format_rfc3339(day.saturating_mul(DAY_MS)).chars().take_while(|c| *c != 'T').collect()
+}
+
+/// The beginning of the names of a shard's files.
+pub(crate) fn name_prefix(shard: ShardId) -> String {
+    format!("{shard}_")
+}
+
+pub(crate) fn file_name(shard: ShardId, day: i64, id: FileId) -> String {
+    format!("{}{}_{:032x}{SUFFIX}", name_prefix(shard), date(day), id.hash)
+}
+
+/// What the day files of one replica share.
+#[derive(Debug)]
+pub(crate) struct ShardFiles {
+    pub(crate) shard: ShardId,
+    pub(crate) files: Arc<dyn Files>,
+    pub(crate) cache: Arc<DayCache>,
+    corruptions: Counter,
+    /// The first corruption that was found in the replica.
+    pub(crate) corruption: Mutex<Option<String>>,
+    /// The replica has left the node, so a missing file is no corruption.
+    pub(crate) is_removed: AtomicBool,
+}
+
+impl ShardFiles {
+    pub(crate) fn new(
+        shard: ShardId,
+        files: Arc<dyn Files>,
+        cache: Arc<DayCache>,
+        corruptions: Counter,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            shard,
+            files,
+            cache,
+            corruptions,
+            corruption: Mutex::default(),
+            is_removed: false.into(),
+        })
+    }
+
+    /// Counts and remembers corruption, and returns it as an error.
+    pub(crate) fn corrupt(&self, what: &str, message: String) -> StorageError {
+        self.corruptions.inc();
+        let error = StorageError::corrupt(format!("shard {}: {what}", self.shard), message);
+        self.corruption.lock().get_or_insert_with(|| error.to_string());
+        error
+    }
+}
+
+/// A day file. It is not deleted while somebody holds this.
+#[derive(Debug)]
+pub(crate) struct DayFile {
+    shard: Arc<ShardFiles>,
+    pub(crate) day: i64,
+    pub(crate) record: FileRecord,
+    pub(crate) name: String,
+}
+
+impl DayFile {
+    /// Reads nothing.
+    pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64, record: FileRecord) -> Arc<Self> {
+        Arc::new(Self { shard: Arc::clone(shard), day, record, name: file_name(shard.shard, day, record.id) })
+    }
+
+    pub(crate) fn corrupt(&self, reason: &dyn std::fmt::Display) -> StorageError {
+        self.shard.corrupt(&format!("day file {}", self.name), reason.to_string())
+    }
+
+    /// Bytes of the file, not verified.
+    pub(crate) fn read_at(&self, offset: u64, len: usize, ahead: u64) -> Result<Vec<u8>, StorageError> {
+        self.shard.files.read(&self.name, offset, len, ahead).map_err(|error| self.read_error(&error))
+    }
+
+    fn read_error(&self, error: &std::io::Error) -> StorageError {
+        match error.kind() {
+            _ if self.shard.is_removed.load(Ordering::SeqCst) => {
+                let reason = format!("shard {} has left this node", self.shard.shard);
+                Failure::unavailable(reason, Duration::from_secs(1)).into()
+            }
+            ErrorKind::NotFound => self.corrupt(&"it is missing"),
+            ErrorKind::UnexpectedEof => self.corrupt(&"it is truncated"),
+            _ => StorageError::io(format!("read day file {}", self.name), error),
+        }
+    }
+}

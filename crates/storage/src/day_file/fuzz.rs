@@ -1,0 +1,28 @@
+//! The fuzz target for the decoders behind the checksums of a day file.
+
+use model::TimeRange;
+use model::seam::{SeriesData, Windows};
+
+use super::samples::{ChunkScratch, Timeline};
+use super::{VERSION, layout};
+use crate::codec::{Reader, seal_record};
+
+/// Decodes `data` as each kind of block and record, and as a timeline with its length that the chunks of a series follow.
+pub fn fuzz(data: &[u8]) {
+    let block = seal_record(VERSION, data);
+    let _ = layout::FileDirectory::decode(&block, 145);
+    let _ = layout::RecordBlock::decode(&block, 0..3);
+    let _ = layout::decode_table_page(data);
+    let mut windows = Windows::new((4000, 22_000), 9000, 7000).expect("the windows are valid");
+    for is_increase in [false, true] {
+        let (mut reader, mut read) = (Reader::new(data), SeriesData::default());
+        let Ok(mut timeline) = reader.bytes().and_then(Timeline::decode) else { return };
+        windows.is_increase = is_increase;
+        if timeline
+            .read(reader, (TimeRange::ALL, Some(&windows)), &mut ChunkScratch::default(), &mut read)
+            .is_ok()
+        {
+            assert_eq!(read.stamps.len(), read.values.len());
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The directory of day files, which belongs to the database. No file is kept open: a node has tens of thousands.
+
+mod memory;
+
+use std::fmt::Debug;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write as _};
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use parking_lot::RwLock;
+use rustix::fs::{Advice, fadvise};
+
+use crate::StorageError;
+
+pub use memory::MemoryFiles;
+
+/// Immutable files by name.
+pub trait Files: Send + Sync + Debug {
+    /// Appends to a file, which is created if it is missing, and fsyncs it.
+    fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
+    /// Gives a file its final name; durable when it returns.
+    fn commit(&self, from: &str, to: &str) -> io::Result<()>;
+    /// Reads `len` bytes at `offset`. The disk reads nothing else but the next `ahead` bytes.
+    fn read(&self, name: &str, offset: u64, len: usize, ahead: u64) -> io::Result<Vec<u8>>;
+    /// Evicts a file from the OS page cache.
+    fn uncache(&self, name: &str) -> io::Result<()>;
+    /// Removes a file if it exists.
+    fn remove(&self, name: &str) -> io::Result<()>;
+    /// The names that begin with `prefix`.
+    fn list(&self, prefix: &str) -> io::Result<Vec<String>>;
+    /// The size of a file.
+    fn size(&self, name: &str) -> io::Result<u64>;
+    /// Makes a file available at `path` too, which must not exist.
+    fn link_out(&self, name: &str, path: &Path) -> io::Result<()>;
+    /// Makes the fsynced file at `path` available as `name`; durable when it returns.
+    fn link_in(&self, path: &Path, name: &str) -> io::Result<()>;
+}
+
+/// The files in `days/` of a database's directory.
+#[derive(Debug)]
+pub(super) struct DiskFiles {
+    dir: PathBuf,
+    /// Held for writing while a checkpoint is made, so that it gets every file that its records name.
+    removing: RwLock<()>,
+}
+
+impl DiskFiles {
+    pub(super) fn new(database: &Path) -> Self {
+        Self { dir: database.join("days"), removing: RwLock::default() }
+    }
+
+    /// Runs `copy_records`, and then links all complete files into the directory of that other `database`.
+    pub(super) fn checkpoint(
+        &self,
+        database: &Path,
+        copy_records: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let _no_removal = self.removing.write();
+        copy_records()?;
+        let link = || {
+            let other = Self::new(database);
+            let mut names = self.list("")?;
+            names.retain(|name| name.ends_with(crate::day_file::SUFFIX));
+            if names.is_empty() {
+                return Ok(());
+            }
+            other.create_dir()?;
+            names.iter().try_for_each(|name| self.link_out(name, &other.dir.join(name)))?;
+            other.sync_dir()
+        };
+        link()
+            .map_err(|error| StorageError::io(format!("link day files into {}", database.display()), &error))
+    }
+
+    fn create_dir(&self) -> io::Result<()> {
+        match fs::create_dir(&self.dir) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// With its parent: the directory itself may be new.
+    fn sync_dir(&self) -> io::Result<()> {
+        File::open(&self.dir)?.sync_all()?;
+        File::open(self.dir.join(".."))?.sync_all()
+    }
+}
+
+impl Files for DiskFiles {
+    fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.create_dir()?;
+        let mut file = OpenOptions::new().create(true).append(true).open(self.dir.join(name))?;
+        file.write_all(bytes)?;
+        file.sync_data()
+    }
+
+    fn commit(&self, from: &str, to: &str) -> io::Result<()> {
+        fs::rename(self.dir.join(from), self.dir.join(to))?;
+        self.sync_dir()
+    }
+
+    fn read(&self, name: &str, offset: u64, len: usize, ahead: u64) -> io::Result<Vec<u8>> {
+        let file = File::open(self.dir.join(name))?;
+        // The kernel's own readahead would read other metrics.
+        fadvise(&file, 0, None, Advice::Random)?;
+        if ahead > 0 {
+            fadvise(&file, offset, NonZeroU64::new(len as u64 + ahead), Advice::WillNeed)?;
+        }
+        let mut bytes = vec![0; len];
+        file.read_exact_at(&mut bytes, offset)?;
+        Ok(bytes)
+    }
+
+    fn uncache(&self, name: &str) -> io::Result<()> {
+        Ok(fadvise(File::open(self.dir.join(name))?, 0, None, Advice::DontNeed)?)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let _no_checkpoint = self.removing.read();
+        match fs::remove_file(self.dir.join(name)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn list(&self, prefix: &str) -> io::Result<Vec<String>> {
+        let entries = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut names = Vec::new();
+        for entry in entries {
+            names.extend(entry?.file_name().into_string().ok().filter(|name| name.starts_with(prefix)));
+        }
+        Ok(names)
+    }
+
+    fn size(&self, name: &str) -> io::Result<u64> {
+        Ok(fs::metadata(self.dir.join(name))?.len())
+    }
+
+    fn link_out(&self, name: &str, path: &Path) -> io::Result<()> {
+        fs::hard_link(self.dir.join(name), path)
+    }
+
+    fn link_in(&self, path: &Path, name: &str) -> io::Result<()> {
+        self.create_dir()?;
+        let inode = fs::metadata(path)?.ino();
+        if fs::metadata(self.dir.join(name)).is_ok_and(|own| own.ino() == inode) {
+            return self.sync_dir();
+        }
+        let temporary = format!("{name}.link");
+        self.remove(&temporary)?;
+        fs::hard_link(path, self.dir.join(&temporary))?;
+        self.commit(&temporary, name)
+    }
+}

@@ -1,0 +1,174 @@
+//! Decides which day gets a new file, and deletes the files that are no longer used.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::rewrite::DayRewrite;
+use crate::StorageError;
+use crate::day_file::{DayFile, DayReader, date, name_prefix};
+use crate::head::day_of;
+use crate::shard::Shard;
+use crate::shard::read::pick::{overlaps, times_of};
+
+/// Steps of background work before a day is tried again after a failure: about an hour.
+const RETRY_STEPS: u64 = 720;
+
+/// The progress of work on day files.
+#[derive(Debug, Default)]
+pub(super) struct FileWork {
+    rewrite: Option<DayRewrite>,
+    /// Days whose file could not be written, and the idle steps until the next attempt.
+    postponed: BTreeMap<i64, u64>,
+    /// By day, the log indexes up to which its file is known to have no expired and no deleted samples.
+    checked: BTreeMap<i64, (u64, u64)>,
+    /// Whether the directory was compared with the records since the last attempt to write a file.
+    is_listed: bool,
+}
+
+impl FileWork {
+    /// The day whose file is being written.
+    pub(super) fn day(&self) -> Option<i64> {
+        self.rewrite.as_ref().map(|rewrite| rewrite.day)
+    }
+
+    pub(super) fn is_postponed(&self, day: i64) -> bool {
+        self.postponed.contains_key(&day)
+    }
+
+    /// Abandons the file that is being written.
+    pub(super) fn abandon(&mut self) {
+        self.rewrite = None;
+    }
+
+    pub(super) fn forget(&mut self, day: i64) {
+        self.rewrite.take_if(|rewrite| rewrite.day == day);
+        self.postponed.remove(&day);
+        self.checked.remove(&day);
+    }
+}
+
+impl Shard {
+    /// Does about `max_bytes` of work on a day file; false if there is none to do.
+    pub(super) fn file_step(&self, work: &mut FileWork, max_bytes: u64) -> bool {
+        let Some((day, rewrite)) =
+            work.rewrite.take().map(|r| (r.day, Ok(Some(r)))).or_else(|| self.next_day(work))
+        else {
+            work.postponed.retain(|_, steps| {
+                *steps -= 1;
+                *steps > 0
+            });
+            return false;
+        };
+        let stepped = rewrite.and_then(|rewrite| {
+            work.is_listed &= rewrite.is_none();
+            rewrite.map_or(Ok(None), |rewrite| rewrite.step(self, max_bytes))
+        });
+        match stepped {
+            Ok(unfinished) => work.rewrite = unfinished,
+            Err(error) => {
+                tracing::error!(shard = %self.id, day = date(day), %error, "failed to write a day file; the day stays as it is, and is tried again in an hour");
+                self.metrics.day_file_failures.inc();
+                work.postponed.insert(day, RETRY_STEPS);
+                work.checked.remove(&day);
+            }
+        }
+        true
+    }
+
+    /// The next day that needs work, with its rewrite unless a check found none necessary. Newer days are queried more, so
+    /// they come first.
+    fn next_day(&self, work: &mut FileWork) -> Option<(i64, Result<Option<DayRewrite>, StorageError>)> {
+        let durable = self.durable.lock().0;
+        let may_have_garbage = {
+            let head = &self.state.read().head;
+            !head.tombstones.is_empty() || !head.series_floors.0.is_empty()
+        };
+        for day in self.data_days().into_iter().rev().filter(|day| !work.postponed.contains_key(day)) {
+            let known = self.days.get(day);
+            if (known.has_pages || !known.sealed) && self.is_complete(day) {
+                match self.begin_rewrite(day, true) {
+                    Ok(None) => {}
+                    begun => return Some((day, begun)),
+                }
+            }
+            let changed_at = self.days.changed_at(day);
+            let version = (changed_at, changed_at.min(durable));
+            if let Some(file) = known.file.filter(|_| may_have_garbage)
+                && work.checked.insert(day, version) != Some(version)
+            {
+                return Some((day, self.begin_cleaning(&file)));
+            }
+        }
+        None
+    }
+
+    /// Begins to rewrite a file if it has deleted or expired samples.
+    pub(super) fn begin_cleaning(&self, file: &Arc<DayFile>) -> Result<Option<DayRewrite>, StorageError> {
+        if self.has_deleted_series(file)? || self.has_expired_series(file)? {
+            self.begin_rewrite(file.day, false)
+        } else {
+            Ok(None)
+        }
+    }
+
+    fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
+        let pending = file.record.sequence + 1..=self.durable.lock().0;
+        let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
+        tombstones.retain(|t| pending.contains(&t.index) && overlaps(t.range, times_of(file.day)));
+        if tombstones.is_empty() {
+            return Ok(false);
+        }
+        let mut reader = DayReader::new(file)?;
+        for ordinal in 0..reader.n_series() {
+            let (.., reference) = reader.location(ordinal)?;
+            if tombstones.iter().any(|tombstone| tombstone.refs.binary_search(&reference).is_ok()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn has_expired_series(&self, file: &DayFile) -> Result<bool, StorageError> {
+        let (floors, tenants) = {
+            let head = &self.state.read().head;
+            (Arc::clone(&head.series_floors), head.tenants.clone())
+        };
+        for (number, tenant) in
+            (0..).zip(&tenants).filter(|(_, tenant)| file.day < day_of(floors.highest(tenant)))
+        {
+            if let Some(loaded) = file.index(number)?
+                && !floors.expired(tenant, &loaded.index, file.day).map_err(|e| file.corrupt(&e))?.is_empty()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Deletes the files that no record names and no reader holds, and reports recorded ones that are missing. No file may
+    /// be under way.
+    pub(super) fn remove_unused_files(&self, work: &mut FileWork) -> Result<(), StorageError> {
+        let (released, held) = self.days.take_replaced();
+        work.is_listed &= released.is_empty();
+        if work.is_listed {
+            return Ok(());
+        }
+        self.files.cache.forget(&released);
+        let failed =
+            |error| StorageError::io(format!("remove unused day files of shard {}", self.id), &error);
+        let names = self.files.files.list(&name_prefix(self.id)).map_err(failed)?;
+        let mut unused: hashbrown::HashSet<String> = names.into_iter().collect();
+        for file in self.days.files().iter().filter(|file| !unused.remove(&file.name)) {
+            let error = file.corrupt(&"it is missing");
+            tracing::error!(%error,  "queries of this day will fail on this replica");
+        }
+        unused.retain(|name| !held.contains(name));
+        if !unused.is_empty() {
+            // A crash must not bring back a record that names one of them.
+            self.kv.flush()?;
+            unused.iter().try_for_each(|name| self.files.files.remove(name)).map_err(failed)?;
+        }
+        work.is_listed = true;
+        Ok(())
+    }
+}

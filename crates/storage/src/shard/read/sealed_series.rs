@@ -1,0 +1,125 @@
+//! The series that a selector matches in the indexes of days.
+//!
+//! A year has an index for each of its days, and a dashboard repeats its selectors. The matches in a set of day files are
+//! therefore cached. The key has the hashes of the files, so an entry is never outdated.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use model::seam::SelectRequest;
+use model::{Failure, TimeRange};
+use roaring::RoaringBitmap;
+
+use super::pick::{SampleLocation, SelectedSeries, index_failure, is_deleted, is_whole};
+use crate::codec::put_bytes;
+use crate::day_file::DayFile;
+use crate::head::Tombstone;
+use crate::index::SeriesIndex as _;
+use crate::shard::Shard;
+use crate::shard::day_index::DayIndex;
+
+/// Series, each once by source and slot.
+#[derive(Default)]
+struct SeriesUnion {
+    series: Vec<SelectedSeries>,
+    positions: HashMap<(u32, u32), usize>,
+}
+
+impl SeriesUnion {
+    /// The series at `place`, and whether it is new and has no labels yet.
+    fn entry(&mut self, place: SampleLocation) -> (&mut SelectedSeries, bool) {
+        let at = *self.positions.entry((place.source, place.slot)).or_insert(self.series.len());
+        let is_new = at == self.series.len();
+        self.series.extend(is_new.then(|| SelectedSeries::at(place)));
+        (&mut self.series[at], is_new)
+    }
+
+    /// `has_samples` says of a ref whether it is certain to have any in the range.
+    fn add_matches(
+        &mut self,
+        index: &DayIndex,
+        request: &SelectRequest,
+        has_samples: impl Fn(u64) -> bool,
+    ) -> Result<(), Failure> {
+        request.budget.check()?;
+        let ids = index.labels().select(&request.matchers).map_err(|e| index_failure(&e))?;
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let (mut new, mut next) = (RoaringBitmap::new(), self.series.len());
+        for (id, (source, slot, reference)) in ids.iter().zip(index.locations(&ids)?) {
+            let (series, is_new) = self.entry(SampleLocation { source, slot, reference });
+            series.sure = series.sure || has_samples(reference);
+            new.extend(is_new.then_some(id));
+        }
+        let visited = index.labels().visit_labels(&new, &mut |_, labels| {
+            self.series[next].labels = labels;
+            next += 1;
+            true
+        });
+        visited.map_err(|e| index_failure(&e))
+    }
+}
+
+impl Shard {
+    /// Adds to the `series` of the head those that match `request` in `days`, which overlap `range`.
+    pub(super) fn add_sealed_series(
+        &self,
+        series: Vec<SelectedSeries>,
+        request: &SelectRequest,
+        tenant: u32,
+        (range, mut days): (TimeRange, Vec<i64>),
+        tombstones: &[Tombstone],
+    ) -> Result<Vec<SelectedSeries>, Failure> {
+        let positions = (0..).zip(&series).map(|(at, s)| ((s.place.source, s.place.slot), at)).collect();
+        let mut union = SeriesUnion { series, positions };
+        let is_intact = |reference| !is_deleted(tombstones, reference, range);
+        let (with_pages, mut files) = self.days_in(range);
+        files.retain(|file| is_whole(file.day, range) && with_pages.binary_search(&file.day).is_err());
+        if !files.is_empty() {
+            days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
+            for cached in self.matches_in_files(&files, request, tenant)?.iter() {
+                let (series, is_new) = union.entry(cached.place);
+                series.sure = series.sure || is_intact(cached.place.reference);
+                if is_new {
+                    series.labels = cached.labels.clone();
+                }
+            }
+        }
+        for day in days {
+            for index in self.day_indexes(day, tenant)? {
+                union
+                    .add_matches(&index, request, |reference| is_whole(day, range) && is_intact(reference))?;
+            }
+        }
+        Ok(union.series)
+    }
+
+    fn matches_in_files(
+        &self,
+        files: &[Arc<DayFile>],
+        request: &SelectRequest,
+        tenant: u32,
+    ) -> Result<Arc<Vec<SelectedSeries>>, Failure> {
+        let mut key = files.len().to_le_bytes().to_vec();
+        files.iter().for_each(|file| file.record.id.put(&mut key));
+        for matcher in request.matchers.iter() {
+            key.push(matcher.op() as u8);
+            put_bytes(&mut key, matcher.name().as_bytes());
+            put_bytes(&mut key, matcher.value().as_bytes());
+        }
+        // The tenant is not hashed, so that no selector can collide with that of another tenant.
+        let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
+        Ok(self.files.cache.blocks.get_or_load(key, || {
+            let mut union = SeriesUnion::default();
+            for file in files {
+                if let Some(index) = DayIndex::of_file(Arc::clone(file), tenant)? {
+                    union.add_matches(&index, request, |_| false)?;
+                }
+            }
+            let labels: usize = union.series.iter().map(|series| series.labels.as_bytes().len()).sum();
+            let bytes = labels + union.series.capacity() * size_of::<SelectedSeries>();
+            Ok((union.series, bytes))
+        })?)
+    }
+}

@@ -1,0 +1,255 @@
+//! Sealed days in files: faults while they are written, what queries and transfers read, and corruption.
+
+use model::Code;
+
+use super::*;
+use crate::kv::Faults;
+use crate::salvage::salvage_kv;
+use crate::transfer::Piece;
+use crate::{IncomingState, Subject};
+
+const FIRST: i64 = 20_000 * DAY_MS;
+
+/// A shard with `days` complete days of all series, a sample every `step` ms, none of them sealed.
+fn filled(days: i64, step: usize) -> Node {
+    let mut node = Node { now: FIRST + (days + 1) * DAY_MS, ..Node::new() };
+    let value = |i: usize, t: i64| xxhash_rust::xxh3::xxh3_64_with_seed(&t.to_le_bytes(), i as u64) >> 2;
+    let samples = |i| (FIRST..FIRST + days * DAY_MS).step_by(step).map(|t| (t, value(i, t))).collect();
+    node.write(batch(&(0..SERIES).map(|i| (i, samples(i))).collect::<Vec<_>>(), None));
+    node.complete_days();
+    node
+}
+
+fn sealed(days: i64, step: usize) -> Node {
+    let node = filled(days, step);
+    node.compact();
+    assert_eq!(node.file_names().len(), days as usize);
+    node
+}
+
+fn all(node: &Node) -> BTreeMap<Labels, Vec<(i64, u64)>> {
+    node.read(any_series(), TimeRange::ALL)
+}
+
+#[test]
+fn a_power_cut_at_any_change_of_a_file_loses_nothing() {
+    for is_rewrite in [false, true] {
+        for changes in 0.. {
+            assert!(changes < 100, "a file is written with few changes");
+            let mut node = filled(1, 300_000);
+            if is_rewrite {
+                node.compact();
+                node.write(batch(&[(1, vec![(FIRST + 1, 7)])], None));
+                node.delete("m2", TimeRange::ALL);
+                node.complete_days();
+            }
+            let before = all(&node);
+            node.kv.day_files.fail_after(Some(changes));
+            while node.shard.merge_step(0).is_ok_and(|progress| progress.more) {}
+            let has_failed = node.kv.files().remove("none").is_err();
+            assert_eq!(all(&node), before, "after a failure at change {changes}");
+            node.crash();
+            node.kv.day_files.fail_after(None);
+            assert_eq!(all(&node), before, "after a power cut at change {changes}");
+            node.seal();
+            assert_eq!((all(&node), node.file_names().len(), node.shard.damage()), (before, 1, None));
+            assert!(node.shard.is_in_file(20_000));
+            if !has_failed {
+                assert!(changes > 5, "the faults happened");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_replaced_file_stays_until_its_record_is_durable_and_its_readers_are_done() {
+    let mut node = sealed(1, 3_600_000);
+    let (reader, request) = (node.shard.reader(), request(any_series(), TimeRange::ALL));
+    let mut running = reader.select(&request).unwrap();
+    node.delete("m0", TimeRange::ALL);
+    node.seal();
+    assert_eq!(node.file_names().len(), 2);
+    let mut data = SeriesData::default();
+    assert!(running.next_series(&mut data).unwrap() && data.stamps.len() == 24);
+    drop(running);
+    node.kv.set_faults(Faults { flush_fails: true, ..Faults::default() });
+    assert!(node.shard.merge_step(0).is_err() && node.file_names().len() == 2);
+    node.kv.set_faults(Faults::default());
+    node.compact();
+    assert_eq!(node.file_names().len(), 1);
+}
+
+#[test]
+fn without_room_a_day_is_sealed_in_its_pages_and_converted_later() {
+    let node = filled(2, 3_600_000);
+    let before = all(&node);
+    node.shard.compaction.room.store(100, Ordering::Relaxed);
+    node.compact();
+    assert_eq!((node.file_names().len(), node.shard.metrics.day_file_failures.get()), (0, 2));
+    assert!(node.shard.days.live().is_empty());
+    node.shard.compaction.room.store(u64::MAX, Ordering::Relaxed);
+    (0..1000).for_each(|_| node.compact());
+    assert_eq!((node.file_names().len(), node.kv.keys(Family::Index).len(), all(&node)), (2, 2, before));
+}
+
+#[test]
+fn a_deletion_rewrites_only_the_days_that_it_concerns() {
+    let mut node = sealed(5, 3_600_000);
+    node.write(floats([("recent".into(), "a".into(), vec![(node.now, 1.0)])]));
+    node.delete("recent", TimeRange::ALL);
+    node.delete("m1", TimeRange::closed(FIRST + DAY_MS, FIRST + DAY_MS + 1));
+    let before = all(&node);
+    node.shard.flush().unwrap();
+    assert_eq!(node.shard.clean_deleted().unwrap().deletions, 2);
+    assert_eq!(
+        (node.shard.metrics.day_files_written.get(), node.file_names().len(), all(&node)),
+        (6, 5, before)
+    );
+}
+
+#[test]
+fn a_cold_query_reads_little_more_than_its_metric_and_is_charged_for_its_samples() {
+    let store = |metrics: std::ops::Range<u64>| {
+        let mut node = Node { now: FIRST + 2 * DAY_MS, ..Node::new() };
+        let noise = |seed: u64, row: i64| {
+            (xxhash_rust::xxh3::xxh3_64_with_seed(&row.to_le_bytes(), seed) % 999) as f64
+        };
+        for target in 0..30 {
+            let samples = |seed| {
+                (0..1440)
+                    .map(|row| (FIRST + row * 60_000 + noise(target, row) as i64 % 3, noise(seed, row)))
+                    .collect()
+            };
+            node.write(floats(
+                metrics.clone().map(|m| (format!("m{m}"), target.to_string(), samples(m * 100 + target))),
+            ));
+        }
+        node.seal();
+        node
+    };
+    let (node, own_bytes) = (store(0..20), store(7..8).shard.day_file_bytes());
+    let (before, mut request) =
+        (node.kv.day_files.read_bytes(), request(vec![Matcher::equal("__name__", "m7")], TimeRange::ALL));
+    assert_eq!(counts(&node, &request).unwrap().values().sum::<usize>(), 30 * 1440);
+    let read = node.kv.day_files.read_bytes() - before;
+    assert!(
+        read <= 2 * own_bytes && node.shard.day_file_bytes() > 10 * own_bytes,
+        "read {read} for {own_bytes}"
+    );
+
+    let without_samples = SelectRequest {
+        range: TimeRange::closed(FIRST, FIRST + 5),
+        budget: QueryBudget::unlimited(),
+        ..request.clone()
+    };
+    counts(&node, &without_samples).unwrap();
+    request.budget = QueryBudget::new(without_samples.budget.peak_bytes() + 1400 * 16);
+    assert_eq!(counts(&node, &request).unwrap_err().code, Code::TooMany);
+}
+
+#[test]
+fn a_repeated_selector_finds_the_series_of_rewritten_files() {
+    let mut node = sealed(3, 3_600_000);
+    let found =
+        |node: &Node| node.shard.reader().series(&request(any_series(), TimeRange::ALL), 0).unwrap().len();
+    assert_eq!(found(&node), SERIES);
+    node.write(floats([("new".into(), "a".into(), vec![(FIRST + DAY_MS, 1.0)])]));
+    for _ in 0..2 {
+        node.commit_if_any(node.shard.plan_evict(i64::MAX, usize::MAX, node.now));
+        node.seal();
+    }
+    assert_eq!((found(&node), node.shard.state.read().head.series.len()), (SERIES + 1, 0));
+    node.delete("m0", TimeRange::ALL);
+    assert_eq!(found(&node), SERIES);
+}
+
+/// Transfers the state, but at most `limit` pieces of files. Returns the offsets of those.
+fn transfer(from: &Node, to: &Node, dir: &std::path::Path, limit: usize) -> Vec<u64> {
+    let (mut incoming, mut offsets) =
+        (IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap(), Vec::new());
+    to.shard.stage_day_files(&mut incoming).unwrap();
+    let exported = from.shard.export(&incoming.known().into_iter().collect(), &mut |piece| {
+        if let Piece::File(_, offset, _) = Piece::decode(&piece).unwrap() {
+            offsets.push(offset);
+        }
+        incoming.take(&piece).unwrap();
+        offsets.len() < limit
+    });
+    exported.unwrap();
+    if incoming.is_complete() {
+        to.shard.install(ReplicaId(1), &incoming).unwrap();
+        to.compact();
+        assert_eq!((to.file_names(), all(to)), (from.file_names(), all(from)));
+    }
+    offsets
+}
+
+#[test]
+fn a_returning_replica_fetches_only_the_days_that_changed() {
+    let mut leader = sealed(30, 3_600_000);
+    let mut follower = leader.follower();
+    follower.seal();
+    leader.write(batch(&[(1, vec![(FIRST + 1, 7)])], None));
+    leader.delete("m2", TimeRange::closed(FIRST + 9 * DAY_MS, FIRST + 9 * DAY_MS));
+    leader.seal();
+    assert_eq!(transfer(&leader, &follower, tempfile::tempdir().unwrap().path(), usize::MAX), [0, 0]);
+}
+
+#[test]
+fn an_interrupted_transfer_continues_within_a_file() {
+    let (leader, new, dir) = (sealed(1, 6000), Node::new(), tempfile::tempdir().unwrap());
+    assert_eq!(transfer(&leader, &new, dir.path(), 1), [0]);
+    assert_eq!(transfer(&leader, &new, dir.path(), usize::MAX), [1 << 20]);
+    assert_eq!(new.file_names().len(), 1);
+}
+
+fn scrub(node: &Node) -> Result<(), StorageError> {
+    let mut at = None;
+    while let (_, Some(next)) = node.shard.check(Some(20_000), at, 500)? {
+        at = Some(next);
+    }
+    Ok(())
+}
+
+#[test]
+fn every_flipped_byte_is_found_and_none_is_read_or_sent() {
+    let mut node = sealed(1, 6 * 3_600_000);
+    node.kv.flush().unwrap();
+    let name = node.file_names().remove(0);
+    for at in 0..node.shard.day_file_bytes() as usize {
+        node.kv.day_files.corrupt(&name, |bytes| bytes[at] ^= 4);
+        node.crash();
+        assert_eq!(
+            read(&*node.shard.reader(), any_series(), TimeRange::ALL).unwrap_err().code,
+            Code::Corrupt
+        );
+        assert!(node.shard.damage().unwrap().contains(&name));
+        assert!(scrub(&node).is_err() && node.shard.export(&[].into(), &mut |_| panic!("sent")).is_err());
+        node.kv.day_files.corrupt(&name, |bytes| bytes[at] ^= 4);
+    }
+    scrub(&node).unwrap();
+    node.kv.files().remove(&name).unwrap();
+    node.crash();
+    node.compact();
+    assert!(node.shard.damage().unwrap().contains("is missing"));
+}
+
+#[test]
+fn a_salvage_keeps_the_intact_series_and_files_whose_record_is_lost() {
+    let mut node = sealed(2, 60_000);
+    node.kv.flush().unwrap();
+    node.kv.day_files.corrupt(&node.file_names()[0], |bytes| bytes[50_000] ^= 1);
+    MemoryKv::damage(&node.kv, Family::Index, &crate::shard::file_key(20_001, ShardId(3)), |record| {
+        record[9] ^= 1
+    });
+    let report = salvage_kv(&*node.kv, true).unwrap();
+    assert!(
+        report.damaged.len() == 2 && report.damaged[1].reason.ends_with("1 of its series are lost"),
+        "{report:?}"
+    );
+    node.crash();
+    node.compact();
+    assert_eq!(all(&node).values().map(Vec::len).sum::<usize>(), (2 * SERIES - 1) * 1440);
+    assert_eq!(salvage_kv(&*node.kv, true).unwrap().damaged, []);
+}

@@ -1,0 +1,72 @@
+//! Retention by tenant and matcher hides samples at once, and removes them from day files later.
+
+use model::seam::RejectReason;
+
+use super::*;
+use crate::{SelectorTable, SeriesFloors, SeriesSelector};
+
+const FIRST: i64 = 20_000 * DAY_MS;
+
+fn write(node: &mut Node, tenant: &str, name: &str, days: std::ops::Range<i64>) -> ShardReport {
+    let samples = days.map(|day| (FIRST + day * DAY_MS + 5, 1.0)).collect();
+    node.write(ShardBatch {
+        tenant: TenantId::new(tenant).ok(),
+        ..floats([(name.into(), "a".into(), samples)])
+    })
+}
+
+/// The samples of each metric in the first `days`; label and series requests must agree.
+fn found(node: &Node, tenant: &str, days: i64) -> String {
+    let range = TimeRange::closed(FIRST, FIRST + days * DAY_MS - 2);
+    let request = SelectRequest { tenant: TenantId::new(tenant).unwrap(), ..request(any_series(), range) };
+    let counts: BTreeMap<_, _> = counts(node, &request)
+        .unwrap()
+        .into_iter()
+        .map(|(labels, n)| (labels.metric_name().to_owned(), n))
+        .collect();
+    assert!(node.shard.reader().label_values(&request, "__name__", 0).unwrap().iter().eq(counts.keys()));
+    let series = node.shard.reader().series(&request, 0).unwrap();
+    assert_eq!(series.len(), counts.len(), "{series:?}");
+    counts.iter().map(|(name, count)| format!("{name}={count} ")).collect()
+}
+
+#[test]
+fn the_first_matching_rule_decides_in_memory_in_pages_and_in_files() {
+    let rule = |tenant: &str, name: Option<&str>, day: i64| {
+        let matchers = name.map(|name| Matcher::equal("__name__", name)).into_iter().collect();
+        (SeriesSelector { tenant: TenantId::new(tenant).ok(), matchers }, FIRST + day * DAY_MS)
+    };
+    let rules =
+        vec![rule("", Some("long"), 0), rule("t2", None, 4), rule("", Some("short"), 3), rule("", None, 1)];
+    let floors = SeriesFloors(vec![SelectorTable(rules)]);
+    let check = |node: &Node| {
+        assert_eq!(
+            [found(node, "t1", 5), found(node, "t2", 5)],
+            ["long=5 other=4 short=2 ", "long=5 other=1 short=1 "]
+        );
+        assert_eq!([found(node, "t1", 3), found(node, "t2", 3)], ["long=3 other=2 ", "long=3 "]);
+    };
+    for store in [|_: &mut Node| (), Node::complete_days, Node::seal] {
+        let mut node = Node { now: FIRST + 6 * DAY_MS, ..Node::new() };
+        for (tenant, name) in
+            ["t1", "t2"].into_iter().flat_map(|tenant| ["long", "short", "other"].map(|name| (tenant, name)))
+        {
+            write(&mut node, tenant, name, 0..5);
+        }
+        write(&mut node, "t1", "ended", 0..1);
+        store(&mut node);
+        node.commit(node.shard.plan_series_floors(&floors, node.now));
+        check(&node);
+        assert_eq!(write(&mut node, "t1", "short", 0..5).rejected, [(RejectReason::TooOld, 3)].into());
+        node.seal();
+        assert_eq!(node.shard.metrics.expired_samples.get(), 13);
+        node.kv.flush().unwrap();
+        node.crash();
+        assert!(node.shard.plan_series_floors(&floors, node.now).is_empty(), "the floors are stored");
+        check(&node);
+        node.commit(node.shard.plan_series_floors(&SeriesFloors::default(), node.now));
+        let all =
+            SelectRequest { tenant: TenantId::new("t1").unwrap(), ..request(any_series(), TimeRange::ALL) };
+        assert_eq!(counts(&node, &all).unwrap().values().sum::<usize>(), 11, "the others have left the disk");
+    }
+}

@@ -1,0 +1,110 @@
+//! SeaweedFS as an S3 server on loopback, and a relay in front of it that stops at a chosen request.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use anyhow::{Context as _, Result, ensure};
+use benches::http::Client;
+use serde_json::json;
+use tests::node::free_address;
+
+pub(crate) struct S3Server {
+    process: Child,
+    filer: String,
+    address: String,
+    relay: String,
+    /// Requests that the relay still passes on; negative once it has held one back.
+    pub(crate) requests_left: Arc<AtomicI64>,
+}
+
+impl S3Server {
+    /// Returns before it is ready.
+    pub(crate) fn spawn(weed: &str, dir: &Path) -> Result<Self> {
+        std::fs::create_dir(dir)?;
+        let user = json!({"name": "test", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]});
+        std::fs::write(dir.join("users.json"), json!({"identities": [user]}).to_string())?;
+        let mut command = Command::new(weed);
+        command.current_dir(dir).args([
+            "-logtostderr",
+            "server",
+            "-dir=.",
+            "-ip=127.0.0.1",
+            "-master.peers=none",
+            "-volume.max=100",
+        ]);
+        command.args([
+            "-s3",
+            "-s3.config=users.json",
+            "-s3.port.iceberg=0",
+            "-s3.localSocket=s3.sock",
+            "-filer.localSocket=filer.sock",
+        ]);
+        let mut listen = |part: &str| -> Result<String> {
+            let addresses = [free_address()?, free_address()?];
+            for (flag, address) in ["port", "port.grpc"].iter().zip(&addresses) {
+                command.arg(format!("-{part}.{flag}={}", address.rsplit_once(':').context("a port")?.1));
+            }
+            Ok(addresses[0].clone())
+        };
+        let (_, _, filer, address) = (listen("master")?, listen("volume")?, listen("filer")?, listen("s3")?);
+        let (listener, requests_left) =
+            (TcpListener::bind("127.0.0.1:0")?, Arc::new(AtomicI64::new(i64::MAX)));
+        let (relay, to, left) =
+            (listener.local_addr()?.to_string(), address.clone(), Arc::clone(&requests_left));
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let (to, left) = (to.clone(), Arc::clone(&left));
+                std::thread::spawn(move || forward(&client, &TcpStream::connect(to)?, &left));
+            }
+        });
+        let process =
+            command.stdout(Stdio::null()).stderr(std::fs::File::create(dir.join("log"))?).spawn()?;
+        Ok(Self { process, filer, address, relay, requests_left })
+    }
+
+    /// Creates the bucket `backups`; fails until the server can store objects.
+    pub(crate) fn create_bucket(&self) -> Result<()> {
+        let (status, body) =
+            Client::new(&self.filer).request("PUT", "/buckets/backups/probe", &[], &[0; 1 << 16])?;
+        ensure!(status < 300, "{status} {}", String::from_utf8_lossy(&body));
+        ensure!(
+            Client::new(&self.address).request("GET", "/backups", &[], &[])?.0 == 403,
+            "it checks signatures"
+        );
+        Ok(())
+    }
+
+    /// Its configuration in the format of Thanos.
+    pub(crate) fn config(&self, secret: &str) -> String {
+        let config = json!({"bucket": "backups", "endpoint": self.relay, "insecure": true, "access_key": "key", "secret_key": secret});
+        json!({"type": "S3", "config": config}).to_string()
+    }
+}
+
+impl Drop for S3Server {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn forward(mut client: &TcpStream, mut server: &TcpStream, requests_left: &AtomicI64) -> std::io::Result<()> {
+    client.set_nodelay(true).and_then(|()| server.set_nodelay(true))?;
+    std::thread::scope(|scope| {
+        scope.spawn(move || std::io::copy(&mut server, &mut client));
+        let (mut buffer, mut is_held) = (vec![0; 1 << 16], false);
+        while let Ok(len @ 1..) = client.read(&mut buffer) {
+            let is_request =
+                ["GET /", "PUT /", "DELETE /"].iter().any(|line| buffer.starts_with(line.as_bytes()));
+            is_held |= is_request && requests_left.fetch_sub(1, Ordering::SeqCst) <= 0;
+            if !is_held && server.write_all(&buffer[..len]).is_err() {
+                break;
+            }
+        }
+        server.shutdown(Shutdown::Both)
+    })
+}

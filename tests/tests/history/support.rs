@@ -1,0 +1,173 @@
+//! Days of samples, and queries whose results must not depend on how they are stored.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use benches::http::encoded;
+use model::seam::{Clock as _, SystemClock};
+use serde_json::Value;
+use tests::cluster::PATIENCE;
+use tests::node::Node;
+use tests::remote_write::{Series, Version, body_v2, send};
+
+pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
+pub(crate) const ADMIN: &str = "--web.enable-admin-api";
+pub(crate) const TWO_SHARDS: &str = "--cluster.shards=2";
+pub(crate) const OLD_FORMAT: &str = "--storage.format=2";
+const DAY_MS: i64 = 86_400_000;
+
+/// Each with its step, s.
+const QUERIES: [(&str, i64); 12] = [
+    ("rate(requests_total[5m])", 3607),
+    ("rate(requests_total[1d1m])", 86_400),
+    ("increase(requests_total[30d])", 100_000),
+    ("increase(requests_total[2d] offset 7h)", 43_201),
+    ("sum(increase(requests_total[3d] @ end()))", 3600),
+    ("delta(temperature[2d])", 200_000),
+    ("resets(requests_total[2d])", 50_000),
+    ("temperature", 1801),
+    ("timestamp(temperature offset -3m)", 40_000),
+    ("max_over_time(rate(requests_total[3m])[1d:47m])", 86_400),
+    ("sum_over_time(temperature[1d])", 86_400),
+    ("histogram_count(increase(latency[1d]))", 90_000),
+];
+
+/// Whole days that ended at least a day ago.
+pub(crate) struct History {
+    pub(crate) start: i64,
+    days: i64,
+}
+
+impl History {
+    pub(crate) fn new(days: i64) -> Self {
+        Self { start: (SystemClock::new().now_ms() / DAY_MS - 1 - days) * DAY_MS, days }
+    }
+
+    /// A sample a minute of six targets, with resets, gaps, staleness markers, histograms and out-of-order samples. Recent
+    /// samples follow.
+    pub(crate) fn write(&self, node: &Node) -> Result<()> {
+        for target in 0..6 {
+            let of = |name| {
+                Series::of(&[("__name__", name), ("job", "history"), ("instance", &format!("host-{target}"))])
+            };
+            let (mut counter, mut gauge, mut latency) =
+                (of("requests_total"), of("temperature"), of("latency"));
+            let (rows, now) = (self.days * 1440, SystemClock::new().now_ms());
+            for row in 0..rows + 100 {
+                let time = if row < rows {
+                    self.start + row * 60_000 + row * target % 4
+                } else {
+                    now - 200 + row - rows
+                };
+                let since_reset = (row % (1000 + target * target * 1500)) as f64;
+                if target != 2 || row % 2000 != 960 {
+                    counter = counter.float(time, since_reset * 1.3 + (row * row % 7) as f64 / 10.0);
+                }
+                gauge = gauge.float(
+                    time,
+                    if row % 3000 == 2999 { model::stale_nan() } else { (row as f64 / 99.0).sin() },
+                );
+                if row % 100 == 50 {
+                    let histogram = model::Histogram {
+                        count: since_reset,
+                        zero_count: since_reset,
+                        ..Default::default()
+                    };
+                    latency = latency.histogram(time, histogram);
+                }
+            }
+            write(node, &[counter, gauge, latency])?;
+            write(node, &[of("temperature").float(self.start + DAY_MS / 2 + 777, 40.0)])?;
+        }
+        Ok(())
+    }
+
+    /// A node with two shards whose history is in day files.
+    pub(crate) fn sealed_node(&self, data: &Path, flags: &[&str]) -> Result<Node> {
+        let node = Node::start(data, flags)?;
+        self.write(&node)?;
+        // A restart ends the wait for further delayed samples.
+        node.stop()?;
+        let mut node = Node::start(data, flags)?;
+        wait_until_sealed(&mut node, data, 2 * self.days as usize)?;
+        Ok(node)
+    }
+
+    /// Deletes the `nth` ten minutes of one target's first day.
+    pub(crate) fn delete(&self, node: &Node, nth: i64) -> Result<()> {
+        let (start, selector) = (self.start / 1000 + nth * 600, encoded("{instance='host-1'}"));
+        post(
+            node,
+            &format!("/api/v1/admin/tsdb/delete_series?match[]={selector}&start={start}&end={}", start + 599),
+            "",
+        )
+        .map(drop)
+    }
+
+    pub(crate) fn results(&self, node: &Node) -> Result<Vec<Value>> {
+        let range =
+            format!("start={}&end={}", self.start / 1000 + 17, (self.start + self.days * DAY_MS) / 1000);
+        let result = |(query, step): &(&str, i64)| {
+            let result = node
+                .api(&format!("/api/v1/query_range?query={}&step={step}&{range}", encoded(query)))?["result"]
+                .take();
+            ensure!(result.get(0).is_some(), "{query} has no result");
+            Ok(result)
+        };
+        QUERIES.iter().map(result).collect()
+    }
+
+    pub(crate) fn check(&self, node: &Node, expected: &[Value]) -> Result<()> {
+        for ((found, expected), (query, _)) in self.results(node)?.iter().zip(expected).zip(QUERIES) {
+            ensure!(found == expected, "{query}: {expected} became {found}");
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn write(node: &Node, series: &[Series]) -> Result<()> {
+    let response = send(&mut node.client(), Version::V2, None, &body_v2(series))?;
+    ensure!(response.status == 204, "{} {}", response.status, response.text);
+    Ok(())
+}
+
+pub(crate) fn post(node: &Node, path: &str, body: &str) -> Result<String> {
+    let (status, response) =
+        node.client().request("POST", path, &[("Content-Type", "application/json")], body.as_bytes())?;
+    let response = String::from_utf8(response)?;
+    ensure!(status < 300, "{path}: {status} {response}");
+    Ok(response)
+}
+
+pub(crate) fn metric(node: &Node, series: &str) -> Result<f64> {
+    let (_, text) = node.get("/metrics")?;
+    Ok(text
+        .lines()
+        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))
+        .context(series.to_owned())?
+        .parse()?)
+}
+
+/// Their names, sorted.
+pub(crate) fn day_files(data: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(data.join("db/days")).into_iter().flatten().flatten();
+    let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    names.retain(|name| name.ends_with(".day"));
+    names.sort();
+    names
+}
+
+pub(crate) fn has_new_format(data: &Path) -> Result<bool> {
+    Ok(std::fs::read_to_string(data.join("NODE"))?.starts_with("isobar-data 3"))
+}
+
+/// Waits until the node uses that many day files.
+pub(crate) fn wait_until_sealed(node: &mut Node, data: &Path, files: usize) -> Result<()> {
+    node.eventually(PATIENCE, "the days are sealed", |node| {
+        let names = day_files(data);
+        let sizes =
+            names.iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len() as f64));
+        ensure!(names.len() == files, "{names:?}");
+        Ok((sizes.sum::<Result<f64>>()? == metric(node, "isobar_storage_day_file_bytes")?).then_some(()))
+    })
+}
