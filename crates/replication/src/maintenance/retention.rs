@@ -35,8 +35,8 @@ pub(super) struct RetentionTracker {
     /// By shard that is led here: the first day that is kept, when memory was last searched for samples from before it. None come
     /// later, since they are refused.
     searched: BTreeMap<ShardId, i64>,
-    /// What was told last of a deletion that waits.
-    told: Vec<String>,
+    /// The pending deletions that were logged last.
+    logged: Vec<String>,
 }
 
 impl RetentionTracker {
@@ -55,7 +55,7 @@ impl RetentionTracker {
         }
         self.move_floors(local, &kept).await;
         move_series_floors(local, &kept).await;
-        self.tell(&pending(local, &cluster.settings, &kept));
+        self.log_pending(&pending(local, &cluster.settings, &kept));
     }
 
     /// As the leader of the meta group: goes on with the record.
@@ -163,16 +163,16 @@ impl RetentionTracker {
     }
 
     /// Logs what is going to be deleted, once.
-    fn tell(&mut self, pending: &[PendingDeletion]) {
+    fn log_pending(&mut self, pending: &[PendingDeletion]) {
         let what: Vec<String> = pending.iter().map(|deletion| deletion.what.clone()).collect();
-        if what == self.told {
+        if what == self.logged {
             return;
         }
         pending.iter().for_each(|deletion| tracing::warn!("{}", deletion.text()));
         if pending.is_empty() {
             tracing::info!("retention: no deletion is pending any more");
         }
-        self.told = what;
+        self.logged = what;
     }
 }
 
@@ -258,8 +258,8 @@ async fn fits(local: &LocalShards, cluster: &Cluster, limit: SizeLimit) -> bool 
     let request = Request::Size(cluster.map.all_shards());
     let others = cluster.storing().map(|(node, _)| node).filter(|node| *node != context.node);
     let asked = others.map(|node| context.request(node, &request, ANSWER));
-    let told = join_all(asked.collect::<Vec<_>>()).await;
-    told.into_iter().all(|answer| matches!(answer, Ok(Response::Size(bytes)) if bytes <= most))
+    let responses = join_all(asked.collect::<Vec<_>>()).await;
+    responses.into_iter().all(|answer| matches!(answer, Ok(Response::Size(bytes)) if bytes <= most))
 }
 
 /// The days that go first where this node may keep `most` bytes: the day that they end with (excluded), and what is used now.

@@ -218,6 +218,8 @@ impl Head {
             // Also what was opened by a clock that was ahead.
             if source.tile.is_some() && self.clock.abs_diff(source.opened) >= TILE_AGE_MS {
                 self.close(id, index);
+                // After a downtime, any entry may be the one that closes the tiles of the days that have ended.
+                self.changes.completes_day |= day_of(before) < day_of(self.clock);
             }
         }
     }

@@ -32,6 +32,21 @@ fn all(node: &Node) -> BTreeMap<Labels, Vec<(i64, u64)>> {
 }
 
 #[test]
+fn days_that_ended_during_a_downtime_are_flushed_whichever_entry_comes_first() {
+    for is_retention_first in [false, true] {
+        let mut node = Node { now: FIRST, ..Node::new() };
+        node.write(batch(&[(1, vec![(FIRST, 7)])], None));
+        node.shard.flush().unwrap();
+        node.now += 3 * DAY_MS;
+        if is_retention_first {
+            node.commit(node.shard.plan_retention(FIRST - DAY_MS, node.now));
+        }
+        node.commit_if_any(node.shard.plan_retire(usize::MAX, node.now));
+        assert!(node.shard.flush_due().is_urgent, "{is_retention_first}");
+    }
+}
+
+#[test]
 fn a_power_cut_at_any_change_of_a_file_loses_nothing() {
     for is_rewrite in [false, true] {
         for changes in 0.. {
