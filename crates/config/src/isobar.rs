@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use model::seam::HaConfig;
 use model::time::format_duration;
-use model::{Matcher, TenantId};
+use model::{LimitTable, Matcher, TenantId};
 use query::RegionConfig;
 
 use crate::backup::BackupSchedule;
-use crate::effective::EffectiveValue;
 use crate::operator::OperatorConfig;
 use crate::section::Section;
 
@@ -24,6 +24,8 @@ pub struct Isobar {
     pub tenancy_enabled: Option<bool>,
     /// The tenant of requests that name none.
     pub default_tenant: Option<TenantId>,
+    /// The limits of tenants.
+    pub limits: Arc<LimitTable>,
     /// Deduplication of HA pairs.
     pub ha: HaConfig,
     /// Configuration of the built-in alertmanager.
@@ -67,19 +69,6 @@ const CLUSTER_FILES: [(&str, &str); 4] = [
     ("tls_cert_file", "cluster.tls.cert-file"),
     ("tls_key_file", "cluster.tls.key-file"),
     ("tls_ca_file", "cluster.tls.ca-file"),
-];
-
-/// Limits of a tenant.
-const LIMITS: [&str; 9] = [
-    "max_series",
-    "max_series_per_metric",
-    "max_samples_per_second",
-    "max_samples_burst",
-    "max_label_names",
-    "max_label_name_length",
-    "max_label_value_length",
-    "max_rule_groups",
-    "max_rules_per_group",
 ];
 
 /// Reads the block. A key leaves the list of those without effect when the server takes it from [`Isobar`].
@@ -189,9 +178,7 @@ fn cluster(block: &mut Section<'_>, found: &mut Isobar) {
 
 fn tenancy(block: &mut Section<'_>, found: &mut Isobar) {
     let Some(mut tenancy) = block.section("tenancy") else { return };
-    for key in ["limits", "overrides"] {
-        tenancy.not_active(key);
-    }
+
     found.tenancy_enabled = tenancy.bool("enabled");
     if let Some(name) = tenancy.text("default") {
         match TenantId::new(&name) {
@@ -199,32 +186,9 @@ fn tenancy(block: &mut Section<'_>, found: &mut Isobar) {
             Err(error) => tenancy.problem("default", error),
         }
     }
-    if let Some(limits) = tenancy.section("limits") {
-        let out = read_limits(limits);
-        tenancy.put("limits", out);
-    }
-    if let Some(mut overrides) = tenancy.section("overrides") {
-        for tenant in overrides.keys(|_| true) {
-            if let Err(error) = TenantId::new(tenant) {
-                overrides.problem(tenant, error);
-            }
-            if let Some(limits) = overrides.section(tenant) {
-                let out = read_limits(limits);
-                overrides.put(tenant, out);
-            }
-        }
-        let out = overrides.finish();
-        tenancy.put("overrides", out);
-    }
+    found.limits = Arc::new(crate::limits::limit_table(&mut tenancy));
     let out = tenancy.finish();
     block.put("tenancy", out);
-}
-
-fn read_limits(mut limits: Section<'_>) -> EffectiveValue {
-    for key in LIMITS {
-        limits.number_or(key, 0);
-    }
-    limits.finish()
 }
 
 fn query(block: &mut Section<'_>, found: &mut Isobar) {

@@ -17,6 +17,7 @@ mod federation;
 pub mod flags;
 mod http;
 mod isobar;
+mod limits;
 mod operator;
 mod outgoing;
 mod relabel;

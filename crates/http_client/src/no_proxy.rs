@@ -34,7 +34,7 @@ impl NoProxyList {
             if entry == "*" {
                 return Self { all: true, ..exempt };
             }
-            if let Some(network) = network(&entry) {
+            if let Some(network) = parse_network(&entry) {
                 exempt.networks.push(network);
                 continue;
             }
@@ -75,7 +75,7 @@ impl NoProxyList {
 }
 
 /// `10.0.0.0/8`, when the number of bits is possible.
-fn network(text: &str) -> Option<(IpAddr, u8)> {
+pub fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
     let (ip, bits) = text.split_once('/')?;
     let (ip, bits) = (ip.parse::<IpAddr>().ok()?, bits.parse::<u8>().ok()?);
     (bits <= if ip.is_ipv4() { 32 } else { 128 }).then_some((ip, bits))

@@ -33,7 +33,7 @@ use arc_swap::ArcSwap;
 use model::seam::{
     BoxFuture, Clock, HaConfig, HaPairStatus, SampleSink, ShardWriter, WriteBatch, WriteReport,
 };
-use model::{Failure, Labels, ShardId, TenantId};
+use model::{Failure, Labels, LimitTable, ShardId, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use topology::ShardMap;
@@ -64,8 +64,10 @@ pub struct Ingest {
 
 /// The limits and HA settings in force, and how often they were changed: series that were accepted under older ones are validated
 /// again.
+#[derive(Clone, Default)]
 struct Rules {
     limits: Limits,
+    tenants: Arc<LimitTable>,
     ha: HaConfig,
     epoch: u64,
 }
@@ -111,25 +113,38 @@ impl Ingest {
             retries: send::RetryMemory::default(),
             standbys: send::RetryMemory::default(),
             unmerged: unmerged::UnmergedReplicas::default(),
-            rules: ArcSwap::from_pointee(Rules { limits, ha: HaConfig::default(), epoch: 0 }),
+            rules: ArcSwap::from_pointee(Rules { limits, ..Rules::default() }),
             metrics,
         }
     }
 
     /// Changes the limits for batches that come from now on (the size of the cache stays).
     pub fn set_limits(&self, limits: Limits) {
-        // Only what concerns labels says anything about series that were accepted before.
-        let labels = |l: &Limits| (l.max_labels, l.max_label_name_bytes, l.max_label_value_bytes);
+        self.rules.rcu(|rules| Rules { limits, ..Rules::clone(rules) });
+    }
+
+    /// Changes the label limits of tenants for batches that come from now on.
+    pub fn set_tenant_limits(&self, tenants: &Arc<LimitTable>) {
+        let labels =
+            |l: &model::TenantLimits| (l.max_label_names, l.max_label_name_length, l.max_label_value_length);
         self.rules.rcu(|rules| {
-            let changed = labels(&rules.limits) != labels(&limits);
-            Rules { limits, ha: rules.ha.clone(), epoch: rules.epoch + u64::from(changed) }
+            let old = &rules.tenants;
+            let mut named = old.overrides.keys().chain(tenants.overrides.keys()).map(TenantId::as_str);
+            // A new epoch empties the cache, which a change of other limits must not do.
+            let changed = labels(&old.defaults) != labels(&tenants.defaults)
+                || named.any(|name| labels(old.of(name)) != labels(tenants.of(name)));
+            Rules {
+                tenants: Arc::clone(tenants),
+                epoch: rules.epoch + u64::from(changed),
+                ..Rules::clone(rules)
+            }
         });
     }
 
     /// Changes the handling of HA pairs for batches that come from now on.
     pub fn set_ha(&self, ha: &HaConfig) {
         if self.rules.load().ha != *ha {
-            self.rules.rcu(|rules| Rules { limits: rules.limits, ha: ha.clone(), epoch: rules.epoch + 1 });
+            self.rules.rcu(|rules| Rules { ha: ha.clone(), epoch: rules.epoch + 1, ..Rules::clone(rules) });
             self.unmerged.clear();
         }
     }

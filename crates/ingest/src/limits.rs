@@ -8,12 +8,6 @@ pub const RESERVED_LABEL: &str = "__region__";
 /// Limits of the router; 0 switches a limit off unless its text says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Labels of a series, the metric's name included.
-    pub max_labels: usize,
-    /// Bytes of a label's name.
-    pub max_label_name_bytes: usize,
-    /// Bytes of a label's value.
-    pub max_label_value_bytes: usize,
     /// Samples further ahead of now are rejected.
     pub max_ahead: Duration,
     /// Samples older than that are rejected.
@@ -33,13 +27,10 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// No limit of labels (those of a series together stay below 1 MiB), 10 minutes ahead, no retention; 10 s of patience,
+    /// 10 minutes ahead, no retention; 10 s of patience,
     /// 64 MiB of retries, 256 MiB of cache (about 2.5 million series; taken as series come).
     fn default() -> Self {
         Self {
-            max_labels: 0,
-            max_label_name_bytes: 0,
-            max_label_value_bytes: 0,
             max_ahead: Duration::from_secs(600),
             retention: Duration::ZERO,
             floor: i64::MIN,

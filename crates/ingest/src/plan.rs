@@ -135,9 +135,14 @@ impl Ingest {
 pub(crate) fn labels_again(batch: &WriteBatch, rules: &Rules, index: u32) -> Result<Labels, Failure> {
     let series = batch.series.get(index as usize);
     let bytes = series.map(|series| batch.label_bytes(series)).unwrap_or_default();
-    validate::labels(&bytes, batch.decode_labels, &rules.limits, &mut LabelsBuilder::new())
-        .map(|labels| rules.stored_labels(batch, labels))
-        .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
+    validate::labels(
+        &bytes,
+        batch.decode_labels,
+        rules.tenants.of(batch.tenant.as_str()),
+        &mut LabelsBuilder::new(),
+    )
+    .map(|labels| rules.stored_labels(batch, labels))
+    .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
 }
 
 /// A series with its samples, to be routed.
@@ -258,7 +263,8 @@ impl<'a> Planner<'a> {
             }
             None => {
                 let bytes = batch.label_bytes(series);
-                match validate::labels(&bytes, batch.decode_labels, &self.rules.limits, &mut self.builder) {
+                let limits = self.rules.tenants.of(batch.tenant.as_str());
+                match validate::labels(&bytes, batch.decode_labels, limits, &mut self.builder) {
                     Ok(labels) => {
                         item.replica = self.replica_of(&labels);
                         let labels = if item.replica.is_some() {

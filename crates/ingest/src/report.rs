@@ -50,15 +50,17 @@ impl WriteOutcome {
             Some(RunningTotal { series: part.origins.get(total.series as usize)?.series, ..total.clone() })
         }));
         for (at, timestamp, reason) in &report.rejections {
-            if !self.wants_text(*reason) {
+            // Each shard gives the same long explanation.
+            let is_repeated = *reason == RejectReason::SeriesLimit && self.examples.contains_key(reason);
+            if is_repeated || !self.wants_text(*reason) {
                 continue;
             }
             let series = part.origins.get(*at as usize).map(|origin| series_text(batch, origin.series));
             let series = series.unwrap_or_else(|| "?".into());
             let why = match reason {
-RejectReason::TooOld if *timestamp >= part.batch.min_timestamp => {
- "is older than the retention floor of its series, which follows from isobar.retention and the cluster's settings".into()
-}
+                RejectReason::TooOld if *timestamp >= part.batch.min_timestamp => {
+                    "is older than the retention floor of its series, which follows from isobar.retention and the cluster's settings".into()
+                }
                 RejectReason::TooOld => {
                     let floor = part.batch.min_timestamp;
                     format!(
@@ -78,7 +80,10 @@ RejectReason::TooOld if *timestamp >= part.batch.min_timestamp => {
                 RejectReason::OutOfOrder => {
                     "is out of order, and outside storage.tsdb.out_of_order_time_window".into()
                 }
-                RejectReason::SeriesLimit => "belongs to a series over the series limit".into(),
+                RejectReason::SeriesLimit => {
+                    let limit = report.exceeded_limit.as_deref().unwrap_or("a series limit is reached");
+                    format!("belongs to a new series, and {limit}")
+                }
                 RejectReason::Fenced => "comes from a scraper that no longer owns its target".into(),
                 RejectReason::OutOfOrderExemplar => "is older than the newest one of the series".into(),
                 RejectReason::ExemplarWithoutSeries => "has no accompanying sample or histogram".into(),

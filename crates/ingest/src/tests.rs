@@ -437,10 +437,16 @@ async fn a_map_that_comes_late_is_waited_for() {
     assert!(failure.message.ends_with("its shard map has epoch 2, this node's has 1"), "{failure}");
 }
 
+fn limit_label_names(world: &World, max_label_names: u64) {
+    let defaults = model::TenantLimits { max_label_names, ..Default::default() };
+    world.ingest.set_tenant_limits(&Arc::new(model::LimitTable { defaults, ..Default::default() }));
+}
+
 #[tokio::test(start_paused = true)]
 async fn invalid_series_cost_only_themselves() {
-    let limits = Limits { max_labels: 3, retention: Duration::from_secs(3_600), ..Limits::default() };
+    let limits = Limits { retention: Duration::from_secs(3_600), ..Limits::default() };
     let world = World::new(limits);
+    limit_label_names(&world, 3);
     let good = target("up", "a:80");
     let over = Labels::from_pairs([("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")]).unwrap();
     let nameless = Labels::from_pairs([("a", "1")]).unwrap();
@@ -475,7 +481,7 @@ async fn invalid_series_cost_only_themselves() {
     assert_eq!(
         report.first_reasons,
         [
-            r#"series m{a="1", b="2", c="3"} has 4 labels, the limit is 3"#,
+            r#"series m{a="1", b="2", c="3"} has 4 labels, the limit is 3 (max_label_names)"#,
             r#"series {a="1"} has no metric name"#,
             r#"series without a metric name: labels are not sorted at label name "a""#,
             r#"sample at 1700000000000 of up{instance="a:80", job="j"} has a different value than the one stored at that time"#,
@@ -489,7 +495,7 @@ async fn invalid_series_cost_only_themselves() {
 async fn changed_limits_hold_for_known_series_too() {
     let world = World::new(Limits::default());
     world.write(targets_batch(1, NOW)).await.unwrap();
-    world.ingest.set_limits(Limits { max_labels: 2, ..Limits::default() });
+    limit_label_names(&world, 2);
     let report = world.write(targets_batch(1, NOW + 1)).await.unwrap();
     assert_eq!(report.rejected.get(&RejectReason::LabelLimit), Some(&1));
 }

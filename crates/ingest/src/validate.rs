@@ -2,9 +2,9 @@
 //! Prometheus's: a metric name, UTF-8, no empty and no repeated label names; and the limits.
 
 use model::seam::{DecodeLabels, RejectReason};
-use model::{LabelError, Labels, LabelsBuilder};
+use model::{LabelError, Labels, LabelsBuilder, TenantLimits};
 
-use crate::limits::{Limits, RESERVED_LABEL};
+use crate::limits::RESERVED_LABEL;
 use crate::text::{shorten, show};
 
 /// Label bytes are not even looked at beyond this length, whatever the limits.
@@ -21,7 +21,7 @@ pub(crate) struct Rejection {
 pub(crate) fn labels(
     region: &[u8],
     decode: DecodeLabels,
-    limits: &Limits,
+    limits: &TenantLimits,
     builder: &mut LabelsBuilder,
 ) -> Result<Labels, Rejection> {
     let over = |text: String| Rejection { reason: RejectReason::LabelLimit, text };
@@ -37,18 +37,21 @@ pub(crate) fn labels(
         let text = format!("series {} has no metric name", show(&labels));
         return Err(Rejection { reason: RejectReason::InvalidLabels, text });
     }
-    let n_labels = labels.len();
-    if limits.max_labels != 0 && n_labels > limits.max_labels {
-        let limit = limits.max_labels;
-        return Err(over(format!("series {} has {n_labels} labels, the limit is {limit}", show(&labels))));
+    let n_labels = labels.len() as u64;
+    if limits.max_label_names != 0 && n_labels > limits.max_label_names {
+        let limit = limits.max_label_names;
+        return Err(over(format!(
+            "series {} has {n_labels} labels, the limit is {limit} (max_label_names)",
+            show(&labels)
+        )));
     }
     for (name, value) in &labels {
         for (what, text, limit) in
-            [("name", name, limits.max_label_name_bytes), ("value", value, limits.max_label_value_bytes)]
+            [("name", name, limits.max_label_name_length), ("value", value, limits.max_label_value_length)]
         {
-            if limit != 0 && text.len() > limit {
+            if limit != 0 && text.len() as u64 > limit {
                 return Err(over(format!(
-                    "series {} has a label {what} of {} bytes ({}), the limit is {limit}",
+                    "series {} has a label {what} of {} bytes ({}), the limit is {limit} (max_label_{what}_length)",
                     shorten(labels.metric_name(), 60),
                     text.len(),
                     shorten(name, 60),
@@ -80,8 +83,12 @@ mod tests {
         for (name, value) in pairs {
             push_pair(&mut region, name, value);
         }
-        let limits =
-            Limits { max_labels: 3, max_label_name_bytes: 8, max_label_value_bytes: 9, ..Limits::default() };
+        let limits = TenantLimits {
+            max_label_names: 3,
+            max_label_name_length: 8,
+            max_label_value_length: 9,
+            ..TenantLimits::default()
+        };
         let got = match labels(&region, decode_canonical, &limits, &mut LabelsBuilder::new()) {
             Ok(labels) => format!("{labels:?}"),
             Err(rejection) => format!("{}: {}", rejection.reason.as_str(), rejection.text),
@@ -100,17 +107,17 @@ mod tests {
         );
         check(
             &[("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")],
-            r#"label_limit: series m{a="1", b="2", c="3"} has 4 labels, the limit is 3"#,
+            r#"label_limit: series m{a="1", b="2", c="3"} has 4 labels, the limit is 3 (max_label_names)"#,
         );
         check(
             &[("__name__", "m"), ("long_name", "1")],
-            "label_limit: series m has a label name of 9 bytes (long_name), the limit is 8",
+            "label_limit: series m has a label name of 9 bytes (long_name), the limit is 8 (max_label_name_length)",
         );
         check(
             &[("__name__", "m"), ("b", "1234567890")],
-            "label_limit: series m has a label value of 10 bytes (b), the limit is 9",
+            "label_limit: series m has a label value of 10 bytes (b), the limit is 9 (max_label_value_length)",
         );
-        let limits = Limits::default();
+        let limits = TenantLimits::default();
         let big = vec![0; MAX_REGION_BYTES + 1];
         let rejection = labels(&big, decode_canonical, &limits, &mut LabelsBuilder::new()).unwrap_err();
         assert_eq!(rejection.text, "a series has 1048577 bytes of labels, the limit is 1048576");
@@ -121,7 +128,7 @@ mod tests {
         let mut region = Vec::new();
         push_pair(&mut region, "__name__", "m");
         push_pair(&mut region, RESERVED_LABEL, "eu");
-        let result = labels(&region, decode_canonical, &Limits::default(), &mut LabelsBuilder::new());
+        let result = labels(&region, decode_canonical, &TenantLimits::default(), &mut LabelsBuilder::new());
         assert_eq!(
             result.unwrap_err().text,
             r#"series m{__region__="eu"} has the reserved label __region__"#

@@ -8,6 +8,7 @@ pub mod digest;
 pub mod histogram;
 pub mod ids;
 pub mod labels;
+pub mod limits;
 mod log_limit;
 pub mod matcher;
 pub mod metadata;
@@ -28,6 +29,7 @@ pub use ids::{Epoch, LogIndex, NodeId, ReplicaId, SeriesRef, ShardId, TenantId};
 pub use labels::{
     LabelError, Labels, LabelsBuilder, METRIC_NAME, SCRAPE_REPORT_NAMES, TYPE_LABEL, UNIT_LABEL,
 };
+pub use limits::{LimitTable, TenantLimits};
 pub use log_limit::LogLimit;
 pub use matcher::{MatchOp, Matcher};
 pub use metadata::{MetricKind, MetricMetadata};

@@ -56,5 +56,6 @@ pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
 pub use error::ReplicationError;
 pub use node::{BackupTrigger, Operator, Progress, Replication, RestoreDir, SalvageLine};
+pub use shard::admission::{RejectedSeries, SeriesAdmission};
 pub use storage::scheduling::ask_for_short_slices;
 pub use storage::{SelectorTable, SeriesSelector};

@@ -203,6 +203,7 @@ proptest! {
             model::seam::RunningTotal { series, sample: Sample { timestamp, value }, histogram, start }
         });
         let original = ShardReport {
+exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
             totals: totals.collect(),
             incarnation,
             refs: refs.into_iter().map(|reference| reference.map(SeriesRef)).collect(),

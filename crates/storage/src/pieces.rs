@@ -154,6 +154,7 @@ impl BatchPieces {
             all.refs[*origin] = reference.or(all.refs[*origin]);
         }
         all.written += report.written;
+        all.exceeded_limit = all.exceeded_limit.take().or(report.exceeded_limit);
         for (reason, count) in report.rejected {
             *all.rejected.entry(reason).or_default() += count;
         }

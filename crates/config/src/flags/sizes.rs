@@ -16,6 +16,9 @@ pub struct SizeFlags {
     /// Memory for routing series to their shards, about 100 bytes per active series [default: 1/8 of the memory].
     #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = size)]
     pub series_cache: Option<Bytes>,
+    /// Memory use above which a storage node's shards accept no new series [default: 80 % of the memory].
+    #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = size)]
+    pub memory_limit: Option<Bytes>,
     /// Memory for caching stored samples [default: 1/16 of the memory].
     #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = size)]
     pub sample_cache: Option<Bytes>,
@@ -57,6 +60,7 @@ fn wal_size(text: &str) -> Result<Bytes, String> {
 #[allow(missing_docs, reason = "the flags document them")]
 pub struct NodeSizes {
     pub series_cache: u64,
+    pub memory_limit: u64,
     pub sample_cache: u64,
     pub index_cache: u64,
     pub flush: u64,
@@ -77,6 +81,7 @@ impl SizeFlags {
             |flag: Option<Bytes>, default: u64| flag.map_or(default.next_multiple_of(MIB), |given| given.0);
         NodeSizes {
             series_cache: size(self.series_cache, memory / 8),
+            memory_limit: size(self.memory_limit, memory / 5 * 4),
             sample_cache: size(self.sample_cache, memory / 16),
             index_cache: size(self.index_cache, memory / 32),
             flush: size(self.flush_size, (memory / 64).clamp(16 * MIB, 1024 * MIB)),
@@ -89,9 +94,10 @@ impl SizeFlags {
 
 impl NodeSizes {
     /// By the names of their flags.
-    pub fn values(&self) -> [(&'static str, String); 7] {
+    pub fn values(&self) -> [(&'static str, String); 8] {
         [
             ("ingest.series-cache-size", model::size::format(self.series_cache)),
+            ("ingest.memory-limit", model::size::format(self.memory_limit)),
             ("storage.cache-size", model::size::format(self.sample_cache)),
             ("storage.index-cache-size", model::size::format(self.index_cache)),
             ("storage.flush-size", model::size::format(self.flush)),

@@ -376,6 +376,8 @@ pub struct ShardReport {
     pub rejections: Vec<(u32, i64, RejectReason)>,
     /// All rejections by reason.
     pub rejected: BTreeMap<RejectReason, u64>,
+    /// Explains the first [`RejectReason::SeriesLimit`]. Older nodes cannot decode a report that has it.
+    pub exceeded_limit: Option<String>,
     /// For a batch of deltas; in time order for each series.
     pub totals: Vec<RunningTotal>,
 }

@@ -53,6 +53,7 @@ mod operator;
 pub(crate) mod peer_service;
 pub(crate) mod reconcile;
 mod recover;
+mod replicas;
 mod restart;
 mod restore;
 mod retention;

@@ -242,6 +242,11 @@ impl Group {
         Some((ReplicaId(leader), NodeId(node)))
     }
 
+    /// The newest term that this replica knows.
+    pub(crate) fn current_term(&self) -> u64 {
+        self.raft.metrics().borrow_watched().current_term
+    }
+
     /// Whether this replica leads, or has applied everything that it knows its leader to have committed. False before
     /// a leader was heard.
     pub(crate) fn caught_up(&self) -> bool {

@@ -25,6 +25,7 @@ use crate::shard::status::Connectivity;
 use crate::shard::write::{PendingBytes, ShardHandle};
 use corruption::CorruptReplicas;
 
+pub(crate) mod admission;
 pub(crate) mod catch_up;
 pub(crate) mod compare;
 pub(crate) mod contents;
@@ -109,6 +110,7 @@ pub(crate) struct LocalShards {
     pub(crate) quarantine: Quarantine,
     pub(crate) connectivity: Connectivity,
     pub(crate) restarts: Restarts,
+    pub(crate) admission: std::sync::OnceLock<Arc<dyn admission::SeriesAdmission>>,
 }
 
 impl LocalShards {
@@ -131,6 +133,7 @@ impl LocalShards {
             quarantine,
             connectivity: Connectivity::default(),
             restarts: Restarts::default(),
+            admission: std::sync::OnceLock::new(),
         }))
     }
 

@@ -177,7 +177,7 @@ impl LocalShards {
             Some(failure) => failure,
             None => tokio::select! {
                 biased;
-                report = handle.write(batch) => return report,
+                report = self.write_admitted(&handle, batch) => return report,
                 failure = self.context.stays_without_space(shard, &handle.group) => failure,
             },
         };

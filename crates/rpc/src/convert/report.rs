@@ -19,6 +19,8 @@ const FAILED: u8 = 4;
 const REPORT_WITH_TOTALS: u8 = 5;
 /// Only in response to a batch of an HA pair, which older nodes do not send.
 const NOT_COVERED: u8 = 6;
+/// Only in a cluster with data format 3.
+const REPORT_WITH_LIMIT: u8 = 7;
 
 const REASONS: [RejectReason; 12] = [
     RejectReason::InvalidLabels,
@@ -42,6 +44,12 @@ pub type WriteResponse = Result<ShardReport, ShardWriteError>;
 pub fn encode(answer: &WriteResponse) -> Vec<u8> {
     let mut out = WireEncoder(vec![VERSION]);
     match answer {
+        Ok(report @ ShardReport { exceeded_limit: Some(text), .. }) => {
+            out.byte(REPORT_WITH_LIMIT);
+            out.bytes(text.as_bytes());
+            put_totals(&mut out, &report.totals);
+            put_report(&mut out, report);
+        }
         Ok(report) if report.totals.is_empty() => {
             out.byte(REPORT);
             put_report(&mut out, report);
@@ -78,6 +86,11 @@ pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
         REPORT_WITH_TOTALS => {
             Ok(ShardReport { totals: take_totals(&mut bytes)?, ..take_report(&mut bytes)? })
         }
+        REPORT_WITH_LIMIT => Ok(ShardReport {
+            exceeded_limit: Some(String::from_utf8_lossy(bytes.bytes()?).into_owned()),
+            totals: take_totals(&mut bytes)?,
+            ..take_report(&mut bytes)?
+        }),
         NOT_LEADER => {
             let leader = bytes.fixed()?;
             Err(ShardWriteError::NotLeader { leader: (leader != 0).then_some(NodeId(leader)) })
@@ -138,7 +151,7 @@ fn take_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> {
         let reason = reason_of(bytes.byte()?)?;
         rejected.insert(reason, bytes.varint()?);
     }
-    Ok(ShardReport { incarnation, refs, written, rejections, rejected, totals: Vec::new() })
+    Ok(ShardReport { incarnation, refs, written, rejections, rejected, ..ShardReport::default() })
 }
 
 fn put_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {

@@ -191,6 +191,7 @@ impl ConfigComparison {
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
         let retention = Some(super::node::retention::rules(loaded)).filter(|rules| !rules.0.is_empty());
+        let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
             // Its user information is a secret.
@@ -206,6 +207,7 @@ impl ConfigComparison {
                 retention.map_or_else(none, |rules| format!("{:016x}", rules.fingerprint())),
             ),
             ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
+            ("tenant-limits", true, limits.map_or_else(none, |limits| digest(&format!("{limits:?}")))),
             ("otlp-deltas", true, format!("{:?}", self.delta_mode).to_lowercase()),
             ("rule-files", rule, summary.rule_files.unwrap_or_else(none)),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),

@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result};
 use api::web::WebSource;
 use api::{Notifications, Readiness, ReadyState, RuntimeInfo, Settings};
 use arc_swap::ArcSwap;
+use cardinality::Limiter;
 use config::flags::{Millis, ServeFlags};
 use config::{LoadedConfig, features};
 use futures::future::OptionFuture;
@@ -59,6 +60,7 @@ struct Configuration {
     rules: Arc<Rules>,
     sending: Arc<RemoteWriteRole>,
     ingest: Arc<Ingest>,
+    limiter: Arc<Limiter>,
     frontend: Frontend,
     regions: query::Regions,
     operator: Operator,
@@ -113,6 +115,12 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     // Who asks for a stop from here on gets a clean one.
     let signals = Signals::heed()?;
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
+    let limiter = Limiter::start(
+        &replication,
+        Arc::clone(&loaded.isobar.limits),
+        flags.sizes.resolve().memory_limit,
+        &mut registry,
+    );
     let writer: Arc<dyn ShardWriter> = Arc::clone(&replication) as _;
     let reader: Arc<dyn ShardReader> = Arc::clone(&replication) as _;
     let limits = ingest::Limits {
@@ -123,6 +131,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let ingest = Arc::new(ingest);
     // Before the first write, which would otherwise be stored with its replica label.
     ingest.set_ha(&loaded.isobar.ha);
+    ingest.set_tenant_limits(&loaded.isobar.limits);
     let (begins, ages_are_known) = tokio::sync::oneshot::channel();
     tokio::spawn(retention::follow(
         Arc::clone(&replication),
@@ -179,6 +188,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         current: ArcSwap::from_pointee(loaded),
         applying: tokio::sync::Mutex::default(),
         ingest: Arc::clone(&ingest),
+        limiter,
         agreement,
         readiness,
         scraper: Arc::clone(&scraper),

@@ -1,5 +1,6 @@
 //! The read path: series selection (`pick`), samples (`select`, `samples`), and label names and values (`terms`).
 
+mod active;
 pub(super) mod page_cache;
 pub(super) mod pick;
 pub(super) mod present;

@@ -64,7 +64,7 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
         frontend: configuration.frontend.over(configuration.regions.reader()),
         own: configuration.frontend.clone(),
         federation: configuration.regions.reader(),
-        sink,
+        sink: configuration.limiter.rate_limited(sink),
         targets: Arc::clone(&configuration.scraper) as _,
         storage: Arc::clone(&replication) as _,
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),

@@ -77,6 +77,8 @@ impl Configuration {
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
         self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
         self.ingest.set_ha(&loaded.isobar.ha);
+        self.ingest.set_tenant_limits(&loaded.isobar.limits);
+        self.limiter.set_limits(&loaded.isobar.limits);
         self.operator.want(loaded.isobar.operator.as_ref());
         self.agreement.update(&loaded, &self.rules);
         self.current.store(Arc::new(loaded));

@@ -1,0 +1,136 @@
+//! `isobar.tenancy.limits` and `isobar.tenancy.overrides`.
+
+use model::time::format_duration;
+use model::{Labels, LimitTable, TenantId, TenantLimits};
+
+use crate::effective::EffectiveValue;
+use crate::section::Section;
+
+pub(crate) fn limit_table(tenancy: &mut Section<'_>) -> LimitTable {
+    let mut table =
+        LimitTable { defaults: limits(tenancy, "limits", TenantLimits::default()), ..LimitTable::default() };
+    if let Some(mut overrides) = tenancy.section("overrides") {
+        for name in overrides.keys(|_| true) {
+            let own = limits(&mut overrides, name, table.defaults.clone());
+            match TenantId::new(name) {
+                Ok(tenant) => drop(table.overrides.insert(tenant, own)),
+                Err(error) => overrides.problem(name, error),
+            }
+        }
+        tenancy.put("overrides", overrides.finish());
+    }
+    table
+}
+
+/// Unlike elsewhere in the file, 0 is not the default: it switches a limit off.
+fn number(section: &mut Section<'_>, key: &str) -> Option<u64> {
+    section.get(key)?;
+    section.raw_number(key).inspect(|value| section.put(key, EffectiveValue::Number(*value)))
+}
+
+/// `limits` with the changes under `key`.
+fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> TenantLimits {
+    let Some(mut section) = parent.section(key) else { return limits };
+    // The second names are Mimir's.
+    let numbers: [(&[&str], _); 10] = [
+        (&["max_series", "max_global_series_per_user"], &mut limits.max_series),
+        (&["max_series_per_metric", "max_global_series_per_metric"], &mut limits.max_series_per_metric),
+        (&["max_new_series_per_day"], &mut limits.max_new_series_per_day),
+        (&["max_samples_per_second"], &mut limits.max_samples_per_second),
+        (&["max_samples_burst"], &mut limits.max_samples_burst),
+        (&["max_label_names"], &mut limits.max_label_names),
+        (&["max_label_name_length"], &mut limits.max_label_name_length),
+        (&["max_label_value_length"], &mut limits.max_label_value_length),
+        (&["max_rule_groups"], &mut limits.max_rule_groups),
+        (&["max_rules_per_group"], &mut limits.max_rules_per_group),
+    ];
+    for (keys, limit) in numbers {
+        match keys.iter().filter_map(|key| number(&mut section, key)).collect::<Vec<_>>()[..] {
+            [] => {}
+            [value] => *limit = value,
+            _ => section.problem(keys[1], format!("at most one of {} may be configured", keys.join(" and "))),
+        }
+    }
+    limits.max_alerts = number(&mut section, "max_alerts").or(limits.max_alerts);
+    limits.max_silences = number(&mut section, "max_silences").or(limits.max_silences);
+    if section.get("min_rule_interval").is_some() {
+        limits.min_rule_interval = section.raw_duration("min_rule_interval").unwrap_or(0);
+        section.put("min_rule_interval", EffectiveValue::Text(format_duration(limits.min_rule_interval)));
+    }
+    if section.get("limits_per_label_set").is_some() {
+        limits.limits_per_label_set = label_sets(&mut section);
+    }
+    let networks = "allowed_receiver_networks";
+    if section.get(networks).is_some() {
+        limits.allowed_receiver_networks.clear();
+        for text in section.texts(networks) {
+            match http_client::parse_network(&text) {
+                Some(network) => limits.allowed_receiver_networks.push(network),
+                None => section.problem(networks, format!("{text:?} is not a network such as 10.0.0.0/8")),
+            }
+        }
+    }
+    parent.put(key, section.finish());
+    limits
+}
+
+fn label_sets(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
+    let mut sets: Vec<(Labels, u64)> = Vec::new();
+    section.sections("limits_per_label_set", "empty or null section in limits_per_label_set", |mut item| {
+        let pairs = item.text_map("label_set");
+        let limit = item.section("limits").and_then(|mut limits| {
+            let limit = number(&mut limits, "max_series");
+            item.put("limits", limits.finish());
+            limit
+        });
+        match (
+            Labels::from_pairs(&pairs).ok().filter(|_| pairs.values().all(|value| !value.is_empty())),
+            limit,
+        ) {
+            (None, _) => item.problem("label_set", "label_set must not have empty names or values"),
+            (_, None) => {
+                item.problem("limits", "an entry of limits_per_label_set requires limits.max_series")
+            }
+            (Some(set), _) if sets.iter().any(|(earlier, _)| *earlier == set) => {
+                item.problem("label_set", format!("duplicate label_set {set:?}"))
+            }
+            (Some(set), Some(limit)) => sets.push((set, limit)),
+        }
+        item.finish()
+    });
+    sets
+}
+
+#[cfg(test)]
+mod tests {
+    fn load(tenancy: &str) -> Result<crate::LoadedConfig, String> {
+        crate::load_str(&format!("isobar: {{tenancy: {tenancy}}}"), "f", "".as_ref(), &|_| None)
+            .map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn overrides_inherit_the_limits_and_zero_switches_one_off() {
+        let loaded = load("{limits: {max_global_series_per_user: 5, max_alerts: 7}, overrides: {a: {max_series: 0, min_rule_interval: 0}}}").unwrap();
+        let of = |tenant| loaded.isobar.limits.of(tenant);
+        assert_eq!((of("a").max_series, of("a").max_alerts, of("a").min_rule_interval), (0, Some(7), 0));
+        assert_eq!((of("b").max_series, of("b").min_rule_interval), (5, 1000));
+        assert_eq!(loaded.not_active, [""; 0]);
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (limits, expected) in [
+            ("max_series: 1, max_global_series_per_user: 2", "at most one of max_series and"),
+            ("limits_per_label_set: [{label_set: {a: b}}]", "requires limits.max_series"),
+            (
+                "limits_per_label_set: [{label_set: {a: ''}, limits: {max_series: 1}}]",
+                "empty names or values",
+            ),
+            ("allowed_receiver_networks: [10.0.0.0/33]", "is not a network"),
+            ("max_serie: 1", "did you mean max_series?"),
+        ] {
+            let error = load(&format!("{{limits: {{{limits}}}}}")).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}
