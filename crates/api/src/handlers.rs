@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod alertmanager;
 pub(crate) mod backfill;
 pub(crate) mod backup;
+pub(crate) mod cardinality;
 pub(crate) mod cluster;
 pub(crate) mod explain;
 pub(crate) mod features;

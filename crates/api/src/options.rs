@@ -26,6 +26,7 @@ pub(crate) fn options(params: &Params) -> Result<Options, ApiError> {
     let use_start_timestamps = params.use_start_timestamps()?;
     let per_step = params.get("stats") == "all";
     Ok(Options {
+        is_internal: false,
         tenant: params.tenant(),
         timeout,
         lookback_ms,

@@ -15,9 +15,9 @@ use http::{StatusCode, header};
 use crate::endpoints::{CHANGE, Endpoint, GET, POST, READ, ResponseMedia, RouteTable, openapi, optional};
 use crate::handlers::alertmanager::forward::at_holder;
 use crate::handlers::{
-    admin, alertmanager, backfill, backup, cluster, explain, features, federate, import, management,
-    notifications, otlp, query, read, region, rule_files, rules, search, status, targets, ui, unimplemented,
-    write,
+    admin, alertmanager, backfill, backup, cardinality, cluster, explain, features, federate, import,
+    management, notifications, otlp, query, read, region, rule_files, rules, search, status, targets, ui,
+    unimplemented, write,
 };
 use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;
@@ -109,7 +109,7 @@ where
 
 /// Paths that answer 503 while the node starts or stops.
 fn gated() -> RouteTable {
-    let table = queries(RouteTable::under(""));
+    let table = cardinality::paths(queries(RouteTable::under("")));
     let table = import::paths(writes(table));
     let table = states(table);
     let table = rules_and_alerts(table);
@@ -216,22 +216,6 @@ fn queries(table: RouteTable) -> RouteTable {
             ResponseMedia::Lines,
             "Values of a label that match a search",
             both(search::label_values),
-        )
-        .add(
-            "/api/v1/cardinality/label_names",
-            READ,
-            NONE,
-            ResponseMedia::Json,
-            "Mimir's label name cardinality: always empty",
-            both(unimplemented::cardinality_names),
-        )
-        .add(
-            "/api/v1/cardinality/label_values",
-            READ,
-            NONE,
-            ResponseMedia::Json,
-            "Mimir's label value cardinality: always empty",
-            both(unimplemented::cardinality_values),
         )
         .add(
             "/api/v1/read",

@@ -1,5 +1,6 @@
 //! The state of the handlers: seams, callbacks and settings, assembled by `server`.
 
+mod cardinality;
 mod rules;
 mod writes;
 
@@ -20,6 +21,7 @@ use crate::banner::Notifications;
 use crate::http::web::WebSource;
 use crate::metrics::ApiMetrics;
 
+pub use cardinality::CardinalitySource;
 pub use rules::{AlertingLeaseHolder, Namespaces, RuleStore, Rules};
 pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
@@ -51,6 +53,8 @@ pub struct ApiState {
     pub targets: Arc<dyn TargetsView>,
     /// Figures of the storage.
     pub storage: Arc<dyn StorageView>,
+    /// Cardinality statistics; `None` in a process that belongs to no cluster.
+    pub cardinality: Option<Arc<dyn CardinalitySource>>,
     /// The cluster that the node belongs to.
     pub cluster: Arc<dyn ClusterView>,
     /// Rules and alerting, where the node has them.

@@ -4,6 +4,7 @@
 import { alertsPage } from "./alerts.js";
 import { followBanners } from "./banner.js";
 import { $, changed, el, errorNote, isDark, store, theme } from "./base.js";
+import { cardinalityPage } from "./cardinality.js";
 import { clusterPage } from "./cluster.js";
 import { haPage } from "./ha.js";
 import { notificationsPage } from "./notifications.js";
@@ -29,6 +30,7 @@ const PAGES = [
   ["targets", "Targets", targetsPage],
   ["service-discovery", "Discovery", discoveryPage],
   ["tsdb-status", "Storage", storagePage],
+  ["cardinality", "Cardinality", cardinalityPage],
   ["rejections", "Rejections", rejectionsPage],
   ["ha-pairs", "HA pairs", haPage],
   ["config", "Configuration", configPage],

@@ -1,10 +1,10 @@
 // The pages that show what the API answers as it is: storage, configuration, flags, status.
 
 import { roughly } from "./alert.js";
-import { api, copy, el, errorNote, note, when } from "./base.js";
+import { api, el, errorNote, note, when } from "./base.js";
 import { pageOf } from "./link.js";
 import { live } from "./live.js";
-import { card, code, empty, filter, list, number, pairs, table } from "./parts.js";
+import { card, code, copyButton, empty, filter, list, number, pairs, table } from "./parts.js";
 import { labelName, quoted, selectorOf } from "./series.js";
 import { ago, formatTime, zoneName } from "./time.js";
 
@@ -40,11 +40,7 @@ export async function storagePage(main) {
 
 export async function configPage(main) {
   const { data: { yaml } } = await api("status/config");
-  const button = el("button", { type: "button", class: "small", onclick: async () => {
-    button.textContent = await copy(yaml).then(() => "Copied", (error) => `Not copied: ${error.message}`);
-    setTimeout(() => (button.textContent = "Copy"), 2000);
-  } }, "Copy");
-  main.replaceChildren(card(["Loaded configuration; secrets are masked ", button], el("pre", { class: "text", tabindex: 0 }, yaml)));
+  main.replaceChildren(card(["Loaded configuration; secrets are masked ", copyButton(yaml)], el("pre", { class: "text", tabindex: 0 }, yaml)));
 }
 
 export async function flagsPage(main) {

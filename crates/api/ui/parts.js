@@ -1,6 +1,6 @@
 // What pages are put together from: cards, tables, pills.
 
-import { el } from "./base.js";
+import { copy, el } from "./base.js";
 
 /** A card with a title, which may be text or nodes. */
 export const card = (title, ...children) => el("section", { class: "card" }, el("h2", {}, title), children);
@@ -13,6 +13,14 @@ export const pill = (kind, text) => el("span", { class: "pill " + kind }, text);
 export const cell = (...children) => el("td", {}, children);
 export const number = (value) => el("td", { class: "num" }, String(value));
 export const code = (...children) => el("td", { class: "mono" }, children);
+
+export function copyButton(text) {
+  const button = el("button", { type: "button", class: "small", onclick: async () => {
+    button.textContent = await copy(text).then(() => "Copied", (error) => `Not copied: ${error.message}`);
+    setTimeout(() => (button.textContent = "Copy"), 2000);
+  } }, "Copy");
+  return button;
+}
 
 /** `1 rule`, `2 rules`. */
 export const counted = (count, one) => `${count.toLocaleString()} ${one}${count === 1 ? "" : "s"}`;

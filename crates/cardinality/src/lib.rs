@@ -1,12 +1,15 @@
-//! Cardinality across a cluster: the [`Limiter`] enforces the series and rate limits of tenants.
+//! Cardinality across a cluster: the [`Limiter`] enforces the series and rate limits of tenants, and the [`Explorer`] counts
+//! series by their labels.
 //!
 //! Not here: label limits (`ingest`), limits of rules and alerts, HTTP.
 
+mod explorer;
 mod limits;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+pub use explorer::Explorer;
 pub use limits::Limiter;
 use model::Failure;
 use serde::Serialize;

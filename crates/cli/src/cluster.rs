@@ -6,7 +6,7 @@
 
 pub mod federation;
 mod moves;
-mod render;
+pub(crate) mod render;
 mod secret;
 mod targets;
 

@@ -43,6 +43,7 @@ isobar test rules FILE...          run unit tests of rules
 isobar backfill rules FILE...      backfill recording rules over a past time range
 isobar tsdb import SOURCE          import the history of Prometheus, Thanos or Mimir
 isobar tsdb dump                   write stored samples as OpenMetrics, from which promtool creates blocks
+isobar tsdb analyze                show which metrics, labels and jobs have grown, and which metrics are unread
 isobar tsdb backup DESTINATION     back up a cluster incrementally, to a directory or to S3
 isobar tsdb restore SOURCE         create a data directory from a backup
 isobar tsdb salvage DIR            quarantine corrupt records of a stopped node, so that it starts

@@ -1,6 +1,7 @@
 //! `isobar tsdb`: its usage, and `salvage DIR`, which makes a stopped node's corrupt data directory usable again. Exit codes:
 //! 0 success or no corruption, 1 failure, 2 usage error.
 
+mod analyze;
 mod backup;
 mod import;
 
@@ -12,12 +13,14 @@ use replication::{Replication, ReplicationConfig};
 const USAGE: &str = "\
 Usage: isobar tsdb import [OPTIONS] SOURCE
        isobar tsdb dump [OPTIONS]
+       isobar tsdb analyze [OPTIONS]
        isobar tsdb backup [OPTIONS] DESTINATION
        isobar tsdb restore [OPTIONS] SOURCE
        isobar tsdb salvage DIR
 
 import   Imports history from Prometheus, Thanos or Mimir, and verifies it. See isobar tsdb import --help.
 dump     Writes the samples of a server as OpenMetrics. See isobar tsdb dump --help.
+analyze  Shows which metrics, labels and jobs have grown. See isobar tsdb analyze --help.
 backup   Backs up a cluster incrementally, to a directory or to S3. See isobar tsdb backup --help.
 restore  Creates a data directory from a backup. See isobar tsdb restore --help.
 salvage  Makes a corrupt data directory usable again. See isobar tsdb salvage --help.
@@ -35,6 +38,7 @@ corrupt records, and lists the discarded data. Changes nothing if there is no co
 pub fn run(args: &[String]) -> ExitCode {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.first() {
+        Some(&"analyze") => return analyze::run(args[1..].to_vec()),
         Some(&"import") => return import::run(args[1..].to_vec()),
         Some(&"backup") => return backup::back_up(args[1..].to_vec()),
         Some(&"restore") => return backup::restore(args[1..].to_vec()),

@@ -439,7 +439,7 @@ async fn a_map_that_comes_late_is_waited_for() {
 
 fn limit_label_names(world: &World, max_label_names: u64) {
     let defaults = model::TenantLimits { max_label_names, ..Default::default() };
-    world.ingest.set_tenant_limits(&Arc::new(model::LimitTable { defaults, ..Default::default() }));
+    world.ingest.set_tenant_limits(&Arc::new(LimitTable { defaults, ..Default::default() }));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@
 
 pub mod code;
 pub mod digest;
+mod fair;
 pub mod histogram;
 pub mod ids;
 pub mod labels;
@@ -24,6 +25,7 @@ pub mod time;
 pub mod varint;
 
 pub use code::{Code, Failure};
+pub use fair::{FairPermit, FairSemaphore};
 pub use histogram::Histogram;
 pub use ids::{Epoch, LogIndex, NodeId, ReplicaId, SeriesRef, ShardId, TenantId};
 pub use labels::{

@@ -15,6 +15,7 @@ use std::pin::Pin;
 
 mod backup;
 mod budget;
+mod cardinality;
 mod clock;
 mod cluster;
 pub mod fake;
@@ -28,6 +29,7 @@ mod write;
 
 pub use backup::{BackupPlan, BackupSource, PieceStream};
 pub use budget::QueryBudget;
+pub use cardinality::{CardinalityReport, CardinalityRequest, LabelFocus};
 pub use clock::{Clock, SystemClock};
 pub use cluster::{
     ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ReplicaView,

@@ -83,6 +83,7 @@ impl Frontend {
             if !is_here(&reader.placement(&all)) {
                 return Ok(None);
             }
+            exprs.iter().flatten().for_each(|expr| self.count_reads_of(&call.tenant, expr));
             let place = self.evaluations().place(call.deadline).await?;
             inner.metrics.queue.observe(place.waited.as_secs_f64());
             let taken = snapshot::take(reader, &all, call.level, call.deadline, &inner.metrics).await?;

@@ -51,6 +51,8 @@ pub struct Options {
     /// A frontend over several regions asks for what is stored. Its own questions, which wait for this, may have all places
     /// here, so this gets one of others.
     pub for_frontend: bool,
+    /// A raw read for the server's own purposes, which does not count as a use of its metrics.
+    pub is_internal: bool,
 }
 
 impl Options {
@@ -67,6 +69,7 @@ impl Options {
             per_step: false,
             lacks: None,
             for_frontend: false,
+            is_internal: false,
         }
     }
 }
@@ -106,6 +109,7 @@ pub(crate) struct Inner {
     rule_leaves: PermitPool,
     pub(crate) active: Arc<ActiveTable>,
     pub(crate) log: QueryLog,
+    pub(crate) reads: parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
     pub(crate) metrics: Metrics,
 }
 
@@ -149,6 +153,7 @@ impl Frontend {
             rule_leaves: pool(Priority::Normal),
             active: Arc::new(ActiveTable::of(&config)),
             log: QueryLog::default(),
+            reads: parking_lot::Mutex::default(),
             metrics,
             config,
         };
@@ -300,6 +305,13 @@ impl Frontend {
         Ok(needs.iter().map(|need| need.matchers.to_vec()).filter(|matchers| !matchers.is_empty()).collect())
     }
 
+    pub(crate) fn count_reads_of(&self, tenant: &TenantId, expr: &Expr) {
+        self.count_reads(
+            tenant,
+            candidates::needs(expr, StepGrid::instant(0), 0, 0, 1).iter().map(|need| need.matchers),
+        );
+    }
+
     /// `text` in canonical form over several lines.
     pub fn format(&self, text: &str) -> Result<String, QueryError> {
         Ok(promql::prettify(&self.parse(text)?))
@@ -321,6 +333,7 @@ impl Frontend {
     ) -> Result<QueryOutcome, QueryError> {
         let call = self.admit_unmirrored(kind, text.to_owned(), options);
         let expr = self.parse(text)?;
+        self.count_reads_of(&call.tenant, &expr);
         let run = self.run(&call, Arc::new(expr), grid, end_ms, is_instant, options);
         let result = until_stopped(&call.active, run).await.map_err(|error| self.with_limit(error, options));
         if self.inner.log.is_on() {

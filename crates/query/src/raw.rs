@@ -46,6 +46,9 @@ impl Frontend {
             one.matchers.push(every_series()?);
         }
         let texts: Vec<&[Matcher]> = wanted.iter().map(|one| one.matchers.as_slice()).collect();
+        if !options.is_internal {
+            self.count_reads(&options.tenant, texts.iter().copied());
+        }
         let call = self.admit(kind, crate::frontend::selectors_text(&texts), options);
         let run = async {
             let pool = if options.for_frontend { &self.inner().leaves } else { self.evaluations() };

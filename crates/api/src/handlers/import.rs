@@ -170,7 +170,8 @@ async fn with_stored<T: Send + 'static>(
         }
         Ok(0)
     };
-    Ok(state.own.select("import", wanted, &Options::of(tenant.clone()), (series, results), each).await?)
+    let options = Options { is_internal: true, ..Options::of(tenant.clone()) };
+    Ok(state.own.select("import", wanted, &options, (series, results), each).await?)
 }
 
 /// Selects all of `series` and few others, by the values of the labels that they all have. One selector for each series would

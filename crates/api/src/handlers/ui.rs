@@ -18,7 +18,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// The pages: path, and what it is. `app.js` has the same paths, with what draws them.
-pub(crate) const PAGES: [(&str, &str); 15] = [
+pub(crate) const PAGES: [(&str, &str); 16] = [
     ("/graph", "Web UI: queries"),
     ("/cluster", "Web UI: nodes, shards and replicas"),
     ("/regions", "Web UI: regions"),
@@ -29,6 +29,7 @@ pub(crate) const PAGES: [(&str, &str); 15] = [
     ("/targets", "Web UI: targets"),
     ("/service-discovery", "Web UI: service discovery"),
     ("/tsdb-status", "Web UI: TSDB status"),
+    ("/cardinality", "Web UI: cardinality explorer"),
     ("/rejections", "Web UI: rejected writes"),
     ("/ha-pairs", "Web UI: HA pairs"),
     ("/config", "Web UI: configuration"),
@@ -44,7 +45,7 @@ macro_rules! script {
 }
 
 /// The files of the document: path, media type, text.
-const FILES: [(&str, &str, &str); 38] = [
+const FILES: [(&str, &str, &str); 39] = [
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
     ("/favicon.svg", IMAGE, ICON),
     script!("alert.js"),
@@ -52,6 +53,7 @@ const FILES: [(&str, &str, &str); 38] = [
     script!("app.js"),
     script!("banner.js"),
     script!("base.js"),
+    script!("cardinality.js"),
     script!("chart.js"),
     script!("cluster.js"),
     script!("complete.js"),

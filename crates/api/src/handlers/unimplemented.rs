@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use http::header;
 
 use crate::error::ApiError;
-use crate::http::body::{json_text, success};
+use crate::http::body::success;
 
 pub(crate) async fn empty_list() -> Response {
     success(|out| out.push_str("[]"))
@@ -14,14 +14,6 @@ pub(crate) async fn empty_list() -> Response {
 
 pub(crate) async fn blocks() -> Response {
     success(|out| out.push_str(r#"{"blocks":[]}"#))
-}
-
-pub(crate) async fn cardinality_names() -> Response {
-    json_text(r#"{"label_values_count_total":0,"label_names_count":0,"cardinality":[]}"#.into())
-}
-
-pub(crate) async fn cardinality_values() -> Response {
-    json_text(r#"{"series_count_total":0,"labels":[]}"#.into())
 }
 
 /// What Go programs profile, by the names of `net/http/pprof`.

@@ -46,6 +46,9 @@ impl Frontend {
             ..Options::of(tenant.clone())
         };
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
+        for expr in fragment.parts.iter().filter_map(|part| self.parse(part.text()).ok()) {
+            self.count_reads_of(&tenant, &expr);
+        }
         let call = self.admit("region", text, &options);
         let mut context = fragment.context(Arc::clone(&call.budget));
         context.tenant = tenant;

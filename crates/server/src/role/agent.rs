@@ -156,6 +156,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let _ = complete.set(Arc::clone(&registry));
     let (stop, readiness) = (CancellationToken::new(), Arc::new(Readiness::default()));
     let state = ApiState {
+        cardinality: None,
         own: frontend.clone(),
         federation: Arc::new(query::Federation::new(Arc::new(NoStore))),
         frontend,

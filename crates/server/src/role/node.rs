@@ -43,6 +43,7 @@ mod backups;
 mod interface;
 mod reload;
 pub(super) mod retention;
+mod statistics;
 mod stop;
 mod write_status;
 
@@ -61,6 +62,7 @@ struct Configuration {
     sending: Arc<RemoteWriteRole>,
     ingest: Arc<Ingest>,
     limiter: Arc<Limiter>,
+    statistics: Arc<statistics::CardinalityStatistics>,
     frontend: Frontend,
     regions: query::Regions,
     operator: Operator,
@@ -189,6 +191,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         applying: tokio::sync::Mutex::default(),
         ingest: Arc::clone(&ingest),
         limiter,
+        statistics: statistics::CardinalityStatistics::start(&replication, &frontend),
         agreement,
         readiness,
         scraper: Arc::clone(&scraper),

@@ -239,6 +239,12 @@ impl DayReader {
         Ok(None)
     }
 
+    /// The size of the record of a series.
+    pub(crate) fn stored_bytes(&mut self, location: SeriesLocation) -> Result<u64, StorageError> {
+        let Some(record) = self.find(location)? else { return Ok(0) };
+        Ok(self.series.record(&self.file, &self.directory, record)?.len() as u64)
+    }
+
     /// Appends the samples of a series in `range`: all, or at least those that `windows` need. All calls with windows must
     /// pass the same range and windows.
     pub(crate) fn read(

@@ -1,6 +1,7 @@
 //! The read path: series selection (`pick`), samples (`select`, `samples`), and label names and values (`terms`).
 
 mod active;
+mod census;
 pub(super) mod page_cache;
 pub(super) mod pick;
 pub(super) mod present;

@@ -67,6 +67,7 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
         sink: configuration.limiter.rate_limited(sink),
         targets: Arc::clone(&configuration.scraper) as _,
         storage: Arc::clone(&replication) as _,
+        cardinality: Some(Arc::clone(&configuration.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
         rules: Some(configuration.rules.served()),
         registry,

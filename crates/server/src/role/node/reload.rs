@@ -139,6 +139,7 @@ impl Configuration {
             never = file => never,
             never = self.operator.follow(|| self.reload_objects()) => never,
             never = self.follow_suspension() => never,
+            never = self.statistics.save_periodically() => never,
             never = self.agreement.follow(|| self.agreement.update(&self.current.load(), &self.rules)) => never,
         }
     }

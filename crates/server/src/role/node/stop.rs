@@ -65,6 +65,7 @@ impl Configuration {
         // Together: meanwhile this node must not take over the rule groups of others that stop.
         tokio::join!(
             step("scrapes", started + WORK, scrapes),
+            self.statistics.shutdown(),
             step("rules and notifications", started + WORK, self.rules.shutdown())
         );
         self.notifications.close();

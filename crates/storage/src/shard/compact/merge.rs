@@ -377,7 +377,7 @@ pub(in crate::shard) fn put_index(
 }
 
 /// Whether samples of the day are not in pages of the database yet.
-pub(super) fn is_in_memory(head: &Head, day: i64) -> bool {
+pub(in crate::shard) fn is_in_memory(head: &Head, day: i64) -> bool {
     let range = day.saturating_mul(DAY_MS)..=day.saturating_mul(DAY_MS).saturating_add(DAY_MS - 1);
     let overlaps = |first: i64, last: i64| first <= *range.end() && last >= *range.start();
     head.sources.iter().any(|source| {

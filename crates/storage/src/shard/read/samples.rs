@@ -402,6 +402,18 @@ impl Samples<'_> {
         self.decoded.add(out, 0)
     }
 
+    /// The bytes of a series in the pages and day files that overlap the range.
+    pub(super) fn stored_bytes(&mut self, place: SampleLocation) -> Result<u64, Failure> {
+        self.open_group(place)?;
+        let in_pages =
+            self.group.pages.iter().filter_map(|open| open.page.series().nth(open.page.find(place.slot)?));
+        let mut bytes = in_pages.map(|series| series.bytes as u64).sum();
+        for file in &mut self.files {
+            bytes += file.reader(&mut self.charge)?.stored_bytes(place.in_file())?;
+        }
+        Ok(bytes)
+    }
+
     /// Fetches the pages of a place's group, in memory and stored, that overlap the range.
     fn open_group(&mut self, place: SampleLocation) -> Result<(), Failure> {
         let (of @ (source, group), own) = (place.group(), slot_bit(place.slot));

@@ -1,0 +1,120 @@
+//! Configuration that reduces the series of a metric, ready to paste, with the number that it saves.
+
+use model::relabel::NameScheme;
+use model::seam::{CardinalityReport, CardinalityRequest};
+use model::{METRIC_NAME, MatchOp, Matcher, MetricKind};
+use query::{Options, matcher_text};
+use serde_json::{Value, json};
+
+use crate::error::ApiError;
+use crate::state::ApiState;
+
+/// Matchers as a PromQL selector.
+pub(super) fn selector_text(matchers: &[Matcher]) -> String {
+    let mut on_name = matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
+    // With an underscore it is neither a keyword nor a number.
+    let is_plain = |name: &str| name.contains('_') && NameScheme::Legacy.is_valid_label_name(name);
+    let name = on_name
+        .next()
+        .filter(|m| on_name.next().is_none() && m.op() == MatchOp::Equal && is_plain(m.value()));
+    let rest: Vec<String> =
+        matchers.iter().filter(|matcher| Some(*matcher) != name).map(matcher_text).collect();
+    let name = name.map_or("", Matcher::value);
+    if rest.is_empty() { name.to_owned() } else { format!("{name}{{{}}}", rest.join(", ")) }
+}
+
+/// A YAML scalar.
+fn quoted(text: &str) -> String {
+    if text.chars().all(model::regex::is_printable) {
+        format!("'{}'", text.replace('\'', "''"))
+    } else {
+        ruler::yaml_text(text)
+    }
+}
+
+/// A relabeling rule for the series that `matchers` select; `None` if one is negated, which a single rule cannot express.
+fn relabeling(matchers: &[Matcher], action: &str) -> Option<String> {
+    let pattern = |matcher: &Matcher| match matcher.op() {
+        MatchOp::Equal => {
+            let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
+            Some(matcher.value().chars().flat_map(escape).collect())
+        }
+        // Anchors would not match inside the joined values.
+        MatchOp::Regex if !matcher.value().contains(['^', '$']) => Some(format!("(?:{})", matcher.value())),
+        _ => None,
+    };
+    let regex = quoted(&matchers.iter().map(pattern).collect::<Option<Vec<String>>>()?.join(";"));
+    let names = matchers.iter().map(|matcher| quoted(matcher.name())).collect::<Vec<_>>().join(", ");
+    Some(format!("metric_relabel_configs:\n  - source_labels: [{names}]\n    regex: {regex}\n    {action}\n"))
+}
+
+/// For a selection of one metric.
+pub(super) async fn suggest(
+    state: &ApiState,
+    request: &CardinalityRequest,
+    report: &CardinalityReport,
+) -> Result<Vec<Value>, ApiError> {
+    let Some([(metric, _)]) = report.by_value.get(METRIC_NAME).map(Vec::as_slice) else {
+        return Ok(Vec::new());
+    };
+    let mut matchers = vec![Matcher::equal(METRIC_NAME, metric)];
+    matchers.extend(request.matchers.iter().filter(|matcher| matcher.name() != METRIC_NAME).cloned());
+    let mut all = Vec::new();
+    let mut add = |title: String, note: &str, yaml: Option<String>, remaining: u64| {
+        if let Some(yaml) = yaml.filter(|_| remaining < report.series) {
+            all.push(
+                json!({"title": title, "note": note, "yaml": yaml, "seriesSaved": report.series - remaining}),
+            );
+        }
+    };
+    // Buckets and quantiles cannot be added up.
+    if let Some(label) = request.focus.as_ref().filter(|label| !["le", "quantile"].contains(&label.as_str()))
+    {
+        let metadata = state.own.metadata(Some(metric), &Options::of(request.tenant.clone())).await?;
+        let is_counter = match metadata.first().map(|found| found.kind) {
+            Some(MetricKind::Counter | MetricKind::Histogram) => true,
+            Some(MetricKind::Gauge) => false,
+            _ => ["_total", "_bucket", "_sum", "_count"].iter().any(|end| metric.ends_with(end)),
+        };
+        // A total also stores its settled part.
+        let (output, stored) = if is_counter { ("total", 2) } else { ("avg", 1) };
+        let (selector, name) = (quoted(&selector_text(&matchers)), quoted(label));
+        let mut yaml = format!(
+            "isobar:\n  stream_aggregation:\n    - match: {selector}\n      interval: 1m\n      without: [{name}]\n      outputs: [{output}]\n      keep_input_for: 1d\n"
+        );
+        if state.settings.tenancy {
+            yaml += &format!("      tenant: {}\n", quoted(request.tenant.as_str()));
+        }
+        let note = "Saves disk and query time, not memory. Deletes the original series after a day, including their history.";
+        add(format!("Aggregate without {label}"), note, Some(yaml), report.focus.series_without * stored);
+        let note =
+            "Only if no scrape has two series that differ in this label alone: their samples would collide.";
+        let action = format!("target_label: {name}\n    replacement: ''");
+        add(
+            format!("Remove the label {label}"),
+            note,
+            relabeling(&matchers, &action),
+            report.focus.series_without,
+        );
+    }
+    let note = "Add it to the scrape job, or to write_relabel_configs of the sender.";
+    add("Drop these series".to_owned(), note, relabeling(&matchers, "action: drop"), 0);
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_values_stay_text() {
+        let matchers = [Matcher::equal(METRIC_NAME, "a.b"), Matcher::equal("x y", "it's (\"c\")")];
+        assert_eq!(selector_text(&matchers), r#"{__name__="a.b", "x y"="it's (\"c\")"}"#);
+        assert!(relabeling(&matchers, "").unwrap().contains(r#"regex: 'a\.b;it''s \("c"\)'"#));
+        assert_eq!(
+            selector_text(&[Matcher::equal("job", "a"), Matcher::equal(METRIC_NAME, "m_total")]),
+            r#"m_total{job="a"}"#
+        );
+        assert_eq!(relabeling(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""), None);
+    }
+}

@@ -1,0 +1,136 @@
+//! Counts which metrics queries, rules and raw reads select. Label lookups do not count.
+
+use std::collections::BTreeMap;
+
+use model::{METRIC_NAME, MatchOp, Matcher, TenantId};
+use serde::{Deserialize, Serialize};
+
+use crate::frontend::Frontend;
+
+/// Bounds of one tenant's record, which is replicated whole.
+const MAX_BYTES: usize = 2 << 20;
+const MAX_SELECTORS: usize = 500;
+/// What an entry takes beside its key.
+const ENTRY_BYTES: usize = 24;
+/// Reads are forgotten after so long, ms.
+const RETENTION: i64 = 90 * 86_400_000;
+
+/// The number of reads, and the time of the last one in ms.
+pub type ReadCount = (u64, i64);
+
+/// The reads of one tenant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetricReads {
+    /// Since when they are counted, ms.
+    pub since: i64,
+    /// By metric name.
+    pub names: BTreeMap<String, ReadCount>,
+    /// By the text of selectors that do not name one metric.
+    pub selectors: BTreeMap<String, ReadCount>,
+    /// When a read last found no room, ms.
+    pub overflowed_at: Option<i64>,
+    bytes: usize,
+}
+
+impl MetricReads {
+    /// None, from `since` on.
+    pub fn new(since: i64) -> Self {
+        Self { since, ..Self::default() }
+    }
+
+    fn add(&mut self, is_name: bool, key: &str, (count, at): ReadCount) {
+        let has_room =
+            self.bytes + key.len() < MAX_BYTES && (is_name || self.selectors.len() < MAX_SELECTORS);
+        let entries = if is_name { &mut self.names } else { &mut self.selectors };
+        match entries.get_mut(key) {
+            Some(known) => *known = (known.0 + count, known.1.max(at)),
+            None if has_room => {
+                entries.insert(key.to_owned(), (count, at));
+                self.bytes += key.len() + ENTRY_BYTES;
+            }
+            None => self.overflowed_at = self.overflowed_at.max(Some(at)),
+        }
+    }
+
+    fn record(&mut self, matchers: &[Matcher], now: i64) {
+        let on_name = || matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
+        if let Some(name) = on_name().find(|matcher| matcher.op() == MatchOp::Equal) {
+            return self.add(true, name.value(), (1, now));
+        }
+        // Dashboard variables make countless variants of the other matchers.
+        let has_pattern = on_name().any(|matcher| matcher.op() == MatchOp::Regex && !matcher.matches("_"));
+        let kept = matchers
+            .iter()
+            .filter(|m| if has_pattern { m.name() == METRIC_NAME } else { m.name() != crate::REGION_LABEL });
+        let mut texts: Vec<String> = kept.map(matcher_text).collect();
+        texts.push(format!("{METRIC_NAME}!=\"\""));
+        self.add(false, &format!("{{{}}}", texts.join(",")), (1, now));
+    }
+
+    /// Adds those of `other` that are not too old at `now`.
+    pub fn merge(&mut self, other: &Self, now: i64) {
+        let oldest = now - RETENTION;
+        self.since = self.since.min(other.since).max(oldest);
+        self.overflowed_at = self.overflowed_at.max(other.overflowed_at).filter(|at| *at >= oldest);
+        for (is_name, entries) in [(true, &other.names), (false, &other.selectors)] {
+            entries
+                .iter()
+                .filter(|(_, reads)| reads.1 >= oldest)
+                .for_each(|(key, reads)| self.add(is_name, key, *reads));
+        }
+    }
+}
+
+/// A matcher as PromQL, with its name in quotes where that is required.
+pub fn matcher_text(matcher: &Matcher) -> String {
+    let is_plain = model::relabel::NameScheme::Legacy.is_valid_label_name(matcher.name());
+    let name = if is_plain { matcher.name().to_owned() } else { golang::quote(matcher.name()) };
+    format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
+}
+
+impl Frontend {
+    pub(crate) fn count_reads<'m>(&self, tenant: &TenantId, selectors: impl Iterator<Item = &'m [Matcher]>) {
+        let (now, mut all) = (self.inner().clock.now_ms(), self.inner().reads.lock());
+        for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
+            all.entry(tenant.clone()).or_insert_with(|| MetricReads::new(now)).record(matchers, now);
+        }
+    }
+
+    /// Gives `visit` the reads on this node, from which it removes those that it stores elsewhere.
+    pub fn with_reads<T>(&self, visit: impl FnOnce(&mut BTreeMap<TenantId, MetricReads>) -> T) -> T {
+        visit(&mut self.inner().reads.lock())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Vec<Matcher> {
+        promql::parse_selector(text, &promql::ParseOptions::default()).unwrap()
+    }
+
+    #[test]
+    fn reads_are_kept_by_name_or_selector_within_bounds_and_expire() {
+        let mut reads = MetricReads::new(0);
+        for text in [
+            "a{x='1'}",
+            "a",
+            "{__name__=~'b.*',x='1'}",
+            "{__name__=~'b.*',x='2'}",
+            "{__name__=~'.+','x.y'='\\n'}",
+        ] {
+            reads.record(&parse(text), 5);
+        }
+        assert_eq!(reads.names["a"], (2, 5));
+        assert_eq!(
+            reads.selectors.iter().map(|(text, reads)| (parse(text).len(), reads.0)).collect::<Vec<_>>(),
+            [(3, 1), (2, 2)]
+        );
+        (0..MAX_SELECTORS).for_each(|at| reads.record(&parse(&format!("{{x='{at}'}}")), 6));
+        assert_eq!((reads.selectors.len(), reads.overflowed_at), (MAX_SELECTORS, Some(6)));
+        let mut later = MetricReads::new(RETENTION);
+        later.merge(&reads, RETENTION + 7);
+        assert_eq!(later, MetricReads::new(7));
+    }
+}
