@@ -38,8 +38,28 @@ pub struct Isobar {
     pub operator: Option<OperatorConfig>,
     /// The first rule that matches a series sets its retention.
     pub retention: Vec<RetentionRule>,
+    /// Stream aggregation.
+    pub aggregations: Vec<ruler::Aggregation>,
     /// Scheduled backups.
     pub backup: Option<BackupSchedule>,
+}
+
+impl Isobar {
+    /// All retention rules. Those of `keep_input_for` come first, the longest in front, since a general rule would hide them.
+    pub fn retention_rules(&self, default_tenant: &TenantId) -> Vec<RetentionRule> {
+        let mut rules = Vec::new();
+        for entry in self.aggregations.iter().filter(|entry| entry.keep_input_for > 0) {
+            let (tenant, time_ms) = (entry.tenant.as_ref().unwrap_or(default_tenant), entry.keep_input_for);
+            rules.extend(entry.inputs().into_iter().map(|matchers| RetentionRule {
+                tenant: Some(tenant.clone()),
+                matchers,
+                time_ms,
+            }));
+        }
+        rules.sort_by_key(|rule| -rule.time_ms);
+        rules.extend_from_slice(&self.retention);
+        rules
+    }
 }
 
 /// An entry of `isobar.retention`.
@@ -97,6 +117,7 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
         found.retention.push(rule);
         item.finish()
     });
+    found.aggregations = crate::aggregation::aggregations(&mut block);
     found.backup = crate::backup::schedule(&mut block);
     found.ha = ha(&mut block);
     query(&mut block, &mut found);

@@ -6,6 +6,7 @@
 //!
 //! [`flags`] has the flags of a node, and [`alertmanager`] loads `alertmanager.yml`. Not here: applying a configuration.
 
+mod aggregation;
 mod alerting;
 pub mod alertmanager;
 pub mod backup;

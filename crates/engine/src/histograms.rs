@@ -1,4 +1,4 @@
-//! The arithmetic on native histograms that callers outside an evaluation need (scripts that describe series, tests).
+//! The arithmetic on native histograms that callers outside an evaluation need (stream aggregation, scripts that describe series).
 
 use model::Histogram;
 
@@ -31,5 +31,12 @@ pub fn is_reset(h: &Histogram, previous: &Histogram) -> bool {
 pub fn compacted(h: &Histogram) -> Histogram {
     let mut h = h.clone();
     histogram::compact(&mut h);
+    h
+}
+
+/// `h / divisor`.
+pub fn divided(h: &Histogram, divisor: f64) -> Histogram {
+    let mut h = Histogram { integer: false, ..h.clone() };
+    histogram::div(&mut h, divisor);
     h
 }

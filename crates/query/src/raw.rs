@@ -10,6 +10,9 @@ use crate::distributed::candidates::SelectorNeeds;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options, until_stopped};
 
+/// Selectors that the list of active queries shows.
+const SHOWN: usize = 20;
+
 /// What one selector of a raw read wants.
 #[derive(Clone, Debug)]
 pub struct RawSelection {
@@ -49,7 +52,8 @@ impl Frontend {
         if !options.is_internal {
             self.count_reads(&options.tenant, texts.iter().copied());
         }
-        let call = self.admit(kind, crate::frontend::selectors_text(&texts), options);
+        let call =
+            self.admit(kind, crate::frontend::selectors_text(&texts[..texts.len().min(SHOWN)]), options);
         let run = async {
             let pool = if options.for_frontend { &self.inner().leaves } else { self.evaluations() };
             let place = pool.place(call.deadline).await?;

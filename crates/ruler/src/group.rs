@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::seam::{BoxFuture, Clock, SampleSink};
-use model::{Code, Failure, Labels, LabelsBuilder, TenantId, TimeRange};
+use model::{Code, Failure, FairSemaphore, Labels, LabelsBuilder, TenantId, TimeRange};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::Roster;
@@ -75,7 +75,7 @@ pub(crate) struct Shared {
     pub(crate) metrics: Metrics,
     pub(crate) around: RwLock<Arc<TemplateEnvironment>>,
     /// One permit an evaluation.
-    pub(crate) places: Semaphore,
+    pub(crate) places: FairSemaphore,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -183,8 +183,11 @@ impl RunningGroup {
         shared.metrics.iterations.get_or_create(&self.label).inc();
         let (started, started_ms) = (shared.clock.monotonic(), shared.clock.now_ms());
         let around = Arc::clone(&shared.around.read());
-        let mut samples = 0;
-        for batch in &self.group.batches {
+        let (mut samples, batches) = match &self.group.aggregation {
+            Some(spec) => (Box::pin(self.aggregate(spec, due)).await, &[][..]),
+            None => (0, &self.group.batches[..]),
+        };
+        for batch in batches {
             if shared.shutdown.is_cancelled() {
                 // The slot is not done: another node ends it, or the next run of this one.
                 return;
@@ -216,8 +219,7 @@ impl RunningGroup {
     async fn ask_all(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
         let (group, shared) = (&self.group, &self.shared);
         let some = batch.chunks(TOGETHER).map(|some| async {
-            // The semaphore is never closed.
-            let _place = shared.places.acquire().await;
+            let _permit = shared.places.request(&group.tenant).granted().await;
             let exprs = some.iter().map(|index| group.rules[*index].expr.as_str()).collect();
             shared.queries.instants(&group.tenant, exprs, due.slot - group.query_offset).await
         });

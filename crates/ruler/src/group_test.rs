@@ -22,6 +22,16 @@ struct Script {
 }
 
 impl Queries for Script {
+    fn scan<'a>(
+        &'a self,
+        _: &'a TenantId,
+        _: Vec<Vec<Matcher>>,
+        _: TimeRange,
+        _: crate::SeriesVisitor,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        unreachable!("only aggregations scan")
+    }
+
     fn instant<'a>(
         &'a self,
         _: &'a TenantId,

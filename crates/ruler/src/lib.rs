@@ -9,6 +9,7 @@
 //! Not here: query distribution, sample storage and alert delivery; see [`Queries`], [`AlertSink`] and
 //! `model::seam::SampleSink`.
 
+mod aggregation;
 mod assignment;
 mod check;
 mod emit;
@@ -33,6 +34,7 @@ pub mod unit;
 mod view;
 mod wire;
 
+pub use aggregation::{Aggregation, AggregationOutput};
 pub use assignment::Peer;
 pub use check::{CheckReport, check_files, check_text, problems};
 pub use emit::quoted as yaml_text;
@@ -42,7 +44,7 @@ pub use manager::{LoadError, Manager, load_text};
 pub use restore::{GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, restore, wanted};
 pub use rule::{Defaults, Group, Rule, RuleKind};
 pub use sample::{Sample, SampleValue, vector};
-pub use seam::{AlertSink, CoordinationStore, Queries, TimedQueryResult};
+pub use seam::{AlertSink, CoordinationStore, Queries, SeriesVisitor, TimedQueryResult};
 pub use step::{Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, step};
 pub use templates::{TemplateEnvironment, TemplateQueryResults, Text};
 pub use view::{AlertView, AlertingView, GroupView, Health, RuleView};

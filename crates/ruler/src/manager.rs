@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::Failure;
 use model::seam::{Clock, SampleSink};
+use model::{Failure, FairSemaphore};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -65,7 +65,7 @@ impl Manager {
         registry: &mut Registry,
     ) -> Self {
         let shared = Shared {
-            places: Semaphore::new(settings.concurrency.max(1)),
+            places: FairSemaphore::new(settings.concurrency),
             settings,
             queries,
             sink,

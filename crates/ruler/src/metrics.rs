@@ -25,6 +25,8 @@ pub(crate) struct Metrics {
     pub(crate) failures: Family<GroupLabel, Counter>,
     pub(crate) iterations: Family<GroupLabel, Counter>,
     pub(crate) missed: Family<GroupLabel, Counter>,
+    pub(crate) late_inputs: Family<GroupLabel, Counter>,
+    pub(crate) ignored_inputs: Family<GroupLabel, Counter>,
     pub(crate) interval: Family<GroupLabel, FloatGauge>,
     pub(crate) last_evaluation: Family<GroupLabel, FloatGauge>,
     pub(crate) last_duration: Family<GroupLabel, FloatGauge>,
@@ -43,6 +45,8 @@ impl Metrics {
             failures: Family::default(),
             iterations: Family::default(),
             missed: Family::default(),
+            late_inputs: Family::default(),
+            ignored_inputs: Family::default(),
             interval: Family::default(),
             last_evaluation: Family::default(),
             last_duration: Family::default(),
@@ -68,6 +72,16 @@ impl Metrics {
                 "prometheus_rule_group_iterations_missed",
                 "The total number of rule group evaluations missed due to slow rule group evaluation",
                 &metrics.missed,
+            ),
+            (
+                "isobar_aggregation_late_samples",
+                "Input samples that arrived too late for an aggregation",
+                &metrics.late_inputs,
+            ),
+            (
+                "isobar_aggregation_ignored_samples",
+                "Input samples that are not finite or have the wrong type for an aggregation",
+                &metrics.ignored_inputs,
             ),
         ];
         for (name, help, family) in counters {
@@ -115,7 +129,14 @@ impl Metrics {
 
     /// Forgets a group that is gone.
     pub(crate) fn forget(&self, label: &GroupLabel) {
-        for family in [&self.evaluations, &self.failures, &self.iterations, &self.missed] {
+        for family in [
+            &self.evaluations,
+            &self.failures,
+            &self.iterations,
+            &self.missed,
+            &self.late_inputs,
+            &self.ignored_inputs,
+        ] {
             family.remove(label);
         }
         for family in [&self.interval, &self.last_evaluation, &self.last_duration] {

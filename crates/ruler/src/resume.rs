@@ -26,6 +26,10 @@ impl RunningGroup {
     /// Finds out what the rules remembered after the slot `last`, which another node evaluated, or an earlier run of this one.
     pub(crate) async fn resume(&self, last: i64) {
         let (group, shared) = (&self.group, &self.shared);
+        if group.aggregation.is_some() {
+            // It continues from its checkpoint.
+            return;
+        }
         #[cfg(feature = "seeded_bugs")]
         if shared.settings.forgets {
             self.set_state(GroupState { last_slot: Some(last), ..GroupState::new(group, true) });
@@ -64,8 +68,7 @@ impl RunningGroup {
         due: DueEvaluation,
     ) -> (RuleState, EvaluationReport) {
         let (group, last) = (&self.group, due.slot);
-        // The semaphore is never closed.
-        let _place = self.shared.places.acquire().await;
+        let _permit = self.shared.places.request(&group.tenant).granted().await;
         let around = Arc::clone(&self.shared.around.read());
         let mut before = alerts(group, rule, last, found);
         before.alerts.extend(kept);

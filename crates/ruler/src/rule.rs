@@ -1,6 +1,7 @@
 //! Groups ready to be evaluated: files' specs with defaults filled in, expressions and templates parsed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use model::{Labels, LabelsBuilder, METRIC_NAME, TenantId};
 use promql::{Expr, ParseOptions};
@@ -38,9 +39,11 @@ pub struct Group {
     /// The most series or alerts that a rule may give; `usize::MAX` = any number.
     pub limit: usize,
     /// Its rules, in order.
-    pub rules: Vec<Rule>,
+    pub rules: Arc<[Rule]>,
     /// The order in which they are evaluated.
     pub(crate) batches: Vec<Batch>,
+    /// Evaluated in place of the rules.
+    pub(crate) aggregation: Option<Arc<crate::Aggregation>>,
 }
 
 /// A rule.
@@ -154,7 +157,8 @@ impl PartialEq for Group {
         self.id() == other.id()
             && self.file == other.file
             && key(self) == key(other)
-            && self.rules == other.rules
+            && (Arc::ptr_eq(&self.rules, &other.rules) || self.rules == other.rules)
+            && self.aggregation == other.aggregation
     }
 }
 
@@ -181,7 +185,8 @@ impl Group {
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
                 limit: usize::try_from(spec.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
                 batches: order::batches(&rules),
-                rules,
+                rules: rules.into(),
+                aggregation: None,
             })
         };
         rules.groups.iter().map(group).collect()
@@ -229,7 +234,9 @@ impl Group {
         });
         let all =
             (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
-        Labels::empty().with("group", &format!("{all:?}")).hash128()
+        let aggregation =
+            self.aggregation.as_ref().map(|spec| format!("{} {}", spec.settle, spec.staleness_interval));
+        Labels::empty().with("group", &format!("{all:?}{}", aggregation.unwrap_or_default())).hash128()
     }
 
     /// The slot at which an alert of `rule` fires that is active since `active_at`.
@@ -243,6 +250,8 @@ impl Group {
     pub fn slot_before(&self, now_ms: i64) -> i64 {
         // An interval fits.
         let offset = (self.hash() % u128::from(self.interval.unsigned_abs())) as i64;
+        // The windows of an aggregation end at multiples of its interval.
+        let offset = self.aggregation.as_ref().map_or(offset, |spec| spec.delay);
         (now_ms - offset).div_euclid(self.interval) * self.interval + offset
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::seam::BoxFuture;
+use model::seam::{BoxFuture, SeriesData};
 use model::{Failure, Matcher, TenantId, TimeRange};
 use tokio::sync::watch;
 
@@ -14,6 +14,9 @@ use crate::step::OutgoingAlert;
 
 /// The answer to one of several expressions, and how long it took.
 pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);
+
+/// Gets the position of a selector, and a series that it matches.
+pub type SeriesVisitor = Box<dyn FnMut(usize, &SeriesData) + Send>;
 
 /// Answers queries, from all data or not at all: a part of it would make false series and false alerts.
 pub trait Queries: Send + Sync {
@@ -37,6 +40,15 @@ pub trait Queries: Send + Sync {
         let one = move |expr| async move { (self.instant(tenant, expr, time, "").await, Duration::ZERO) };
         Box::pin(join_all(exprs.into_iter().map(one)))
     }
+
+    /// Visits the raw samples in the range, selector by selector.
+    fn scan<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        each: SeriesVisitor,
+    ) -> BoxFuture<'a, Result<(), Failure>>;
 
     /// The last float of every series that matches and has one in the range, staleness markers included.
     fn last_samples<'a>(

@@ -135,7 +135,7 @@ impl RunningGroup {
     }
 
     /// Stores samples; gives why some were rejected. Of a slot that was begun before, those that are there stay.
-    async fn write(
+    pub(crate) async fn write(
         &self,
         samples: &[&(Labels, SampleValue)],
         timestamp: i64,
@@ -196,7 +196,7 @@ pub(crate) fn with_external(
 }
 
 /// A batch with one sample a series.
-fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], timestamp: i64) -> WriteBatch {
+pub(crate) fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], timestamp: i64) -> WriteBatch {
     let mut batch = WriteBatch::new(tenant.clone());
     for (labels, value) in samples {
         match value {

@@ -71,6 +71,16 @@ struct World {
 }
 
 impl Queries for World {
+    fn scan<'a>(
+        &'a self,
+        _: &'a TenantId,
+        _: Vec<Vec<Matcher>>,
+        _: TimeRange,
+        _: crate::SeriesVisitor,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        unreachable!("only aggregations scan")
+    }
+
     fn instant<'a>(
         &'a self,
         _: &'a TenantId,

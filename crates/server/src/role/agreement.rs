@@ -190,7 +190,8 @@ impl ConfigComparison {
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
-        let retention = Some(super::node::retention::rules(loaded)).filter(|rules| !rules.0.is_empty());
+        let retention =
+            Some(super::node::retention::rules(loaded, &rules.tenant)).filter(|rules| !rules.0.is_empty());
         let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),

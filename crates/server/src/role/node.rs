@@ -113,7 +113,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     );
     let statefulset = StatefulSet::open(&mut flags.cluster, &mut registry).await?;
     let peering = super::peering::bind(&flags).await?;
-    let config = replication_config(&flags, roles, &loaded)?;
+    let config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
     // Who asks for a stop from here on gets a clean one.
     let signals = Signals::heed()?;
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
@@ -446,6 +446,7 @@ fn replication_config(
     flags: &ServeFlags,
     roles: Roles,
     loaded: &LoadedConfig,
+    default_tenant: &TenantId,
 ) -> Result<replication::ReplicationConfig> {
     let dir = &flags.data_dir;
     if !roles.store && dir.join("NODE").try_exists().context("checking the data directory")? {
@@ -473,7 +474,7 @@ fn replication_config(
         scrub_every: Duration::from_millis(flags.scrub_interval.0.unsigned_abs()),
         repair_after: Duration::from_millis(flags.cluster.repair_after.0.unsigned_abs()),
         settings: retention::asked(flags, loaded),
-        retention_rules: retention::rules(loaded),
+        retention_rules: retention::rules(loaded, default_tenant),
         format: flags.storage_format,
         flush_bytes: sizes.flush,
         log_bytes: sizes.wal,

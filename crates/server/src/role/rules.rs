@@ -5,6 +5,7 @@
 
 mod coordination;
 mod identity;
+mod queries;
 mod quorum_alert;
 mod stored;
 
@@ -16,14 +17,14 @@ use std::time::Duration;
 use config::LoadedConfig;
 use config::flags::ServeFlags;
 use model::seam::{BoxFuture, Clock, SampleSink};
-use model::{Failure, Labels, Matcher, TenantId, TimeRange};
+use model::{Labels, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
-use query::{Frontend, Options, RawSelection, Value};
+use query::Frontend;
 use replication::coordination::Coordinator;
 use ruler::notifier::Alertmanagers;
-use ruler::{Defaults, Group, LastSample, OutgoingAlert, Sample, Settings, TemplateEnvironment, vector};
+use ruler::{Defaults, Group, OutgoingAlert, Settings, TemplateEnvironment};
 use tokio::sync::watch;
 
 use self::coordination::RuleCoordination;
@@ -72,7 +73,8 @@ pub(super) struct Rules {
     evaluates: bool,
     outside: Arc<Alertmanagers>,
     alerting: Alerting,
-    tenant: TenantId,
+    /// The default tenant.
+    pub(super) tenant: TenantId,
     options: ParseOptions,
     external_url: String,
     /// The directory of the configuration file.
@@ -203,7 +205,7 @@ impl Rules {
         let external_url = external_url(flags);
         let alerting = Alerting::new(flags, roles.alert, may_alert, duties.clone(), &clock, registry);
         let options = frontend.config().parser;
-        let queries = Arc::new(Queries(frontend));
+        let queries = Arc::new(queries::RuleQueries(frontend));
         let limits = ruler::notifier::Limits { capacity: flags.alert_queue, batch: flags.alert_batch };
         let outside = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
         quorum_alert::start(
@@ -293,7 +295,9 @@ impl Rules {
             let more = ruler::load_text(title, text, defaults, &self.options);
             groups.extend(more.map_err(|errors| errors.join("; "))?);
         }
-        let groups = groups.into_iter().map(|group| group.of(self.tenant.clone())).collect();
+        let aggregations = loaded.isobar.aggregations.iter().map(|entry| entry.group(&self.tenant));
+        let groups = groups.into_iter().map(|group| Ok(group.of(self.tenant.clone())));
+        let groups = groups.chain(aggregations).collect::<Result<_, _>>()?;
         let outside = self.outside.prepare(&loaded.alerting)?;
         let alerting = self.alerting.prepare(loaded)?;
         let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
@@ -337,67 +341,6 @@ impl Rules {
         self.running.rules.shutdown().await;
         // Only now: others go on with what is done.
         tokio::join!(self.board.leave(), self.outside.shutdown(), self.alerting.shutdown());
-    }
-}
-
-/// Answers what rules ask.
-struct Queries(Frontend);
-
-impl ruler::Queries for Queries {
-    fn instant<'a>(
-        &'a self,
-        tenant: &'a TenantId,
-        expr: &'a str,
-        time: i64,
-        _rule: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
-        Box::pin(async move {
-            let outcome = self.0.instant(expr, time, &Options::of(tenant.clone())).await?;
-            vector(outcome.value)
-        })
-    }
-
-    fn instants<'a>(
-        &'a self,
-        tenant: &'a TenantId,
-        exprs: Vec<&'a str>,
-        time: i64,
-    ) -> BoxFuture<'a, Vec<ruler::TimedQueryResult>> {
-        Box::pin(async move {
-            let answers = self.0.instants(&exprs, time, &Options::of(tenant.clone())).await;
-            let of = |value: Result<Value, query::QueryError>| vector(value?);
-            answers.into_iter().map(|(value, took)| (of(value), took)).collect()
-        })
-    }
-
-    fn last_samples<'a>(
-        &'a self,
-        tenant: &'a TenantId,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-    ) -> BoxFuture<'a, Result<Vec<LastSample>, Failure>> {
-        Box::pin(async move {
-            let options = Options::of(tenant.clone());
-            let wanted = vec![RawSelection { matchers, range }];
-            let found = self.0.select(
-                "rules",
-                wanted,
-                &options,
-                Vec::new(),
-                |into: &mut Vec<LastSample>, _, series| {
-                    if let (Some(at), Some(value)) = (series.stamps.last(), series.values.last()) {
-                        into.push((series.labels.clone(), *at, *value));
-                    }
-                    Ok(series
-                        .labels
-                        .iter()
-                        .map(|(name, value)| (name.len() + value.len()) as u64)
-                        .sum::<u64>()
-                        + 64)
-                },
-            );
-            Ok(found.await?)
-        })
     }
 }
 

@@ -73,7 +73,10 @@ impl Configuration {
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
         self.rules.apply(rules, &self.scraper).await;
         // It takes effect, here too, once the cluster's settings say so.
-        self.replication.ask_settings(retention::asked(&self.flags, &loaded), retention::rules(&loaded));
+        self.replication.ask_settings(
+            retention::asked(&self.flags, &loaded),
+            retention::rules(&loaded, &self.rules.tenant),
+        );
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
         self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
         self.ingest.set_ha(&loaded.isobar.ha);

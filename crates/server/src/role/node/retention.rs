@@ -8,7 +8,7 @@ use config::LoadedConfig;
 use config::flags::ServeFlags;
 use ingest::Ingest;
 use model::seam::Clock;
-use model::{size, time};
+use model::{TenantId, size, time};
 use replication::{Replication, SelectorTable, SeriesSelector};
 
 /// How often ingest is told what is too old.
@@ -37,8 +37,8 @@ pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<Strin
 }
 
 /// The retention rules of the file.
-pub(in crate::role) fn rules(loaded: &LoadedConfig) -> SelectorTable {
-    let rules = loaded.isobar.retention.iter().cloned();
+pub(in crate::role) fn rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+    let rules = loaded.isobar.retention_rules(default_tenant).into_iter();
     SelectorTable(
         rules
             .map(|rule| (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms))
