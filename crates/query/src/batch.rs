@@ -84,7 +84,7 @@ impl Frontend {
                 return Ok(None);
             }
             exprs.iter().flatten().for_each(|expr| self.count_reads_of(&call.tenant, expr));
-            let place = self.evaluations().place(call.deadline).await?;
+            let place = self.evaluations().place(&call.tenant, call.deadline).await?;
             inner.metrics.queue.observe(place.waited.as_secs_f64());
             let taken = snapshot::take(reader, &all, call.level, call.deadline, &inner.metrics).await?;
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {

@@ -398,7 +398,7 @@ impl Frontend {
         let inner = &self.inner;
         let parsed = call.started.elapsed();
 
-        let place = self.evaluations().place(call.deadline).await?;
+        let place = self.evaluations().place(&call.tenant, call.deadline).await?;
         let queue = place.waited;
         inner.metrics.queue.observe(queue.as_secs_f64());
 
@@ -410,7 +410,7 @@ impl Frontend {
         let (answer, between, shards, prepared, evaluated) = loop {
             let place = match place.take() {
                 Some(place) => place,
-                None => self.evaluations().place(call.deadline).await?,
+                None => self.evaluations().place(&call.tenant, call.deadline).await?,
             };
             let epoch = self.reader.epoch();
             let (groups, overlapping) = self.places(&expr, grid, &context);
@@ -671,7 +671,7 @@ mod tests {
         let (rules, options) = (queries.clone().with_rule_priority(), Options::of(TenantId::anonymous()));
         let deadline = Instant::now() + Duration::from_secs(60);
 
-        let held = queries.evaluations().place(deadline).await.unwrap();
+        let held = queries.evaluations().place(&TenantId::anonymous(), deadline).await.unwrap();
         assert!(matches!(
             queries.instant("vector(1)", 0, &options).await,
             Err(QueryError::Unavailable { .. })
@@ -689,7 +689,7 @@ mod tests {
         let own = rustix::process::nice(0).unwrap();
         for (frontend, expected) in [(rules, own), (queries, (own + 10).min(19))] {
             let (pool, budget) = (frontend.evaluations(), QueryBudget::unlimited());
-            let permit = pool.place(deadline).await.unwrap();
+            let permit = pool.place(&TenantId::anonymous(), deadline).await.unwrap();
             let niceness =
                 pool.run(permit, deadline, &budget, || Ok(rustix::process::nice(0).unwrap())).await;
             assert_eq!(niceness.unwrap(), expected);

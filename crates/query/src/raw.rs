@@ -56,7 +56,7 @@ impl Frontend {
             self.admit(kind, crate::frontend::selectors_text(&texts[..texts.len().min(SHOWN)]), options);
         let run = async {
             let pool = if options.for_frontend { &self.inner().leaves } else { self.evaluations() };
-            let place = pool.place(call.deadline).await?;
+            let place = pool.place(&call.tenant, call.deadline).await?;
             let needs: Vec<SelectorNeeds<'_>> = wanted
                 .iter()
                 .map(|one| SelectorNeeds { matchers: &one.matchers, range: one.range })

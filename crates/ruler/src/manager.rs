@@ -32,6 +32,10 @@ const ANSWER: Duration = Duration::from_secs(3);
 /// How long evaluations may go on once the node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
+/// How long a configuration waits for the evaluations of groups that it changes. Slower ones are replaced when they end,
+/// so that they hold up no change of another tenant.
+const REPLACE_GRACE: Duration = Duration::from_secs(1);
+
 /// Why rule files were not taken.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("; "))]
@@ -40,8 +44,10 @@ pub struct LoadError(
     pub Vec<String>,
 );
 
+type GroupTask = (Arc<RunningGroup>, JoinHandle<()>);
+
 /// Groups with their tasks, by [`Group::id`].
-type Groups = BTreeMap<(String, String, String), (Arc<RunningGroup>, JoinHandle<()>)>;
+type Groups = BTreeMap<(String, String, String), GroupTask>;
 
 /// The rules of a node. Must be used inside a tokio runtime.
 pub struct Manager {
@@ -110,6 +116,7 @@ impl Manager {
         *self.shared.around.write() = Arc::new(around);
         let mut running = std::mem::take(&mut *self.groups.lock());
         let mut next = BTreeMap::new();
+        let deadline = tokio::time::Instant::now() + REPLACE_GRACE;
         for group in groups {
             let (tenant, file, name) = group.id();
             let id = (tenant.to_owned(), file.to_owned(), name.to_owned());
@@ -119,16 +126,7 @@ impl Manager {
                     next.insert(id, (old, task));
                     continue;
                 }
-                // Its present evaluation ends first, so that nothing is evaluated twice.
-                old.stop.cancel();
-                if let Err(error) = task.await {
-                    tracing::error!(group = %old.group.name, %error, "a rule group stopped unexpectedly");
-                }
-                if old.group.file != group.file {
-                    old.forget();
-                }
-                let state = old.state().carried_over(&old.group, &group);
-                next.insert(id, self.start(group, state));
+                next.insert(id, self.replace((old, task), group, deadline).await);
                 continue;
             }
             // Only a first configuration has a time before it to look back to.
@@ -150,9 +148,37 @@ impl Manager {
         }
     }
 
-    fn start(&self, group: Group, state: GroupState) -> (Arc<RunningGroup>, JoinHandle<()>) {
+    fn start(&self, group: Group, state: GroupState) -> GroupTask {
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
         let task = tokio::spawn(Arc::clone(&running).run());
+        (running, task)
+    }
+
+    /// The present evaluation of the old group ends first, so that nothing is evaluated twice.
+    async fn replace(
+        &self,
+        (old, task): GroupTask,
+        group: Group,
+        deadline: tokio::time::Instant,
+    ) -> GroupTask {
+        old.stop.cancel();
+        let state = old.state().carried_over(&old.group, &group);
+        let running = Arc::new(RunningGroup::new(group, state, &self.shared));
+        let (new, (started, has_started)) = (Arc::clone(&running), tokio::sync::oneshot::channel::<()>());
+        let task = tokio::spawn(async move {
+            if let Err(error) = task.await {
+                tracing::error!(group = %old.group.name, %error, "a rule group stopped unexpectedly");
+            }
+            if old.group.file != new.group.file {
+                old.forget();
+            }
+            new.set_state(old.state().carried_over(&old.group, &new.group));
+            new.evaluated_at.store(new.last_slot().unwrap_or(0), Ordering::Relaxed);
+            drop((old, started));
+            new.run().await;
+        });
+        // Whichever is first.
+        let _ = tokio::time::timeout_at(deadline, has_started).await;
         (running, task)
     }
 

@@ -325,7 +325,7 @@ impl FanOut<'_> {
     }
 
     async fn ask_here(&self, question: &FanOutRequest, shards: &[ShardId]) -> Result<Outcome, QueryError> {
-        let place = self.leaves.place(self.deadline).await?;
+        let place = self.leaves.place(self.tenant, self.deadline).await?;
         let taken = match snapshot::once(self.reader, shards, self.level, self.deadline).await {
             Ok(taken) => taken,
             Err(failure) if snapshot::is_passing(&failure) => {

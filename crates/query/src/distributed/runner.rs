@@ -53,7 +53,7 @@ impl Leaf {
         let context = fragment.context(Arc::clone(&budget));
         let order = fragment.shards.first().map_or(0, |shard| shard.0);
         let work = async {
-            let place = inner.leaves.place(deadline).await?;
+            let place = inner.leaves.place(&fragment.tenant, deadline).await?;
             let source = self.source(&fragment.shards, fragment.read_level, deadline).await?;
             let source = RegionLabelledSource::new(Box::new(source), fragment.label);
             let parts = fragment.parts;
@@ -68,7 +68,7 @@ impl Leaf {
         self.check_epoch(lookup.epoch)?;
         let deadline = Instant::now() + lookup.deadline.min(inner.config.timeout);
         let budget = crate::scheduler::threads::budget(inner.config.max_memory_bytes);
-        let place = inner.leaves.place(deadline).await.map_err(Failure::from)?;
+        let place = inner.leaves.place(&lookup.tenant, deadline).await.map_err(Failure::from)?;
         let source = self.source(&lookup.shards, lookup.read_level, deadline).await?;
         let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
         let requests = lookup.requests(&budget);

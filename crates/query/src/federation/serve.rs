@@ -64,7 +64,7 @@ impl Frontend {
             };
             // Not among the places of queries: those of the asking frontend may all wait for this answer.
             let leaves = &self.inner().leaves;
-            let place = leaves.place(call.deadline).await?;
+            let place = leaves.place(&call.tenant, call.deadline).await?;
             let budget = Arc::clone(&call.budget);
             let work = move || {
                 let mut all = joined(&parts, given, &context, &budget)?;

@@ -134,7 +134,7 @@ impl Frontend {
     ) -> Result<LookupResponse, QueryError> {
         let inner = &self.inner;
         loop {
-            let place = inner.lookups.place(call.deadline).await?;
+            let place = inner.lookups.place(&call.tenant, call.deadline).await?;
             let epoch = self.reader.epoch();
             let needs: Vec<SelectorNeeds<'_>> =
                 selectors.iter().map(|matchers| SelectorNeeds { matchers, range }).collect();
@@ -179,7 +179,7 @@ impl Frontend {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
-        let place = pool.place(call.deadline).await?;
+        let place = pool.place(&call.tenant, call.deadline).await?;
         let needs: Vec<SelectorNeeds<'_>> =
             selectors.iter().map(|matchers| SelectorNeeds { matchers, range }).collect();
         let source = self.anywhere(&needs, call).await?;

@@ -6,11 +6,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use model::seam::QueryBudget;
-use tokio::sync::Semaphore;
+use model::{FairPermit, FairSemaphore, TenantId};
 use tokio::time::Instant;
 
 use super::threads::{self, Priority};
@@ -20,8 +19,7 @@ use crate::metrics::Metrics;
 /// A bounded number of places for computing, with a bounded queue before it.
 #[derive(Debug)]
 pub(crate) struct PermitPool {
-    places: Arc<Semaphore>,
-    waiting: AtomicUsize,
+    places: FairSemaphore,
     max_waiting: usize,
     priority: Priority,
     metrics: Metrics,
@@ -30,7 +28,7 @@ pub(crate) struct PermitPool {
 /// A taken place.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    _permit: tokio::sync::OwnedSemaphorePermit,
+    _permit: FairPermit,
     /// How long the wait was.
     pub(crate) waited: Duration,
 }
@@ -39,7 +37,6 @@ struct Waiting<'a>(&'a PermitPool);
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
         self.0.metrics.waiting.dec();
     }
 }
@@ -47,29 +44,28 @@ impl Drop for Waiting<'_> {
 impl PermitPool {
     /// A pool with `places` (at least 1) and a queue of `max_waiting`.
     pub(crate) fn new(places: usize, max_waiting: usize, priority: Priority, metrics: Metrics) -> Self {
-        let places = Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)));
-        Self { places, waiting: AtomicUsize::new(0), max_waiting, priority, metrics }
+        Self { places: FairSemaphore::new(places), max_waiting, priority, metrics }
     }
 
     /// Waits for a place until `deadline`.
-    pub(crate) async fn place(&self, deadline: Instant) -> Result<Permit, QueryError> {
+    pub(crate) async fn place(&self, tenant: &TenantId, deadline: Instant) -> Result<Permit, QueryError> {
         let started = Instant::now();
         if started >= deadline {
             return Err(QueryError::Timeout("query timed out in query queue".into()));
         }
-        if let Ok(permit) = Arc::clone(&self.places).try_acquire_owned() {
-            return Ok(Permit { _permit: permit, waited: Duration::ZERO });
-        }
-        if self.waiting.fetch_add(1, Ordering::Relaxed) >= self.max_waiting {
-            self.waiting.fetch_sub(1, Ordering::Relaxed);
+        let request = self.places.request(tenant);
+        let Some((own, all)) = request.queued() else {
+            return Ok(Permit { _permit: request, waited: Duration::ZERO });
+        };
+        // A queue that other tenants have filled still has a tenth of its room for this one.
+        if all > self.max_waiting && own > self.max_waiting / 10 {
             let message = format!("too many queries are waiting: limit {}", self.max_waiting);
             return Err(QueryError::Unavailable { message, retry_after: Duration::from_secs(1) });
         }
         self.metrics.waiting.inc();
         let _waiting = Waiting(self);
-        match tokio::time::timeout_at(deadline, Arc::clone(&self.places).acquire_owned()).await {
-            Ok(Ok(permit)) => Ok(Permit { _permit: permit, waited: started.elapsed() }),
-            Ok(Err(_)) => Err(QueryError::Cancelled("query was canceled in query queue".into())),
+        match tokio::time::timeout_at(deadline, request.granted()).await {
+            Ok(permit) => Ok(Permit { _permit: permit, waited: started.elapsed() }),
             Err(_) => Err(QueryError::Timeout("query timed out in query queue".into())),
         }
     }
@@ -127,6 +123,8 @@ mod tests {
     use super::*;
     use prometheus_client::registry::Registry;
 
+    static TENANT: std::sync::LazyLock<TenantId> = std::sync::LazyLock::new(TenantId::anonymous);
+
     fn pool(places: usize, waiting: usize) -> PermitPool {
         PermitPool::new(places, waiting, Priority::Low, Metrics::register(&mut Registry::default(), places))
     }
@@ -138,32 +136,33 @@ mod tests {
     #[tokio::test]
     async fn a_full_queue_refuses_and_a_waiter_times_out() {
         let pool = pool(1, 1);
-        let held = pool.place(soon()).await.unwrap();
+        let held = pool.place(&TENANT, soon()).await.unwrap();
         let now = Instant::now();
-        let (first, second) = tokio::join!(pool.place(now + Duration::from_millis(5)), pool.place(soon()));
+        let (first, second) =
+            tokio::join!(pool.place(&TENANT, now + Duration::from_millis(5)), pool.place(&TENANT, soon()));
         assert!(matches!(first, Err(QueryError::Timeout(_))), "{first:?}");
         assert!(matches!(second, Err(QueryError::Unavailable { .. })), "{second:?}");
         drop(held);
-        assert!(pool.place(soon()).await.is_ok());
+        assert!(pool.place(&TENANT, soon()).await.is_ok());
     }
 
     #[tokio::test]
     async fn a_panic_is_an_internal_error_and_frees_the_place() {
         let pool = pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let place = pool.place(soon()).await.unwrap();
+        let place = pool.place(&TENANT, soon()).await.unwrap();
         let result: Result<(), _> = pool.run(place, soon(), &budget, || panic!("boom")).await;
         assert_eq!(result.unwrap_err().to_string(), "unexpected error: boom");
         let here = pool.try_here::<()>(&budget, || panic!("here")).unwrap();
         assert_eq!(here.unwrap_err().to_string(), "unexpected error: here");
-        assert!(pool.place(soon()).await.is_ok());
+        assert!(pool.place(&TENANT, soon()).await.is_ok());
     }
 
     #[tokio::test]
     async fn the_deadline_frees_the_caller_but_not_the_place_until_the_work_ends() {
         let pool = pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let place = pool.place(soon()).await.unwrap();
+        let place = pool.place(&TENANT, soon()).await.unwrap();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let inner = Arc::clone(&budget);
         let work = move || {
@@ -172,9 +171,20 @@ mod tests {
         };
         let result = pool.run(place, Instant::now() + Duration::from_millis(5), &budget, work).await;
         assert!(matches!(result, Err(QueryError::Timeout(_))), "{result:?}");
-        assert!(matches!(pool.place(soon()).await, Err(QueryError::Unavailable { .. })));
+        assert!(matches!(pool.place(&TENANT, soon()).await, Err(QueryError::Unavailable { .. })));
         end.send(()).unwrap();
-        let freed = tokio::time::timeout(Duration::from_secs(10), pool.places.acquire()).await;
+        let freed =
+            tokio::time::timeout(Duration::from_secs(10), pool.places.request(&TENANT).granted()).await;
         assert!(freed.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_tenant_that_fills_the_pool_and_its_queue_does_not_keep_another_out() {
+        let (pool, other) = (pool(1, 10), TenantId::new("other").unwrap());
+        let _busy: Vec<_> = (0..11).map(|_| pool.places.request(&TENANT)).collect();
+        assert!(matches!(pool.place(&TENANT, soon()).await, Err(QueryError::Unavailable { .. })));
+        let first = pool.place(&other, soon()).await.unwrap();
+        let (second, ()) = tokio::join!(pool.place(&other, soon()), async { drop(first) });
+        assert!(second.is_ok());
     }
 }

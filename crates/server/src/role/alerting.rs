@@ -49,6 +49,7 @@ pub(super) struct PreparedAlerting {
     callers: ClientsByConfig,
     /// What nodes compare it by; `None` without a configuration.
     pub(super) digest: Option<String>,
+    pub(super) limits: Arc<model::LimitTable>,
     external_labels: Labels,
 }
 
@@ -117,7 +118,14 @@ impl Alerting {
         let callers = self.senders.read(&config)?;
         let digest = super::agreement::alertmanager_digest(loaded, &config.templates);
         let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
-        Ok(PreparedAlerting { config, texts, callers, digest, external_labels })
+        Ok(PreparedAlerting {
+            config,
+            texts,
+            callers,
+            digest,
+            limits: Arc::clone(&loaded.isobar.limits),
+            external_labels,
+        })
     }
 
     /// Makes a configuration the one in force.

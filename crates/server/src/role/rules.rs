@@ -320,6 +320,7 @@ impl Rules {
         // First who is told, then what there is to tell.
         self.outside.apply(prepared.outside, scraper.discovery());
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
+        self.running.stored.limits.store(Arc::clone(&prepared.alerting.limits));
         self.alerting.apply(prepared.alerting);
         let mut files = self.running.files.lock().await;
         self.running.apply(files.insert(prepared.files)).await;

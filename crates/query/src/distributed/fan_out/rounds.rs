@@ -82,7 +82,7 @@ impl Rounds<'_> {
         let FanOut { roots, deadline, budget, .. } = *self.fan;
         let place = match self.place.take() {
             Some(place) => place,
-            None => roots.place(deadline).await?,
+            None => roots.place(self.fan.tenant, deadline).await?,
         };
         let context = self.context.clone();
         roots.run(place, deadline, budget, move || work(&context)).await

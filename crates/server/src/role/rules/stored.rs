@@ -5,11 +5,16 @@
 //! | `rules/stored/TENANT/NAMESPACE/GROUP` | the group as YAML |
 //! | `rules/version` | a change counter: each change is based on the state that the previous one left |
 
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Namespaces, RuleStore};
+use arc_swap::ArcSwap;
 use model::seam::BoxFuture;
-use model::{Failure, TenantId};
+use model::time::format_duration;
+use model::{Failure, LimitTable, TenantId};
+use parking_lot::Mutex;
 use promql::ParseOptions;
 use replication::coordination::{CoordinationWrite, Coordinator};
 use ruler::{Defaults, Group, GroupSpec, RuleFile};
@@ -24,6 +29,16 @@ const TRIES: (usize, Duration) = (20, Duration::from_millis(50));
 pub(super) struct StoredRuleGroups {
     duties: Coordinator,
     options: ParseOptions,
+    pub(super) limits: Arc<ArcSwap<LimitTable>>,
+    /// By key, so that the change of one group does not parse the others again.
+    loaded: Arc<Mutex<HashMap<Vec<u8>, LoadedGroup>>>,
+}
+
+struct LoadedGroup {
+    /// What it was made from: its text, the defaults and the shortest interval.
+    source: (Vec<u8>, Defaults, i64),
+    /// `None` if it is invalid here.
+    group: Option<Group>,
 }
 
 fn key(tenant: &TenantId, namespace: &str, group: &str) -> Vec<u8> {
@@ -41,7 +56,7 @@ fn names(key: &[u8]) -> Option<(TenantId, String, String)> {
 
 impl StoredRuleGroups {
     pub(super) fn new(duties: Coordinator, options: ParseOptions) -> Self {
-        Self { duties, options }
+        Self { duties, options, limits: Arc::default(), loaded: Arc::default() }
     }
 
     /// Changes whenever the groups do.
@@ -49,34 +64,66 @@ impl StoredRuleGroups {
         self.duties.get(VERSION).ok().flatten()
     }
 
-    fn specs(&self, prefix: &str) -> Result<Vec<(TenantId, String, GroupSpec)>, Failure> {
-        let pairs = self.duties.read(format!("{STORED}{prefix}").as_bytes())?;
-        let specs = pairs.into_iter().filter_map(|(key, text)| {
-            let (tenant, namespace, name) = names(&key)?;
-            let text = std::str::from_utf8(&text).ok()?;
-            match ruler::parse_group(text, &self.options) {
-                Ok(group) => Some((tenant, namespace, group)),
-                // It was stored by a node with other features.
-                Err(errors) => {
-                    let error = errors.join("; ");
-                    tracing::error!(tenant = tenant.as_str(), %namespace, group = %name, %error, "failed to load a stored rule group");
-                    None
-                }
-            }
-        });
-        Ok(specs.collect())
+    /// A group that a node with other features has stored may be invalid here.
+    fn parse(&self, key: &[u8], text: &[u8]) -> Option<(String, GroupSpec)> {
+        let (tenant, namespace, group) = names(key)?;
+        let spec = ruler::parse_group(&String::from_utf8_lossy(text), &self.options).inspect_err(|errors| {
+tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed to load a stored rule group");
+});
+        Some((namespace, spec.ok()?))
+    }
+
+    fn load(
+        &self,
+        key: &[u8],
+        tenant: TenantId,
+        (text, defaults, shortest): &(Vec<u8>, Defaults, i64),
+    ) -> Option<Group> {
+        let (namespace, spec) = self.parse(key, text)?;
+        let groups = Group::all_of(&namespace, &RuleFile { groups: vec![spec] }, *defaults, &self.options);
+        let mut group = groups
+            .inspect_err(|error| tracing::error!(%error, "failed to load a stored rule group"))
+            .ok()?
+            .pop()?;
+        if group.interval < *shortest {
+            tracing::warn!(%tenant, %namespace, group = %group.name, "a stored rule group is evaluated at min_rule_interval instead of its shorter interval");
+            group.interval = *shortest;
+        }
+        Some(group.of(tenant))
     }
 
     /// The groups of all tenants, ready to run.
     pub(super) fn groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
-        let mut groups = Vec::new();
-        for (tenant, namespace, spec) in self.specs("")? {
-            match Group::all_of(&namespace, &RuleFile { groups: vec![spec] }, defaults, &self.options) {
-                Ok(found) => groups.extend(found.into_iter().map(|group| group.of(tenant.clone()))),
-                Err(error) => tracing::error!(%error, "failed to load a stored rule group"),
-            }
+        let (records, limits, mut loaded) =
+            (self.duties.read(STORED.as_bytes())?, self.limits.load(), self.loaded.lock());
+        let mut before = std::mem::take(&mut *loaded);
+        for (key, text) in records {
+            let Some((tenant, ..)) = names(&key) else { continue };
+            let source = (text, defaults, limits.of(tenant.as_str()).min_rule_interval);
+            let unchanged = before.remove(&key).filter(|known| known.source == source);
+            let group = unchanged.map_or_else(|| self.load(&key, tenant, &source), |known| known.group);
+            loaded.insert(key, LoadedGroup { source, group });
         }
-        Ok(groups)
+        Ok(loaded.values().filter_map(|loaded| loaded.group.clone()).collect())
+    }
+
+    /// Fails if storing `group` under `key` would exceed a limit of `tenant`.
+    fn check_limits(&self, tenant: &TenantId, key: &[u8], group: &GroupSpec) -> Result<(), Failure> {
+        let table = self.limits.load();
+        let (limits, rules) = (table.of(tenant.as_str()), group.rules.len() as u64);
+        let stored = self.duties.read(format!("{STORED}{tenant}/").as_bytes())?;
+        let is_new = stored.iter().all(|(known, _)| known != key);
+        let exceeded = if (1..limits.min_rule_interval).contains(&group.interval) {
+            let [interval, shortest] = [group.interval, limits.min_rule_interval].map(format_duration);
+            format!("its interval of {interval} is below min_rule_interval of {shortest}")
+        } else if (1..rules).contains(&limits.max_rules_per_group) {
+            format!("its {rules} rules exceed max_rules_per_group of {}", limits.max_rules_per_group)
+        } else if is_new && (1..=stored.len() as u64).contains(&limits.max_rule_groups) {
+            format!("max_rule_groups of {} is reached", limits.max_rule_groups)
+        } else {
+            return Ok(());
+        };
+        Err(Failure::invalid(format!("rule group {:?} of tenant {tenant}: {exceeded}", group.name)))
     }
 
     /// Makes the changes that `plan` finds; false when it finds none.
@@ -113,7 +160,8 @@ impl StoredRuleGroups {
 impl RuleStore for StoredRuleGroups {
     fn list(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
         let mut found = Namespaces::new();
-        for (_, namespace, group) in self.specs(&format!("{}/", tenant.as_str()))? {
+        let records = self.duties.read(format!("{STORED}{tenant}/").as_bytes())?;
+        for (namespace, group) in records.iter().filter_map(|(key, text)| self.parse(key, text)) {
             found.entry(namespace).or_default().push(group);
         }
         Ok(found)
@@ -127,7 +175,9 @@ impl RuleStore for StoredRuleGroups {
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let write = (key(tenant, namespace, &group.name), Some(group.to_document().into_bytes()));
-            self.change(|| Ok(Some(vec![write.clone()]))).await.map(|_| ())
+            self.change(|| self.check_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()])))
+                .await
+                .map(|_| ())
         })
     }
 
