@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::web::{
-    ClientAuth, TlsServerSettings, TlsVersion, Web, WebSettings, check_hash, check_header, suite_is_known,
+    ClientAuth, Role, TlsServerSettings, TlsVersion, Web, WebSettings, check_hash, check_header,
+    suite_is_known,
 };
 use model::TenantId;
 
@@ -53,6 +54,8 @@ fn web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings, Confi
         users.finish();
     }
     if let Some(mut own) = top.section("isobar") {
+        bearer_tokens(&mut own, &mut settings);
+        user_roles(&mut own, &mut settings);
         user_tenants(&mut own, &mut settings);
         own.finish();
     }
@@ -145,12 +148,53 @@ fn pem(section: &mut Section<'_>, key: &str, file_key: &str, what: &'static str)
     }
 }
 
-/// `isobar.user_tenants`: the one thing in this file that exporter-toolkit does not know.
+fn bearer_tokens(own: &mut Section<'_>, settings: &mut WebSettings) {
+    let Some(mut section) = own.section("bearer_tokens") else { return };
+    for name in section.keys(|_| true) {
+        let text = section.raw(name).unwrap_or_default().to_ascii_lowercase();
+        // The prefix keeps a hexadecimal token from being pasted in place of its hash.
+        let hash = text
+            .strip_prefix("sha256:")
+            .filter(|hash| hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_hexdigit()));
+        let problem = match hash {
+            None => Some("must be sha256: and the 64 hexadecimal digits of the token's hash"),
+            Some(_) if settings.has_user(name) => Some("has the name of another user"),
+            Some(hash) => {
+                settings.tokens.values().any(|other| other == hash).then_some("is the same as another token")
+            }
+        };
+        if let Some(problem) = problem {
+            section.problem(name, format!("isobar.bearer_tokens: token {name:?} {problem}"));
+        }
+        settings.tokens.insert(name.to_owned(), hash.unwrap_or_default().to_owned());
+    }
+    section.finish();
+}
+
+fn user_roles(own: &mut Section<'_>, settings: &mut WebSettings) {
+    let Some(mut section) = own.section("user_roles") else { return };
+    for user in section.keys(|_| true) {
+        let named = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
+        let roles: Vec<Role> =
+            section.texts(user).iter().map(named).collect::<Option<_>>().unwrap_or_default();
+        if !settings.has_user(user) {
+            section.problem(user, format!("isobar.user_roles: there is no user or token {user:?}"));
+        } else if roles.is_empty() {
+            section.problem(
+                user,
+                format!("isobar.user_roles: the roles of {user:?} must be some of read, write and admin"),
+            );
+        }
+        settings.user_roles.insert(user.to_owned(), roles);
+    }
+    section.finish();
+}
+
 fn user_tenants(own: &mut Section<'_>, settings: &mut WebSettings) {
     let Some(mut section) = own.section("user_tenants") else { return };
     for user in section.keys(|_| true) {
         let names = section.texts(user);
-        if !settings.users.contains_key(user) {
+        if !settings.has_user(user) {
             section.problem(user, format!("isobar.user_tenants: basic_auth_users has no user {user:?}"));
         }
         if names.is_empty() {
@@ -266,5 +310,26 @@ mod tests {
         }
         let refused = Web::new(settings("tls_server_config: {cert: x, key: hunter2}").unwrap()).unwrap_err();
         assert!(refused.contains("no certificate in PEM") && !refused.contains("hunter2"), "{refused}");
+    }
+
+    #[test]
+    fn mistakes_in_tokens_and_roles_are_named_without_the_token() {
+        let hash = "ab".repeat(32);
+        for (block, expected) in [
+            (format!("bearer_tokens: {{a: {hash}}}"), "must be sha256:"),
+            (
+                format!("bearer_tokens: {{a: 'sha256:{hash}', b: 'sha256:{hash}'}}"),
+                "the same as another token",
+            ),
+            (
+                format!("bearer_tokens: {{a: 'sha256:{hash}'}}, user_roles: {{a: [read, root]}}"),
+                "some of read, write",
+            ),
+            ("user_roles: {a: [read]}".to_owned(), "no user or token"),
+        ] {
+            let error =
+                web_settings(&format!("isobar: {{{block}}}"), "f", Path::new("")).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains(&hash), "{error}");
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! The identity and origin of a request. The guard (`web`) records them on admission, and endpoints that write, change or
 //! show the whole node check them.
 //!
-//! Two kinds of request are rejected here: a change requested by a browser on behalf of another site, which would carry the
-//! user's password or certificate, and a request of a tenant-bound user to an endpoint that spans tenants. Tools send
-//! neither `Sec-Fetch-Site` nor `Origin` and are not affected.
+//! Three kinds of request are rejected here: one that the user's roles do not allow, one of a tenant-bound user to an endpoint
+//! that spans tenants, and a change requested by a browser on behalf of another site, which would carry the user's password or
+//! certificate. Tools send neither `Sec-Fetch-Site` nor `Origin` and are not affected by the last.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use model::text::beginning;
 use parking_lot::Mutex;
 
 use super::bucket::Bucket;
+use super::web::Role;
 use crate::error::{ApiError, ErrorKind};
 use crate::handlers::alertmanager::conventions::is_proxied_silence;
 use crate::state::ApiState;
@@ -49,6 +50,8 @@ pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
     /// The tenants that the user is tied to; all when absent.
     pub(crate) tenants: Option<Arc<[TenantId]>>,
+    /// The roles of the user; all when absent.
+    pub(crate) roles: Option<Vec<Role>>,
     /// Address and port, and what a proxy says of who is behind it.
     pub(crate) client: Arc<str>,
     /// The page of another site that has a browser ask.
@@ -111,6 +114,16 @@ fn forbidden(message: String) -> ApiError {
 }
 
 impl Caller {
+    pub(crate) fn require(&self, role: Role) -> Result<(), ApiError> {
+        if self.roles.as_ref().is_none_or(|own| own.contains(&role) || own.contains(&Role::Admin)) {
+            return Ok(());
+        }
+        let (name, role) = (&self.name, role.as_str());
+        Err(forbidden(format!(
+            "user {name:?} lacks the role {role} (isobar.user_roles of the web configuration)"
+        )))
+    }
+
     /// The tenant that a request is about which names `named`; `default` is that of requests that name none.
     pub(crate) fn tenant(&self, named: Option<TenantId>, default: &TenantId) -> Result<TenantId, ApiError> {
         let Some(own) = &self.tenants else { return Ok(named.unwrap_or_else(|| default.clone())) };
@@ -167,6 +180,18 @@ pub(crate) fn foreign_page(headers: &HeaderMap, authority: Option<&str>, state: 
     }
 }
 
+/// `None` for health checks.
+fn required_role(scope: AccessScope, method: &Method, path: &str) -> Option<Role> {
+    match scope {
+        AccessScope::Answers if path.ends_with("/-/healthy") || path.ends_with("/-/ready") => None,
+        _ if path.contains("/api/v1/admin/") => Some(Role::Admin),
+        _ if matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) => Some(Role::Read),
+        AccessScope::Answers => Some(Role::Read),
+        AccessScope::Stores => Some(Role::Write),
+        AccessScope::Changes | AccessScope::Node => Some(Role::Admin),
+    }
+}
+
 /// What stands before the handler of a path with this `reach`.
 pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Caller>().cloned() else { return next.run(request).await };
@@ -175,6 +200,9 @@ pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) 
         caller.journal.rejected(&caller.name, &caller.client, &method, &path, why);
         forbidden(message).into_response()
     };
+    if let Some(Err(error)) = required_role(reach, &method, &path).map(|role| caller.require(role)) {
+        return reject("the user lacks the required role", error.message);
+    }
     if reach == AccessScope::Node && caller.tenants.is_some() {
         let message = format!(
             "user {:?} is restricted to tenants (isobar.user_tenants of the web configuration), and this endpoint covers the \

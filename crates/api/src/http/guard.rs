@@ -67,22 +67,25 @@ async fn admit(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Re
     let client: Arc<str> = client(request).into();
     let mut name: Arc<str> =
         request.extensions().get::<ClientCertificate>().map_or("".into(), |found| Arc::clone(&found.0));
-    let mut tenants = None;
-    if let Some(users) = &web.users {
+    let (mut tenants, mut roles) = (None, None);
+    if web.settings().requires_credentials() {
         let given = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-        match users.check(given).await {
+        match web.authenticate(given).await {
             Ok(user) => {
                 tenants = web.tenants.get(&user).map(Arc::clone);
+                roles = web.settings().user_roles.get(&user).cloned();
                 name = user.into();
             }
             Err(AuthRejection::Unauthorized) => {
                 // Browsers ask without a password first.
                 if given.is_some() {
-                    let user = users::name_in(given).unwrap_or_default();
+                    let user = users::name_in(given);
+                    let why = if user.is_some() { "wrong user or password" } else { "wrong token or scheme" };
                     let (method, path) = (request.method(), request.uri().path());
-                    guard.journal.rejected(&user, &client, method, path, "wrong user or password");
+                    guard.journal.rejected(&user.unwrap_or_default(), &client, method, path, why);
                 }
-                let headers = [(header::WWW_AUTHENTICATE, "Basic")];
+                let headers =
+                    [(header::WWW_AUTHENTICATE, if web.users.is_some() { "Basic" } else { "Bearer" })];
                 return Err((StatusCode::UNAUTHORIZED, headers, "Unauthorized\n").into_response());
             }
             Err(AuthRejection::Busy) => {
@@ -95,7 +98,7 @@ async fn admit(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Re
     let authority = request.uri().authority().map(http::uri::Authority::as_str);
     let foreign = foreign_page(request.headers(), authority, &guard.state);
     let journal = Arc::clone(&guard.journal);
-    request.extensions_mut().insert(Caller { name, tenants, client, foreign, journal });
+    request.extensions_mut().insert(Caller { name, tenants, roles, client, foreign, journal });
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use tokio_rustls::rustls::ServerConfig;
 
 use super::bucket::Bucket;
 use replace::ReloadReporter;
-use users::Users;
+use users::{AuthRejection, Users};
 
 pub use replace::replace;
 pub use tls::{ClientAuth, TlsServerSettings, TlsVersion, suite_is_known};
@@ -46,12 +46,49 @@ pub struct WebSettings {
     pub no_http2: bool,
     /// Headers of every answer.
     pub headers: Vec<(String, String)>,
-    /// bcrypt hashes by user; with none everybody may ask.
+    /// bcrypt hashes by user.
     pub users: BTreeMap<String, String>,
+    /// SHA-256 hashes of bearer tokens in lowercase hexadecimal, by the name under which each counts as a user.
+    pub tokens: BTreeMap<String, String>,
+    /// Roles by user; a user that is not listed has all.
+    pub user_roles: BTreeMap<String, Vec<Role>>,
     /// Tenants by user, at least one each, for those users that are tied to some; the others have all.
     pub user_tenants: BTreeMap<String, Vec<TenantId>>,
     /// Time between two requests, over all clients, and how many may come at once; no limit when absent.
     pub rate_limit: Option<(Duration, u64)>,
+}
+
+/// What a user may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Query, and view status, rules and alerts.
+    Read,
+    /// Send samples and alerts.
+    Write,
+    /// Everything.
+    Admin,
+}
+
+impl Role {
+    /// All roles.
+    pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
+
+    /// Its name in the file.
+    pub fn as_str(self) -> &'static str {
+        ["read", "write", "admin"][self as usize]
+    }
+}
+
+impl WebSettings {
+    /// Whether requests need a password or a token.
+    pub fn requires_credentials(&self) -> bool {
+        !self.users.is_empty() || !self.tokens.is_empty()
+    }
+
+    /// Whether `name` has a password or a token.
+    pub fn has_user(&self, name: &str) -> bool {
+        self.users.contains_key(name) || self.tokens.contains_key(name)
+    }
 }
 
 impl fmt::Debug for WebSettings {
@@ -83,6 +120,7 @@ pub struct Web {
     tls: Option<Arc<ServerConfig>>,
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) users: Option<Users>,
+    names_by_token: BTreeMap<String, String>,
     pub(crate) tenants: BTreeMap<String, Arc<[TenantId]>>,
     pub(crate) rate: Option<Bucket>,
     /// Of this and of all that were in force before.
@@ -113,10 +151,8 @@ impl Web {
         let users = if settings.users.is_empty() { None } else { Some(Users::new(&settings.users)?) };
         let rate = settings.rate_limit.filter(|(interval, _)| !interval.is_zero());
         let rate = rate.map(|(interval, burst)| Bucket::new(interval, burst));
-        if let Some((user, _)) = settings
-            .user_tenants
-            .iter()
-            .find(|(user, own)| own.is_empty() || !settings.users.contains_key(*user))
+        if let Some((user, _)) =
+            settings.user_tenants.iter().find(|(user, own)| own.is_empty() || !settings.has_user(user))
         {
             return Err(format!(
                 "user {user:?} is listed with tenants, but has no password or an empty tenant list"
@@ -124,7 +160,19 @@ impl Web {
         }
         let tenants = settings.user_tenants.iter().map(|(user, own)| (user.clone(), own.as_slice().into()));
         let tenants = tenants.collect();
-        Ok(Self { settings, tls, headers, users, tenants, rate, reports: Arc::default() })
+        let names_by_token =
+            settings.tokens.iter().map(|(name, hash)| (hash.clone(), name.clone())).collect();
+        Ok(Self { settings, tls, headers, users, names_by_token, tenants, rate, reports: Arc::default() })
+    }
+
+    /// The user whom the value of an `Authorization` header authenticates.
+    pub(crate) async fn authenticate(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
+        match (header.and_then(users::token_hash), &self.users) {
+            // Hashes are compared, so the time that it takes reveals nothing about a token.
+            (Some(hash), _) => self.names_by_token.get(&hash).cloned().ok_or(AuthRejection::Unauthorized),
+            (None, Some(users)) => users.check(header).await,
+            (None, None) => Err(AuthRejection::Unauthorized),
+        }
     }
 
     /// The settings it was built from.

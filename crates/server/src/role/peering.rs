@@ -46,7 +46,7 @@ fn asks_clients(flags: &ServeFlags) -> Result<bool> {
     let Some(file) = &flags.web_config else { return Ok(false) };
     let web = config::load_web(file)?;
     let settings = web.settings();
-    Ok(!settings.users.is_empty() || settings.tls.as_ref().is_some_and(|tls| !tls.client_ca.is_empty()))
+    Ok(settings.requires_credentials() || settings.tls.as_ref().is_some_and(|tls| !tls.client_ca.is_empty()))
 }
 
 fn check(cluster: &ClusterFlags) -> Result<()> {

@@ -21,7 +21,7 @@ pub(super) fn load(file: Option<&Path>) -> Result<WebSource> {
         Some(file) => config::load_web(file)?,
     };
     if let Some(file) = file
-        && web.settings().users.is_empty()
+        && !web.settings().requires_credentials()
         && web.tls().is_none()
     {
         tracing::warn!(file = %file.display(), "the web configuration has neither users nor TLS: access is unrestricted");

@@ -78,16 +78,24 @@ pub fn replace(source: &WebSource, loaded: Result<Web, String>) -> Result<bool, 
 
 /// What of the protection that `before` gave `after` lacks, if anything: whom it lets in.
 fn loss(before: &WebSettings, after: &WebSettings) -> Option<String> {
-    if !before.users.is_empty() && after.users.is_empty() {
+    if !before.users.is_empty() && !after.requires_credentials() {
         let count = before.users.len();
         return Some(format!(
             "basic_auth_users is missing (it had {count}): requests would need no password"
         ));
     }
+    if before.requires_credentials() && !after.requires_credentials() {
+        return Some("isobar.bearer_tokens is missing: requests would need no token".to_owned());
+    }
+    if let Some(user) =
+        before.user_roles.keys().find(|user| after.has_user(user) && !after.user_roles.contains_key(*user))
+    {
+        return Some(format!("isobar.user_roles lacks {user:?}, who would have every role"));
+    }
     let untied = before
         .user_tenants
         .keys()
-        .find(|user| after.users.contains_key(*user) && !after.user_tenants.contains_key(*user));
+        .find(|user| after.has_user(user) && !after.user_tenants.contains_key(*user));
     if let Some(user) = untied {
         return Some(format!("isobar.user_tenants lacks {user:?}, who could use every tenant"));
     }

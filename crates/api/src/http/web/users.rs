@@ -129,6 +129,15 @@ pub(crate) fn name_in(header: Option<&[u8]>) -> Option<String> {
     header.and_then(credentials).map(|(user, _)| user)
 }
 
+/// The SHA-256 hash of the token of a `Bearer` authorization, in hexadecimal.
+pub(super) fn token_hash(header: &[u8]) -> Option<String> {
+    let (_, token) =
+        header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))?;
+    let token = Some(token.trim_ascii()).filter(|token| !token.is_empty())?;
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token);
+    Some(hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
 /// User and password of a `Basic` authorization.
 fn credentials(header: &[u8]) -> Option<(String, Vec<u8>)> {
     let (scheme, coded) = header.split_at_checked(6)?;
