@@ -82,6 +82,8 @@ pub(crate) struct DeliveryAttempt<'a> {
     pub(crate) receiver: &'a str,
     pub(crate) integration: &'a Integration,
     pub(crate) texts: &'a Arc<NotificationTemplates>,
+    /// Set if the receiver is in a tenant's own configuration.
+    pub(crate) tenant: Option<&'a Arc<crate::TenantConfig>>,
     /// Until when it is tried, ms.
     pub(crate) until: i64,
     /// It is not tried again when it may have arrived.
@@ -227,7 +229,8 @@ impl DeliveryContext {
         let most = integration.timeout.map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
         let timeout = most.min(self.left(errand)).max(Duration::from_secs(1));
         if let (Message::Mail(mail), Service::Email(email)) = (&message, &integration.service) {
-            return mail::send(email, mail, timeout).await;
+            let firewall = errand.tenant.map(|own| own.firewall.clone()).unwrap_or_default();
+            return mail::send(email, mail, &firewall, timeout).await;
         }
         let mut answer = None;
         loop {
@@ -238,7 +241,11 @@ impl DeliveryContext {
             };
             progress.redactor.add_request(&request);
             // Whatever the transport does.
-            let sent = self.transport.send(&integration.http, &request, timeout);
+            let sent = errand.tenant.map_or(&self.transport, |own| &own.transport).send(
+                &integration.http,
+                &request,
+                timeout,
+            );
             let reply = match tokio::time::timeout(timeout + OVERRUN, sent).await {
                 Ok(Ok(reply)) => reply,
                 Ok(Err(error)) => return (RetryDecision::Again(None, error.reason), error.sent),

@@ -44,6 +44,13 @@ pub(crate) struct ActiveConfig {
     pub(crate) texts: Arc<NotificationTemplates>,
 }
 
+impl ActiveConfig {
+    /// The templates for a route.
+    pub(crate) fn templates(&self, route: &str) -> &Arc<NotificationTemplates> {
+        self.config.tenants.of_route(route).map_or(&self.texts, |own| &own.templates)
+    }
+}
+
 /// What changes together, since groups are known by the routes of the configuration.
 pub(crate) struct DispatcherCore {
     pub(crate) state: State,
@@ -132,7 +139,13 @@ impl DispatcherShared {
         let done = tokio::task::spawn_blocking(move || {
             let (loaded, now) = (Arc::clone(&shared.loaded.lock()), shared.clock.now_ms());
             if !Arc::ptr_eq(&loaded, &core.loaded) {
-                core.state.reroute(&loaded.config, now);
+                // Each configuration of the operator comes with its own templates.
+                if Arc::ptr_eq(&loaded.texts, &core.loaded.texts) {
+                    let before = Arc::clone(&core.loaded);
+                    core.state.reroute_tenants(&before.config, &loaded.config, now);
+                } else {
+                    core.state.reroute(&loaded.config, now);
+                }
                 core.loaded = loaded;
             }
             work(&shared, &mut core, now)

@@ -18,13 +18,15 @@ pub enum DropReason {
     Evicted,
     /// Too many alerts of rules wait for the lease holder.
     QueueFull,
+    /// It was new, and its tenant has reached `max_alerts`.
+    TenantLimit,
 }
 
 /// The values of the label `reason`, in the order of [`DropReason`].
-const REASONS: [&str; 4] = ["invalid", "table_full", "evicted", "queue_full"];
+const REASONS: [&str; 5] = ["invalid", "table_full", "evicted", "queue_full", "tenant_limit"];
 
 #[derive(Debug)]
-pub(crate) struct DropCounters([(Counter, LogLimit); 4]);
+pub(crate) struct DropCounters([(Counter, LogLimit); 5]);
 
 impl DropCounters {
     pub(crate) fn new(registry: &mut Registry) -> Self {

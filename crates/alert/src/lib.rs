@@ -34,6 +34,7 @@ mod snapshot;
 mod state;
 mod state_store;
 mod templates;
+mod tenants;
 
 pub use address::{EmailAddress, parse_addresses};
 pub use alert::{Alert, Expiry, annotations, fingerprint};
@@ -56,3 +57,4 @@ pub use state::{Delivery, Group, GroupId, LogEntry, LogKey, NotificationIntent, 
 pub use state::{Notification, NotifyReason, Overflow, State, Suppression};
 pub use state_store::{AlertStateStore, WriteError};
 pub use templates::NotificationTemplates;
+pub use tenants::{TenantConfig, Tenants};

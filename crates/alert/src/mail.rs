@@ -8,7 +8,7 @@ mod tests;
 
 use std::time::Duration;
 
-use http_client::TlsClient;
+use http_client::{Firewall, TlsClient};
 use tokio::net::{TcpStream, lookup_host};
 
 pub use self::smtp::fuzz;
@@ -24,9 +24,14 @@ const QUIT: Duration = Duration::from_secs(1);
 const SMTPS: u16 = 465;
 
 /// Makes one attempt. Also returns whether the relay may have accepted the message in spite of a failure.
-pub(crate) async fn send(email: &Email, mail: &Mail, timeout: Duration) -> (RetryDecision, bool) {
+pub(crate) async fn send(
+    email: &Email,
+    mail: &Mail,
+    firewall: &Firewall,
+    timeout: Duration,
+) -> (RetryDecision, bool) {
     let mut session = None;
-    let result = tokio::time::timeout(timeout, submit(email, mail, &mut session)).await;
+    let result = tokio::time::timeout(timeout, submit(email, mail, firewall, &mut session)).await;
     let result = result
         .unwrap_or_else(|_| Err(SmtpError::Io(format!("no response within {} s", timeout.as_secs_f64()))));
     let is_broken = matches!(result, Err(SmtpError::Io(_)));
@@ -46,12 +51,17 @@ pub(crate) async fn send(email: &Email, mail: &Mail, timeout: Duration) -> (Retr
 }
 
 /// Leaves the session in `slot`, where it outlives a timeout.
-async fn submit(email: &Email, mail: &Mail, slot: &mut Option<Session>) -> Result<(), SmtpError> {
+async fn submit(
+    email: &Email,
+    mail: &Mail,
+    firewall: &Firewall,
+    slot: &mut Option<Session>,
+) -> Result<(), SmtpError> {
     let host = email.smarthost.host();
     let port = port(&email.smarthost.port).await?;
     let is_implicit = email.implicit_tls.unwrap_or(port == SMTPS);
     let tls = if is_implicit || email.require_tls { Some(tls_client(email).await?) } else { None };
-    let mut session = Session::new(connect(host, port).await?);
+    let mut session = Session::new(connect(host, port, firewall).await?);
     if let Some(tls) = tls.as_ref().filter(|_| is_implicit) {
         session = session.encrypt(tls).await?;
     }
@@ -82,10 +92,11 @@ async fn tls_client(email: &Email) -> Result<TlsClient, SmtpError> {
     client.map_err(|error| invalid(error.to_string()))?.map_err(|error| invalid(error.to_string()))
 }
 
-async fn connect(host: &str, port: u16) -> Result<TcpStream, SmtpError> {
+async fn connect(host: &str, port: u16, firewall: &Firewall) -> Result<TcpStream, SmtpError> {
     let failed = |error: String| SmtpError::Io(format!("establish connection to server: {error}"));
     let mut last = "the name has no address".to_owned();
-    for address in lookup_host((host, port)).await.map_err(|error| failed(error.to_string()))? {
+    let addresses = lookup_host((host, port)).await.and_then(|found| firewall.filter(found));
+    for address in addresses.map_err(|error| failed(error.to_string()))? {
         last = match tokio::time::timeout(CONNECT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => error.to_string(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use model::seam::Clock;
-use model::{Failure, Labels};
+use model::{Failure, Labels, TenantId};
 use prometheus_client::registry::Registry;
 
 use crate::alert::{Alert, Expiry};
@@ -22,12 +22,15 @@ use crate::snapshot::{FiringAlerts, Snapshot};
 use crate::state::{Delivery, State};
 use crate::state_store::{AlertStateStore, LeaseState, VolatileStateStore};
 use crate::templates::NotificationTemplates;
+use crate::tenants::Tenants;
 
 /// The alerting of a node. Must be used inside a tokio runtime.
 #[derive(Clone)]
 pub struct Alerting {
     shared: Arc<DispatcherShared>,
     built_in: Arc<DispatcherShared>,
+    /// See [`Alerting::of_tenant`].
+    tenant: Option<TenantId>,
 }
 
 /// Which alerts of a batch were not taken; they are counted and logged.
@@ -37,6 +40,8 @@ pub struct IntakeReport {
     pub invalid: Vec<String>,
     /// How many new alerts found the table full.
     pub left_out: usize,
+    /// How many new alerts were beyond their tenant's `max_alerts`.
+    pub over_limit: usize,
 }
 
 /// What alerting needs from around it.
@@ -59,7 +64,11 @@ impl Alerting {
     pub fn new(around: &AlertingDependencies, registry: &mut Registry) -> Self {
         let metrics = Metrics::new(registry);
         let built_in = DispatcherShared::new(around, Arc::new(VolatileStateStore), metrics.clone(), false);
-        Self { shared: DispatcherShared::new(around, Arc::clone(&around.memory), metrics, true), built_in }
+        Self {
+            shared: DispatcherShared::new(around, Arc::clone(&around.memory), metrics, true),
+            built_in,
+            tenant: None,
+        }
     }
 
     /// Makes a configuration with its templates the one in force. Alerts, silences and the log of notifications stay. Must be
@@ -71,12 +80,43 @@ impl Alerting {
 
     /// As [`Alerting::apply`], for a node that is not ready to do the alerting of the cluster.
     pub fn apply_to_built_in(&self, config: Config, texts: NotificationTemplates) {
-        let loaded = Arc::new(ActiveConfig { config, texts: Arc::new(texts) });
-        for shared in [&self.shared, &self.built_in] {
-            *shared.loaded.lock() = Arc::clone(&loaded);
-            shared.changed.notify_one();
-        }
+        self.load(|old| ActiveConfig {
+            config: Config { tenants: old.config.tenants.clone(), ..config },
+            texts: Arc::new(texts),
+        });
         self.built_in.start();
+    }
+
+    /// Replaces the limits and configurations of tenants.
+    pub fn set_tenants(&self, tenants: Tenants) {
+        self.load(|old| ActiveConfig {
+            config: Config { tenants, ..old.config.clone() },
+            texts: Arc::clone(&old.texts),
+        });
+    }
+
+    fn load(&self, change: impl FnOnce(&ActiveConfig) -> ActiveConfig) {
+        let mut loaded = self.shared.loaded.lock();
+        *loaded = Arc::new(change(&loaded));
+        *self.built_in.loaded.lock() = Arc::clone(&loaded);
+        self.shared.changed.notify_one();
+        self.built_in.changed.notify_one();
+    }
+
+    /// The view that shows and changes only the alerts, silences and deliveries of `tenant`; with `None`, those of all.
+    #[must_use]
+    pub fn of_tenant(&self, tenant: Option<TenantId>) -> Self {
+        Self { tenant, ..self.clone() }
+    }
+
+    /// A tenant does not see the operator's configuration, which has the routes of other tenants.
+    fn with_config<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
+        let loaded = Arc::clone(&self.shared.loaded.lock());
+        match self.tenant.as_ref().map(|tenant| loaded.config.tenants.configs.get(tenant)) {
+            None => read(&loaded.config),
+            Some(Some(own)) => read(&own.config),
+            Some(None) => read(&Config::nobody()),
+        }
     }
 
     /// Whether this node does the alerting: only then the other methods know of anything.
@@ -92,7 +132,14 @@ impl Alerting {
 
     /// Takes alerts; an end that is not stated (0) follows from the configuration, and where it is not said since when they are so
     /// (`updated_at` is 0) that is now. When it returns, those that were taken are safe.
-    pub async fn take(&self, alerts: Vec<Alert>) -> Result<IntakeReport, Failure> {
+    pub async fn take(&self, mut alerts: Vec<Alert>) -> Result<IntakeReport, Failure> {
+        if let Some(tenant) = &self.tenant {
+            // One without labels stays invalid.
+            alerts
+                .iter_mut()
+                .filter(|alert| !alert.labels.is_empty())
+                .for_each(|alert| alert.labels = tenant.label_alert(&alert.labels));
+        }
         let taken = self.change(|shared, core, now| take_in(shared, core, alerts, now)).await?;
         // A resend writes nothing, so it would not reveal that another node has the lease by now.
         let has_quorum = self.shared.quorum.lock().is_current(self.shared.clock.now_ms());
@@ -174,7 +221,7 @@ impl Alerting {
 
     /// The configuration with secrets masked.
     pub fn config_text(&self) -> String {
-        self.shared.loaded.lock().config.shown.clone()
+        self.with_config(|config| config.shown.clone())
     }
 
     /// What the configuration has that is accepted and has no effect yet.
@@ -184,41 +231,60 @@ impl Alerting {
 
     /// The names and labels of the receivers, in the order of the configuration.
     pub fn receivers(&self) -> Vec<(String, BTreeMap<String, String>)> {
-        let config = &Arc::clone(&self.shared.loaded.lock()).config;
-        let receivers = config.receiver_names.iter().filter_map(|name| config.receivers.get(name));
-        receivers.map(|receiver| (receiver.name.clone(), receiver.labels.clone())).collect()
+        self.with_config(|config| {
+            let receivers = config.receiver_names.iter().filter_map(|name| config.receivers.get(name));
+            receivers.map(|receiver| (receiver.name.clone(), receiver.labels.clone())).collect()
+        })
     }
 
     /// All silences, by id.
     pub async fn silences(&self) -> Vec<Arc<Silence>> {
-        self.shared.with_core(|_, core, _| core.state.silences.values().cloned().collect()).await
+        let tenant = self.tenant.clone();
+        self.shared
+            .with_core(move |_, core, _| {
+                core.state.silences.values().filter_map(|one| one.seen_by(tenant.as_ref())).collect()
+            })
+            .await
     }
 
     /// The silence with this id.
     pub async fn silence(&self, id: &str) -> Option<Arc<Silence>> {
-        self.shared.core.lock().await.state.silences.get(id).cloned()
+        self.shared.core.lock().await.state.silences.get(id)?.seen_by(self.tenant.as_ref())
     }
 
     /// Makes or changes a silence, see [`State::set_silence`]. Fails with [`model::Code::Invalid`] and upstream's words when something is
     /// wrong with it.
-    pub async fn set_silence(&self, silence: Silence) -> Result<String, Failure> {
+    pub async fn set_silence(&self, mut silence: Silence) -> Result<String, Failure> {
         silence.check().map_err(Failure::invalid)?;
         let id = fresh_id().map_err(Failure::internal)?;
-        self.change(move |_, core, now| core.state.set_silence(silence, &id, now))
-            .await?
-            .map_err(Failure::invalid)
+        let tenant = self.tenant.clone();
+        let set = move |_: &DispatcherShared, DispatcherCore { state, loaded }: &mut DispatcherCore, now| {
+            if is_foreign(state, &silence.id, tenant.as_ref()) {
+                return Err("silence not found".to_owned());
+            }
+            tenant.iter().try_for_each(|tenant| silence.confine_to(tenant))?;
+            state.make_room_for(&silence, &loaded.config, now)?;
+            state.set_silence(silence, &id, now)
+        };
+        self.change(set).await?.map_err(Failure::invalid)
     }
 
     /// Ends a silence; false when there is none of this id.
     pub async fn expire_silence(&self, id: &str) -> Result<bool, Failure> {
-        let id = id.to_owned();
-        self.change(move |_, core, now| core.state.expire_silence(&id, now)).await
+        let (id, tenant) = (id.to_owned(), self.tenant.clone());
+        self.change(move |_, core, now| {
+            !is_foreign(&core.state, &id, tenant.as_ref()) && core.state.expire_silence(&id, now)
+        })
+        .await
     }
 
     /// The alerts that have not ended.
     pub async fn snapshot(&self) -> Snapshot {
-        let table = |_: &DispatcherShared, core: &mut DispatcherCore, now| FiringAlerts::of(core, now);
-        let tables = [self.shared.with_core(table).await, self.built_in.with_core(table).await];
+        let tenant = self.tenant.clone();
+        let table = move |_: &DispatcherShared, core: &mut DispatcherCore, now| {
+            FiringAlerts::of(core, tenant.as_ref(), now)
+        };
+        let tables = [self.shared.with_core(table.clone()).await, self.built_in.with_core(table).await];
         Snapshot { tables, external_url: self.shared.courier.external_url.clone() }
     }
 
@@ -228,6 +294,16 @@ impl Alerting {
         for shared in [&self.shared, &self.built_in] {
             all.extend(shared.core.lock().await.state.journal.values().rev().cloned());
         }
+        if let Some(tenant) = &self.tenant {
+            let own = |delivery: &Arc<Delivery>| {
+                let [firing, resolved] = *delivery.tenants.get(tenant.as_str())?;
+                // A receiver's response may quote the alerts of the others in a shared group.
+                let is_hidden = delivery.tenants.len() > 1 && !delivery.error.is_empty();
+                let error = if is_hidden { "the notification failed" } else { &delivery.error }.to_owned();
+                Some(Arc::new(Delivery { firing, resolved, error, ..Delivery::clone(delivery) }))
+            };
+            all = all.iter().filter_map(own).collect();
+        }
         all.sort_by_key(|delivery| std::cmp::Reverse(delivery.at));
         all
     }
@@ -236,6 +312,11 @@ impl Alerting {
     pub async fn shutdown(&self) {
         tokio::join!(self.shared.shutdown(), self.built_in.shutdown());
     }
+}
+
+/// Whether the silence `id` exists and is not one of `tenant`.
+fn is_foreign(state: &State, id: &str, tenant: Option<&TenantId>) -> bool {
+    state.silences.get(id).is_some_and(|silence| silence.seen_by(tenant).is_none())
 }
 
 fn take_in(
@@ -252,7 +333,7 @@ fn take_in(
         }
         if alert.ends_at == 0 {
             alert.timeout = true;
-            alert.ends_at = now + loaded.config.resolve_timeout;
+            alert.ends_at = now + loaded.config.of_alert(&alert.labels).resolve_timeout;
         }
         if !(1..now).contains(&alert.updated_at) {
             alert.updated_at = now;
@@ -275,7 +356,8 @@ fn take_in(
         &overflow.evicted,
         "the alert table is full; evicting resolved alerts",
     );
-    IntakeReport { invalid, left_out: overflow.left_out.len() }
+    metrics.dropped.add(DropReason::TenantLimit, &overflow.over_limit, "the tenant has reached max_alerts");
+    IntakeReport { invalid, left_out: overflow.left_out.len(), over_limit: overflow.over_limit.len() }
 }
 
 /// A random UUID (version 4).

@@ -39,9 +39,10 @@ pub(crate) async fn tell(
     over: &CancellationToken,
 ) {
     let name = &notification.key.receiver;
-    let extras = &loaded.config.extras;
+    let route = &notification.group.0;
+    let crate::Config { extras, receivers, .. } = loaded.config.of_route(route);
     let once = extras.no_duplicate.contains(name);
-    let integrations = loaded.config.receivers.get(name).map(|receiver| receiver.integrations.as_slice());
+    let integrations = receivers.get(name).map(|receiver| receiver.integrations.as_slice());
     let integration =
         integrations.unwrap_or_default().iter().find(|i| i.name == notification.key.integration);
     let others = extras.fallback.get(name).map_or(&[][..], Vec::as_slice);
@@ -62,7 +63,8 @@ pub(crate) async fn tell(
                 notification,
                 receiver: name,
                 integration,
-                texts: &loaded.texts,
+                texts: loaded.templates(route),
+                tenant: loaded.config.tenants.of_route(route),
                 until,
                 once,
                 over,
@@ -128,6 +130,7 @@ async fn tell_others(
                     receiver: name,
                     integration: &integration,
                     texts: &loaded.texts,
+                    tenant: None,
                     until,
                     once: loaded.config.extras.no_duplicate.contains(name),
                     over,
@@ -189,7 +192,13 @@ async fn note(
         }
     }
     let resolved = notification.alerts.iter().filter(|alert| alert.is_resolved(notification.now)).count();
+    let (loaded, mut tenants) = (Arc::clone(&shared.loaded.lock()), BTreeMap::<String, [usize; 2]>::new());
+    for alert in notification.alerts.iter().filter(|_| loaded.config.tenants.is_enabled) {
+        let counts = tenants.entry(loaded.config.tenants.owner(&alert.labels).to_owned()).or_default();
+        counts[usize::from(alert.is_resolved(notification.now))] += 1;
+    }
     let delivery = Delivery {
+        tenants,
         at: shared.clock.now_ms(),
         reason: notification.reason,
         firing: notification.alerts.len() - resolved,

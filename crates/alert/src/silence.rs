@@ -1,8 +1,9 @@
 //! Silences: their author, matchers, start and end.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use model::{Labels, MatchOp, Matcher};
+use model::{Labels, MatchOp, Matcher, TenantId};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::matchers;
@@ -57,9 +58,31 @@ pub struct Silence {
     /// It mutes only in these hours; always when absent.
     #[serde(default)]
     pub schedule: Option<Schedule>,
+    /// The tenant that it belongs to, to which its last matcher confines it; `None` for the operator's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 impl Silence {
+    /// Makes it one of `tenant`. A matcher does that, so it also holds on a lease holder of an earlier version.
+    pub(crate) fn confine_to(&mut self, tenant: &TenantId) -> Result<(), String> {
+        self.matchers.push(match tenant.as_str() {
+            TenantId::ANONYMOUS => Matcher::new(TenantId::LABEL, MatchOp::Regex, format!("{tenant}|"))
+                .map_err(|error| error.to_string())?,
+            name => Matcher::equal(TenantId::LABEL, name),
+        });
+        self.tenant = Some(tenant.to_string());
+        Ok(())
+    }
+
+    /// As `tenant` has created it; `None` if it is not one of that tenant. Without a tenant, as it is.
+    pub(crate) fn seen_by(self: &Arc<Self>, tenant: Option<&TenantId>) -> Option<Arc<Self>> {
+        let Some(tenant) = tenant else { return Some(Arc::clone(self)) };
+        let (_, own) =
+            self.matchers.split_last().filter(|_| self.tenant.as_deref() == Some(tenant.as_str()))?;
+        Some(Arc::new(Self { matchers: own.to_vec(), ..Self::clone(self) }))
+    }
+
     /// Where it stands at `now`. One with a schedule waits between the hours in which it mutes.
     pub fn state(&self, now: i64) -> SilenceState {
         match self.span(now) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::Labels;
+use model::{Labels, TenantId};
 
 use crate::alert::Alert;
 use crate::data::TemplateData;
@@ -58,8 +58,15 @@ pub(crate) struct FiringAlerts {
 }
 
 impl FiringAlerts {
-    pub(crate) fn of(DispatcherCore { state, loaded }: &mut DispatcherCore, now: i64) -> Self {
-        let firing = state.alerts.iter().filter(|(_, alert)| !alert.is_resolved(now));
+    pub(crate) fn of(
+        DispatcherCore { state, loaded }: &mut DispatcherCore,
+        tenant: Option<&TenantId>,
+        now: i64,
+    ) -> Self {
+        let is_visible = |alert: &Alert| {
+            tenant.is_none_or(|tenant| loaded.config.tenants.owner(&alert.labels) == tenant.as_str())
+        };
+        let firing = state.alerts.iter().filter(|(_, alert)| !alert.is_resolved(now) && is_visible(alert));
         let groups = state.groups.iter();
         Self {
             alerts: firing.map(|(fingerprint, alert)| (*fingerprint, alert.clone())).collect(),
@@ -75,7 +82,7 @@ impl FiringAlerts {
     }
 
     fn sources(&self) -> InhibitSources<'_> {
-        InhibitSources::new(&self.loaded.config.inhibit_rules, &self.alerts, self.now)
+        InhibitSources::new(&self.loaded.config, &self.alerts, self.now)
     }
 
     fn route_labels(
@@ -100,11 +107,11 @@ impl FiringAlerts {
             message: "",
         };
         // Errors are logged with each notification instead of each listing.
-        route_labels::render(&self.loaded.texts, &data).0
+        route_labels::render(self.loaded.templates(&route.id), &data).0
     }
 
     fn status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
-        let routes = self.loaded.config.route.find(&alert.labels);
+        let routes = self.loaded.config.routes_of(&alert.labels);
         let ends_at = if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_FOR };
         AlertStatus {
             suppressed: Suppression::of(&alert.labels, &self.silences, sources, self.now),
@@ -139,7 +146,7 @@ impl Snapshot {
     ) -> Vec<GroupStatus> {
         let mut groups = Vec::new();
         for table in &self.tables {
-            let (sources, routes) = (table.sources(), table.loaded.config.route.all());
+            let (sources, routes) = (table.sources(), table.loaded.config.all_routes());
             let status = |alert: &&Alert| {
                 let mut status = table.status(alert, &sources);
                 status.receivers.retain(|name| wanted_receiver(name));

@@ -38,6 +38,7 @@ pub use handlers::rejections::list::{NodeResponse, RejectionPeers};
 pub use metrics::ApiMetrics;
 pub use router::{endpoints, router};
 pub use state::{
-    AlertingLeaseHolder, ApiState, BuildInfo, CardinalitySource, Namespaces, PoolConfigFn, Readiness,
-    ReadyState, ReloadFn, RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, UnreadyFn, WritePermits,
+    AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, Namespaces,
+    PoolConfigFn, Readiness, ReadyState, ReloadFn, RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict,
+    UnreadyFn, WritePermits,
 };

@@ -30,6 +30,8 @@ pub(crate) struct Params {
     pairs: Vec<(String, String)>,
     /// Whose request.
     tenant: Option<TenantId>,
+    /// See [`alerting_tenant`].
+    pub(crate) alerting_tenant: Option<TenantId>,
     /// Where it came from, for the query log.
     pub(crate) origin: Option<Origin>,
     /// The value of [`START_TIMESTAMPS_HEADER`].
@@ -166,7 +168,9 @@ impl FromRequest<Arc<ApiState>> for Params {
             .headers
             .get(START_TIMESTAMPS_HEADER)
             .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        let mut params = Self { pairs: Vec::new(), tenant, origin: Some(origin), start_timestamps };
+        let alerting_tenant = tenant.clone().filter(|_| !is_operator(&parts, state));
+        let mut params =
+            Self { pairs: Vec::new(), tenant, alerting_tenant, origin: Some(origin), start_timestamps };
         let settings = &state.settings;
         let read = async || read_limited(body, settings.max_form_bytes, settings.body_timeout).await;
         let has_body = matches!(parts.method, http::Method::POST | http::Method::PUT | http::Method::PATCH);
@@ -211,6 +215,21 @@ pub(crate) fn tenant(request: &http::request::Parts, state: &ApiState) -> Result
         Some(caller) => caller.tenant(named, default),
         None => Ok(named.unwrap_or_else(|| default.clone())),
     }
+}
+
+/// The tenant to whose alerts and silences a request is confined; `None` for the operator, who has those of all.
+pub(crate) fn alerting_tenant(
+    request: &http::request::Parts,
+    state: &ApiState,
+) -> Result<Option<TenantId>, ApiError> {
+    Ok(Some(tenant(request, state)?).filter(|_| !is_operator(request, state)))
+}
+
+/// Whether a request neither names a tenant nor comes from a user who is restricted to some.
+fn is_operator(request: &http::request::Parts, state: &ApiState) -> bool {
+    let is_restricted = request.extensions.get::<Caller>().is_some_and(|caller| caller.tenants.is_some());
+    !state.settings.tenancy
+        || !is_restricted && !TENANT_HEADERS.iter().any(|name| request.headers.contains_key(*name))
 }
 
 /// Fails if this node would take the request for another tenant's than the rest of its cluster. Another node may serve a retry.

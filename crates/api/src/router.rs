@@ -14,6 +14,7 @@ use http::{StatusCode, header};
 
 use crate::endpoints::{CHANGE, Endpoint, GET, POST, READ, ResponseMedia, RouteTable, openapi, optional};
 use crate::handlers::alertmanager::forward::at_holder;
+use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
     admin, alertmanager, backfill, backup, cardinality, cluster, explain, features, federate, import,
     management, notifications, otlp, query, read, region, rule_files, rules, search, status, targets, ui,
@@ -479,11 +480,11 @@ fn rules_and_alerts(table: RouteTable) -> RouteTable {
         )
         .add(
             "/api/v1/alerts",
-            GET,
+            &["GET", "POST", "DELETE"],
             OWN,
             ResponseMedia::Json,
-            "Pending and firing alerts",
-            get(region::lists::alerts),
+            "Pending and firing alerts; also the tenant's Alertmanager configuration, as in Mimir",
+            get(tenant_config::get).post(tenant_config::set).delete(tenant_config::delete),
         )
         .add(
             "/api/v1/rules_backfill",

@@ -22,7 +22,7 @@ use crate::http::web::WebSource;
 use crate::metrics::ApiMetrics;
 
 pub use cardinality::CardinalitySource;
-pub use rules::{AlertingLeaseHolder, Namespaces, RuleStore, Rules};
+pub use rules::{AlertingLeaseHolder, AlertmanagerConfigStore, Namespaces, RuleStore, Rules};
 pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
 

@@ -1,11 +1,13 @@
 //! Loads an Alertmanager configuration with its templates and HTTP client settings.
 
 mod patterns;
+mod tenant;
 
 use std::path::Path;
 
 use alert::{Config, NotificationTemplates};
 
+pub use self::tenant::read_of_tenant;
 use crate::ConfigSources;
 
 /// Reads an alertmanager file with `parts` that others add, and the templates that it names. Other files that it names need not be

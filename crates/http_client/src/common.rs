@@ -15,6 +15,8 @@ pub struct ConnectionContext {
     pub user_agent: HeaderValue,
     /// Time.
     pub clock: Arc<dyn Clock>,
+    /// Where it may lead.
+    pub firewall: crate::Firewall,
 }
 
 /// The value of `User-Agent`, where `text` can be one.

@@ -12,6 +12,7 @@ mod client;
 mod common;
 mod config;
 mod error;
+mod firewall;
 mod no_proxy;
 mod proxy;
 mod redact;
@@ -33,6 +34,7 @@ pub use client::{BodyBudget, ClientContext, FetchError, FetchRequest, FetchRespo
 pub use common::{ConnectionContext, chain, user_agent};
 pub use config::{Auth, HttpConfig, JwtGrant, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
 pub use error::ClientError;
+pub use firewall::Firewall;
 pub use no_proxy::parse_network;
 pub use redact::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,

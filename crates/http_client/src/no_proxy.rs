@@ -89,7 +89,7 @@ fn host_and_port(text: &str) -> Option<(&str, &str)> {
     text.split_once(':').filter(|(_, port)| !port.contains(':'))
 }
 
-fn same_network(a: IpAddr, b: IpAddr, bits: u8) -> bool {
+pub(crate) fn same_network(a: IpAddr, b: IpAddr, bits: u8) -> bool {
     let number = |ip| match ip {
         IpAddr::V4(ip) => (u128::from(u32::from(ip)) << 96, 32),
         IpAddr::V6(ip) => (u128::from(ip), 128),

@@ -24,6 +24,7 @@ use tower::Service;
 
 use crate::config::{HttpConfig, ProxyConfig};
 use crate::error::ClientError;
+use crate::firewall::Firewall;
 use crate::no_proxy::NoProxyList;
 use crate::resolver::Resolver;
 use crate::socks;
@@ -49,8 +50,9 @@ pub(crate) fn connector(
     config: &HttpConfig,
     proxy: Option<Proxy>,
     tls: ClientConfig,
+    firewall: &Firewall,
 ) -> Result<HttpsConnector, ClientError> {
-    let mut http = HttpConnector::new_with_resolver(Resolver::new(config.any_address));
+    let mut http = HttpConnector::new_with_resolver(Resolver::new(config.any_address, firewall.clone()));
     http.enforce_http(false);
     http.set_nodelay(true);
     http.set_connect_timeout(Some(CONNECT));
@@ -64,7 +66,13 @@ pub(crate) fn connector(
                 .map_err(|_| ClientError::Tls(format!("server_name {name:?} is not a valid name")))?,
         ),
     };
-    let connector = Connector { http, proxy, tls: Arc::new(tls.clone()), server_name: server_name.clone() };
+    let connector = Connector {
+        http,
+        firewall: firewall.clone(),
+        proxy,
+        tls: Arc::new(tls.clone()),
+        server_name: server_name.clone(),
+    };
     let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
     let builder = match server_name {
         None => builder,
@@ -179,6 +187,7 @@ impl Proxy {
 #[derive(Clone)]
 pub(crate) struct Connector {
     http: HttpConnector<Resolver>,
+    firewall: Firewall,
     proxy: Option<Proxy>,
     /// For proxies that are reached over TLS.
     tls: Arc<ClientConfig>,
@@ -197,10 +206,15 @@ impl Service<Uri> for Connector {
     fn call(&mut self, target: Uri) -> Self::Future {
         // The clone that is left behind becomes ready again; the one that was polled is used.
         let fresh = self.clone();
-        let Self { mut http, proxy, tls, server_name } = std::mem::replace(self, fresh);
+        let Self { mut http, firewall, proxy, tls, server_name } = std::mem::replace(self, fresh);
         Box::pin(async move {
             let url = Url::parse(&target.to_string())?;
             let through = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.server_for(&url)?)));
+            // The library does not pass an address to the resolver.
+            let dialed = through.map_or_else(|| target.clone(), |(_, server)| server.url.uri());
+            if let Ok(address) = dialed.host().unwrap_or_default().trim_matches(['[', ']']).parse() {
+                firewall.check(address)?;
+            }
             let Some((proxy, server)) = through else {
                 return Ok(Stream::new(Box::new(http.call(target).await?.into_inner()), false));
             };

@@ -100,7 +100,17 @@ impl std::error::Error for CallError {}
 impl RequestClient {
     /// A client for `config`. Settings and files that cannot be used fail the calls, not this: see [`RequestClient::check`].
     pub fn new(config: &HttpConfig, user_agent: &str, clock: Arc<dyn Clock>) -> Self {
-        let common = ConnectionContext { user_agent: crate::common::user_agent(user_agent), clock };
+        Self::behind(crate::Firewall::default(), config, user_agent, clock)
+    }
+
+    /// The same, with connections only where `firewall` allows them.
+    pub fn behind(
+        firewall: crate::Firewall,
+        config: &HttpConfig,
+        user_agent: &str,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        let common = ConnectionContext { user_agent: crate::common::user_agent(user_agent), clock, firewall };
         Self { session: Session::new(config, &common) }
     }
 

@@ -11,17 +11,20 @@ use std::vec;
 use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
 use tower::Service;
 
+use crate::Firewall;
+
 /// Asks the system.
 #[derive(Clone)]
 pub(crate) struct Resolver {
     system: GaiResolver,
     any: bool,
+    firewall: Firewall,
 }
 
 impl Resolver {
     /// With `any` it gives one address at random.
-    pub(crate) fn new(any: bool) -> Self {
-        Self { system: GaiResolver::new(), any }
+    pub(crate) fn new(any: bool, firewall: Firewall) -> Self {
+        Self { system: GaiResolver::new(), any, firewall }
     }
 }
 
@@ -35,9 +38,9 @@ impl Service<Name> for Resolver {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let (found, any) = (self.system.call(name), self.any);
+        let (found, any, firewall) = (self.system.call(name), self.any, self.firewall.clone());
         Box::pin(async move {
-            let mut all: Vec<SocketAddr> = found.await?.collect();
+            let mut all = firewall.filter(found.await?)?;
             if any && !all.is_empty() {
                 all = vec![one(&all, RandomState::new().hash_one(0))];
             }
@@ -62,7 +65,8 @@ mod tests {
         let all: Vec<SocketAddr> = (1..4).map(|n| SocketAddr::from(([127, 0, 0, n], 80))).collect();
         let chosen: BTreeSet<SocketAddr> = (0..9).map(|number| one(&all, number)).collect();
         assert_eq!(chosen.into_iter().collect::<Vec<_>>(), all);
-        let found = Resolver::new(true).call("localhost".parse().unwrap()).await.unwrap();
+        let found =
+            Resolver::new(true, Firewall::default()).call("localhost".parse().unwrap()).await.unwrap();
         assert_eq!(found.len(), 1);
     }
 }

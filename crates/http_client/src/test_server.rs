@@ -191,6 +191,7 @@ pub fn gzip(body: &[u8]) -> TestResponse {
 /// What clients know of a node, for tests.
 pub fn common() -> ConnectionContext {
     ConnectionContext {
+        firewall: crate::Firewall::default(),
         user_agent: http::HeaderValue::from_static("test"),
         clock: Arc::new(SystemClock::new()),
     }

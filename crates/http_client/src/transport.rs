@@ -50,7 +50,7 @@ impl Transport {
     pub(crate) fn new(config: &HttpConfig, common: &ConnectionContext) -> Result<Self, ClientError> {
         let proxy = config.proxy.as_ref().map(Proxy::new).transpose()?;
         let files = tls::Files::read(&config.tls)?;
-        let client = build(config, proxy.clone(), &files)?;
+        let client = build(config, proxy.clone(), &files, common)?;
         let tls = tls::Reloading::new(files, client, common.clock.monotonic());
         Ok(Self { config: config.clone(), proxy, tls, common: common.clone() })
     }
@@ -90,12 +90,22 @@ impl Transport {
     /// The client with the present content of the TLS files.
     async fn client(&self) -> Result<Client, ClientError> {
         let now = self.common.clock.monotonic();
-        self.tls.current(now, &self.config.tls, |files| build(&self.config, self.proxy.clone(), files)).await
+        self.tls
+            .current(now, &self.config.tls, |files| {
+                build(&self.config, self.proxy.clone(), files, &self.common)
+            })
+            .await
     }
 }
 
-fn build(config: &HttpConfig, proxy: Option<Proxy>, files: &tls::Files) -> Result<Client, ClientError> {
-    let connector = proxy::connector(config, proxy, tls::client_config(&config.tls, files)?)?;
+fn build(
+    config: &HttpConfig,
+    proxy: Option<Proxy>,
+    files: &tls::Files,
+    common: &ConnectionContext,
+) -> Result<Client, ClientError> {
+    let connector =
+        proxy::connector(config, proxy, tls::client_config(&config.tls, files)?, &common.firewall)?;
     Ok(legacy::Client::builder(TokioExecutor::new())
         .pool_idle_timeout(IDLE)
         .pool_timer(TokioTimer::new())

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::Labels;
+
 /// A tenant's name: 1 to 150 bytes of `A-Z a-z 0-9 _ . * ' ( ) ! -`, and neither `.` nor `..`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TenantId(Arc<str>);
@@ -10,6 +12,10 @@ pub struct TenantId(Arc<str>);
 impl TenantId {
     /// The longest tenant name, in bytes.
     pub const MAX_LEN: usize = 150;
+    /// The name of [`TenantId::anonymous`].
+    pub const ANONYMOUS: &str = "anonymous";
+    /// The label that names the tenant of an alert.
+    pub const LABEL: &str = "tenant";
 
     /// The tenant `name`, or what is wrong with the name.
     pub fn new(name: &str) -> Result<Self, String> {
@@ -27,7 +33,25 @@ impl TenantId {
 
     /// The tenant of a server with tenancy off, and of requests that name none.
     pub fn anonymous() -> Self {
-        Self("anonymous".into())
+        Self(Self::ANONYMOUS.into())
+    }
+
+    /// The labels of an alert of this tenant.
+    ///
+    /// The label `tenant` decides who sees and receives an alert, so neither a series, a rule nor a client sets it. Their value becomes
+    /// `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous tenant get the label only in the place of another value.
+    pub fn label_alert(&self, labels: &Labels) -> Labels {
+        match labels.get(Self::LABEL).filter(|given| *given != self.as_str()) {
+            None if self.as_str() == Self::ANONYMOUS => labels.clone(),
+            None => labels.with(Self::LABEL, self.as_str()),
+            Some(given) => {
+                let mut name = Self::LABEL.to_owned();
+                while labels.get(&name).is_some() {
+                    name.insert_str(0, "exported_");
+                }
+                labels.with(&name, given).with(Self::LABEL, self.as_str())
+            }
+        }
     }
 
     /// The name.

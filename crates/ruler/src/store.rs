@@ -16,9 +16,6 @@ use crate::sample::SampleValue;
 use crate::step::OutgoingAlert;
 use crate::templates::TemplateEnvironment;
 
-/// The label by which alerts are routed to their tenant.
-const TENANT: &str = "tenant";
-
 type Samples = Vec<(Labels, SampleValue)>;
 
 /// What a rule writes.
@@ -166,30 +163,17 @@ impl RunningGroup {
 }
 
 /// The alert with the server's external labels, where it has none of these names itself, and with its tenant.
-///
-/// Routes and inhibition separate tenants by the label `tenant`, so neither a series nor a rule decides it. Their value becomes
-/// `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous tenant get the label only in the place of another value.
 pub(crate) fn with_external(
     mut notice: OutgoingAlert,
     around: &TemplateEnvironment,
     tenant: Option<&TenantId>,
 ) -> OutgoingAlert {
+    if let Some(tenant) = tenant {
+        notice.labels = tenant.label_alert(&notice.labels);
+    }
     let mut builder = LabelsBuilder::from_labels(&notice.labels);
     for (name, value) in around.external_labels.iter().filter(|(name, _)| notice.labels.get(name).is_none()) {
         builder.set(name, value);
-    }
-    if let Some(tenant) = tenant {
-        let other = notice.labels.get(TENANT).filter(|own| *own != tenant.as_str());
-        if let Some(other) = other {
-            let mut name = format!("exported_{TENANT}");
-            while notice.labels.get(&name).is_some() {
-                name.insert_str(0, "exported_");
-            }
-            builder.set(&name, other);
-        }
-        if other.is_some() || *tenant != TenantId::anonymous() {
-            builder.set(TENANT, tenant.as_str());
-        }
     }
     notice.labels = builder.build().unwrap_or(notice.labels);
     notice

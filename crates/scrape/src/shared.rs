@@ -56,7 +56,11 @@ impl Shared {
         let metrics = Metrics::new(registry);
         let user_agent = http_client::user_agent(&options.user_agent);
         let client = http_client::ClientContext {
-            common: http_client::ConnectionContext { user_agent, clock: Arc::clone(&clock) },
+            common: http_client::ConnectionContext {
+                user_agent,
+                firewall: http_client::Firewall::default(),
+                clock: Arc::clone(&clock),
+            },
             budget: Arc::new(BodyBudget::new(BODY_BUDGET)),
         };
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);

@@ -57,6 +57,8 @@ pub struct Config {
     pub shown: String,
     /// What isobar's own configuration adds.
     pub extras: Extras,
+    /// The tenants below this configuration.
+    pub(crate) tenants: crate::Tenants,
 }
 
 /// Alerts that match `target` are held back while one that matches `source` fires and agrees in `equal`.
@@ -95,6 +97,7 @@ impl Config {
             warnings: Vec::new(),
             shown: NOBODY.into(),
             extras: Extras::default(),
+            tenants: crate::Tenants::default(),
         }
     }
 
@@ -254,6 +257,7 @@ fn read(reader: &Reader, root: &Node) -> Option<Config> {
         warnings: reader.take_warnings(),
         shown: String::new(),
         extras: Extras::default(),
+        tenants: crate::Tenants::default(),
     })
 }
 

@@ -97,7 +97,7 @@ impl Relay {
         let Ok(Message::Mail(mail)) = built(integration, &[alert("a", i64::MAX)]) else { panic!("{text}") };
         let mut received = Vec::new();
         let (outcome, _) = tokio::join!(
-            send(email, &mail, Duration::from_secs(60)),
+            async { send(email, &mail, &Firewall::default(), Duration::from_secs(60)).await },
             self.clone().accept(listener, &mut received)
         );
         (received, outcome)

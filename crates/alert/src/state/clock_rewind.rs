@@ -36,7 +36,7 @@ impl State {
             |intent| intent.deadline = (intent.deadline - redate(&mut intent.entry)).max(0),
         );
         // No group waits longer than its route says.
-        let routes = config.route.all();
+        let routes = config.all_routes();
         let longest = |id: &GroupId| {
             routes.get(id.0.as_str()).map_or(0, |route| route.timers.wait.max(route.timers.interval))
         };

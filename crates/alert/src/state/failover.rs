@@ -18,7 +18,8 @@ impl State {
         let mut open = BTreeSet::new();
         for (key, mut intent) in (*self.intents).clone() {
             open.insert(key.group.clone());
-            if intent.deadline != 0 && config.extras.no_duplicate.contains(&key.receiver) {
+            if intent.deadline != 0 && config.of_route(&key.group).extras.no_duplicate.contains(&key.receiver)
+            {
                 self.intents.remove(&key);
                 self.log.insert(key, intent.entry);
             } else {
@@ -27,7 +28,7 @@ impl State {
             }
         }
         self.regroup(config, now);
-        let routes = config.route.all();
+        let routes = config.all_routes();
         let known = |id: &super::GroupId| routes.get(id.0.as_str()).map(|route| group_key(route, &id.1));
         let due: Vec<_> =
             self.groups.keys().filter(|id| known(id).is_some_and(|key| open.contains(&key))).collect();

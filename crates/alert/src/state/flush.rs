@@ -65,14 +65,14 @@ impl State {
             return Vec::new();
         }
         let muted = self.muted(config, &due, now);
-        let routes = config.route.all();
+        let routes = config.all_routes();
         let mut notifications = Vec::new();
         for id in due {
             let Some(route) = routes.get(id.0.as_str()) else {
                 self.timers.remove(&id);
                 continue;
             };
-            notifications.extend(self.flush_group(config, route, &id, &muted, now));
+            notifications.extend(self.flush_group(config.of_route(&id.0), route, &id, &muted, now));
         }
         notifications
     }
@@ -80,7 +80,7 @@ impl State {
     /// Fingerprints of the alerts in `due` that are silenced or inhibited.
     fn muted(&mut self, config: &Config, due: &[GroupId], now: i64) -> BTreeSet<u64> {
         let silences = self.silence_index(now);
-        let sources = InhibitSources::new(&config.inhibit_rules, &self.alerts, now);
+        let sources = InhibitSources::new(config, &self.alerts, now);
         let is_muted = |labels: &Labels| {
             sources.inhibit(labels).next().is_some() || silences.muting(labels, now).next().is_some()
         };

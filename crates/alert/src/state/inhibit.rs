@@ -1,18 +1,21 @@
-//! Inhibition: alerts that mute other alerts.
+//! Inhibition: alerts that mute other alerts of their tenant.
 
 use std::collections::BTreeMap;
 
 use model::Labels;
 
 use crate::alert::Alert;
-use crate::config::InhibitRule;
+use crate::config::{Config, InhibitRule};
 use crate::matcher::matches;
 
 /// Fingerprints by the labels that must be equal: of the sources that are no targets, and of those that are.
 type ByEqual = BTreeMap<Labels, [Vec<u64>; 2]>;
 
 /// The alerts that fire and are sources of a rule.
-pub(crate) struct InhibitSources<'a>(Vec<(&'a InhibitRule, ByEqual)>);
+pub(crate) struct InhibitSources<'a> {
+    config: &'a Config,
+    by_tenant: BTreeMap<&'a str, Vec<(&'a InhibitRule, ByEqual)>>,
+}
 
 /// The labels of `rule.equal`; those that are not there are empty, and so equal.
 fn equal(rule: &InhibitRule, labels: &Labels) -> Labels {
@@ -20,23 +23,26 @@ fn equal(rule: &InhibitRule, labels: &Labels) -> Labels {
 }
 
 impl<'a> InhibitSources<'a> {
-    pub(crate) fn new(rules: &'a [InhibitRule], alerts: &BTreeMap<u64, Alert>, now: i64) -> Self {
-        let of_rule = |rule: &'a InhibitRule| {
-            let mut sources = ByEqual::new();
-            for (fingerprint, alert) in alerts {
-                if !alert.is_resolved(now) && matches(&rule.source, &alert.labels) {
-                    let is_target = usize::from(matches(&rule.target, &alert.labels));
-                    sources.entry(equal(rule, &alert.labels)).or_default()[is_target].push(*fingerprint);
+    pub(crate) fn new(config: &'a Config, alerts: &'a BTreeMap<u64, Alert>, now: i64) -> Self {
+        let mut by_tenant: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (fingerprint, Alert { labels, .. }) in alerts.iter().filter(|(_, alert)| !alert.is_resolved(now))
+        {
+            let rules =
+                || config.of_alert(labels).inhibit_rules.iter().map(|rule| (rule, ByEqual::new())).collect();
+            for (rule, sources) in by_tenant.entry(config.tenants.owner(labels)).or_insert_with(rules) {
+                if matches(&rule.source, labels) {
+                    let is_target = usize::from(matches(&rule.target, labels));
+                    sources.entry(equal(rule, labels)).or_default()[is_target].push(*fingerprint);
                 }
             }
-            (rule, sources)
-        };
-        Self(rules.iter().map(of_rule).collect())
+        }
+        Self { config, by_tenant }
     }
 
     /// The alerts that hold back one with `labels`, once for each rule by which they do.
     pub(crate) fn inhibit(&self, labels: &Labels) -> impl Iterator<Item = u64> {
-        self.0.iter().filter(|(rule, _)| matches(&rule.target, labels)).flat_map(|(rule, sources)| {
+        let rules = self.by_tenant.get(self.config.tenants.owner(labels)).into_iter().flatten();
+        rules.filter(|(rule, _)| matches(&rule.target, labels)).flat_map(|(rule, sources)| {
             // Two that are both source and target do not hold each other back.
             let lists = if matches(&rule.source, labels) { 1 } else { 2 };
             sources.get(&equal(rule, labels)).into_iter().flatten().take(lists).flatten().copied()

@@ -20,6 +20,8 @@ pub(super) const FEW: usize = 1_000;
 pub struct Overflow {
     /// New alerts that were not taken.
     pub left_out: Vec<Labels>,
+    /// New alerts beyond their tenant's `max_alerts`.
+    pub over_limit: Vec<Labels>,
     /// Resolved alerts that gave way.
     pub evicted: Vec<Labels>,
 }
@@ -39,6 +41,7 @@ impl State {
     /// Takes alerts in: new ones, and news of known ones.
     pub fn take(&mut self, config: &Config, alerts: Vec<Alert>, now: i64) -> Overflow {
         let (mut overflow, mut census) = (Overflow::default(), None);
+        let mut firing = HashMap::new();
         for alert in alerts {
             let mut alert = alert.bounded();
             alert.expiry = match alert.expiry {
@@ -47,6 +50,12 @@ impl State {
                 _ => Expiry::Open(alert.ends_at),
             };
             let fingerprint = alert.fingerprint();
+            let begins = !alert.is_resolved(now)
+                && self.alerts.get(&fingerprint).is_none_or(|known| known.is_resolved(now));
+            if begins && !self.is_within_limit(config, &alert, &mut firing, now) {
+                overflow.over_limit.push(alert.labels);
+                continue;
+            }
             let mut is_recorded = false;
             if let Some(known) = self.alerts.get(&fingerprint) {
                 alert = known.clone().merged(alert);
@@ -65,6 +74,27 @@ impl State {
             }
         }
         overflow
+    }
+
+    /// Whether the tenant of `alert` may have one more. `firing` keeps the counts, by tenant, for one batch.
+    fn is_within_limit(
+        &self,
+        config: &Config,
+        alert: &Alert,
+        firing: &mut HashMap<String, usize>,
+        now: i64,
+    ) -> bool {
+        let tenant = config.tenants.owner(&alert.labels);
+        let limit = config.tenants.max_alerts(tenant);
+        if self.alerts.len() < limit {
+            return true;
+        }
+        let is_own =
+            |other: &&Alert| !other.is_resolved(now) && config.tenants.owner(&other.labels) == tenant;
+        let count =
+            firing.entry(tenant.to_owned()).or_insert_with(|| self.alerts.values().filter(is_own).count());
+        *count += 1;
+        *count <= limit
     }
 
     fn census(&self, now: i64) -> Census {
@@ -102,7 +132,7 @@ impl State {
         let Some(old) = found.and_then(|fingerprint| self.alerts.remove(&fingerprint)) else {
             return *count <= FEW && self.alerts.len() < MAX_ALERTS + RESERVE;
         };
-        for route in config.route.find(&old.labels) {
+        for route in config.routes_of(&old.labels) {
             if let Some(group) = self.groups.get_mut(&(route.id.clone(), route.group_labels(&old.labels))) {
                 group.alerts.remove(&old.fingerprint());
             }

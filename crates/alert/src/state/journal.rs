@@ -1,5 +1,6 @@
 //! The delivery history: receiver, content, time and response of each notification.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::Labels;
@@ -10,6 +11,8 @@ use crate::encoding::labels;
 
 /// Deliveries that are remembered.
 const MOST: usize = 10_000;
+/// In a full journal, a tenant with more deliveries than this replaces its own.
+const SHARE: usize = MOST / 10;
 /// For how long, ms.
 const RETENTION: i64 = 30 * 24 * 3_600_000;
 /// Bytes of an error.
@@ -38,6 +41,9 @@ pub struct Delivery {
     /// The receiver that could not be reached, when this one was told instead.
     #[serde(default)]
     pub instead_of: String,
+    /// With multi-tenancy: `firing` and `resolved` by tenant.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tenants: BTreeMap<String, [usize; 2]>,
 }
 
 impl State {
@@ -45,12 +51,15 @@ impl State {
     pub fn note(&mut self, mut delivery: Delivery) {
         delivery.error.truncate(delivery.error.floor_char_boundary(MAX_ERROR));
         let number = self.journal.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.journal.insert(number, Arc::new(delivery));
-        if self.journal.len() > MOST
-            && let Some(first) = self.journal.first_key_value().map(|(number, _)| *number)
-        {
-            self.journal.remove(&first);
+        if self.journal.len() >= MOST {
+            let mut own =
+                self.journal.iter().filter(|(_, other)| other.tenants.keys().eq(delivery.tenants.keys()));
+            let oldest = own.next().filter(|_| own.nth(SHARE).is_some()).or(self.journal.first_key_value());
+            if let Some(oldest) = oldest.map(|(number, _)| *number) {
+                self.journal.remove(&oldest);
+            }
         }
+        self.journal.insert(number, Arc::new(delivery));
     }
 
     pub(super) fn clean_journal(&mut self, now: i64) {

@@ -123,7 +123,7 @@ impl Suppression {
 impl State {
     /// Puts an alert into its groups.
     fn place(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
-        for route in config.route.find(&alert.labels) {
+        for route in config.routes_of(&alert.labels) {
             let id = (route.id.clone(), route.group_labels(&alert.labels));
             if !self.timers.contains_key(&id) {
                 // A group whose first alert is older than its wait has waited.
@@ -138,6 +138,43 @@ impl State {
     pub fn reroute(&mut self, config: &Config, now: i64) {
         self.timers.retain(|_, _| false);
         self.regroup(config, now);
+    }
+
+    /// The same if only the tenants have changed since `before`: groups of an unchanged configuration keep their timers.
+    pub(crate) fn reroute_tenants(&mut self, before: &Config, config: &Config, now: i64) {
+        let own = |config: &Config, route: &str| config.tenants.of_route(route).map(Arc::as_ptr);
+        self.timers.retain(|(route, _), _| own(before, route) == own(config, route));
+        self.regroup(config, now);
+    }
+
+    /// Fails if the owner of `silence` has no room for another under `max_silences`. Its oldest expired one gives way.
+    pub(crate) fn make_room_for(
+        &mut self,
+        silence: &Silence,
+        config: &Config,
+        now: i64,
+    ) -> Result<(), String> {
+        let limit = match &silence.tenant {
+            None if config.tenants.is_enabled => return Ok(()),
+            tenant => config.tenants.max_silences(tenant.as_deref().unwrap_or(model::TenantId::ANONYMOUS)),
+        };
+        let others = || {
+            self.silences.values().filter(|other| other.tenant == silence.tenant && other.id != silence.id)
+        };
+        if self.silences.len() < limit || others().count() < limit {
+            return Ok(());
+        }
+        let is_expired = |other: &&Arc<Silence>| other.span(now) == SilenceState::Expired;
+        let is_update = self.silences.get(&silence.id).is_some_and(|known| !is_expired(&known));
+        if !is_update && others().filter(|other| !is_expired(other)).count() >= limit {
+            return Err(format!("exceeded maximum number of silences: max_silences is {limit}"));
+        }
+        if let Some(id) =
+            others().filter(is_expired).min_by_key(|other| other.ends_at).map(|other| other.id.clone())
+        {
+            self.silences.remove(&id);
+        }
+        Ok(())
     }
 
     /// Makes the groups from the alerts. Of ended ones only those that somebody takes for firing.
@@ -177,6 +214,10 @@ impl State {
         if silence.schedule.is_none() {
             silence.schedule = known.and_then(|known| known.schedule.clone());
         }
+        // The operator may extend a tenant's silence without taking it over.
+        if let Some(known) = known.filter(|known| known.matchers.last() == silence.matchers.last()) {
+            silence.tenant.clone_from(&known.tenant);
+        }
         if known.is_none_or(|known| !known.can_become(&silence, now)) {
             if self.silences.len() >= MAX_SILENCES {
                 return Err(format!(
@@ -213,12 +254,7 @@ impl State {
     /// Why alerts with `labels` are not told of at `now`.
     pub fn suppressed(&mut self, config: &Config, labels: &Labels, now: i64) -> Suppression {
         let silences = self.silence_index(now);
-        Suppression::of(
-            labels,
-            &silences,
-            &InhibitSources::new(&config.inhibit_rules, &self.alerts, now),
-            now,
-        )
+        Suppression::of(labels, &silences, &InhibitSources::new(config, &self.alerts, now), now)
     }
 
     /// Forgets what nobody needs any more.

@@ -191,6 +191,7 @@ fn the_whole_state_is_persisted() {
     assert_eq!((&*again.intents, &*again.timers), (&*bench.state.intents, &*bench.state.timers));
     bench.outcome(true);
     bench.state.note(Delivery {
+        tenants: BTreeMap::new(),
         at: START,
         key: bench.state.log.keys().next().unwrap().clone(),
         reason: NotifyReason::First,
@@ -279,6 +280,7 @@ fn old_alerts_skip_group_wait() {
 
 pub(crate) fn maintenance() -> Silence {
     Silence {
+        tenant: None,
         id: String::new(),
         matchers: parse_matchers("alertname=~\"A|B\",i!=\"3\"").unwrap(),
         starts_at: START,

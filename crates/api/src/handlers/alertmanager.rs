@@ -7,6 +7,7 @@ pub(crate) mod forwarded;
 pub(crate) mod go_json;
 pub(crate) mod post_alerts;
 pub(crate) mod silences;
+pub(crate) mod tenant_config;
 
 use std::collections::BTreeMap;
 
@@ -28,8 +29,8 @@ use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::http::body::{json_text, read_limited};
 use crate::http::offload::compute;
-use crate::params::{Params, tenant};
-use crate::state::{ApiState, Rules, SharedState};
+use crate::params::{Params, alerting_tenant};
+use crate::state::{ApiState, SharedState};
 
 const FILTER: &[Parameter] = &[
     optional("filter", "a=b"),
@@ -177,22 +178,20 @@ impl IntoResponse for RequestRejection {
     }
 }
 
-/// The alerting for a request; `None` where the request's tenant has none.
-fn alerting<'s>(state: &'s ApiState, params: &Params) -> Option<&'s Alerting> {
-    super::rules::of(state, params).map(|rules| &rules.alerting)
+/// The alerting as a request sees it; `None` in a process without any.
+pub(super) fn alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
+    Some(state.rules.as_ref()?.alerting.of_tenant(params.alerting_tenant.clone()))
 }
 
 /// As [`alerting`], for requests that would change something.
-fn changed<'s>(
-    state: &'s ApiState,
-    request: &http::request::Parts,
-) -> Result<&'s Alerting, RequestRejection> {
-    let tenant = tenant(request, state)?;
-    let owned = !state.settings.tenancy || tenant == state.settings.default_tenant;
-    match state.rules.as_ref().filter(|_| owned) {
-        Some(Rules { alerting, .. }) => Ok(alerting),
-        None => Err(ApiError::not_implemented(&format!("alerting for tenant {tenant}")).into()),
-    }
+fn changed(state: &ApiState, request: &http::request::Parts) -> Result<Alerting, RequestRejection> {
+    let tenant = alerting_tenant(request, state)?;
+    Ok(state
+        .rules
+        .as_ref()
+        .ok_or_else(|| ApiError::not_implemented("alerting on this node"))?
+        .alerting
+        .of_tenant(tenant))
 }
 
 /// A switch that is on unless it says otherwise; any other word means off.
@@ -321,7 +320,7 @@ fn push_alert(out: &mut String, found: &AlertStatus, muted_by: &[String]) {
 
 pub(crate) async fn alerts(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
     let wanted = Wanted::read(&params)?;
-    let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
+    let Some(alerting) = alerting(&state, &params) else { return Ok(json_text("[]".into())) };
     let snapshot = alerting.snapshot().await;
     let text = compute(move || {
         let receivers = Receivers::from_iter(alerting.receivers());
@@ -349,7 +348,7 @@ fn push_group(out: &mut String, group: &GroupStatus) {
 pub(crate) async fn groups(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
     let wanted = Wanted::read(&params)?;
     let muted = is_on(&params, "muted");
-    let Some(alerting) = alerting(&state, &params).cloned() else { return Ok(json_text("[]".into())) };
+    let Some(alerting) = alerting(&state, &params) else { return Ok(json_text("[]".into())) };
     let snapshot = alerting.snapshot().await;
     let text = compute(move || {
         let receivers = Receivers::from_iter(alerting.receivers());
@@ -372,7 +371,7 @@ pub(crate) async fn receivers(
 ) -> Result<Response, RequestRejection> {
     let wrong = |why| RequestRejection::bad(format!("failed to parse receiver_matchers param: {why}"));
     let wanted = matchers(&params, "receiver_matchers").map_err(wrong)?;
-    let mut all = alerting(&state, &params).map(Alerting::receivers).unwrap_or_default();
+    let mut all = alerting(&state, &params).as_ref().map(Alerting::receivers).unwrap_or_default();
     all.retain(|(_, labels)| match_all(&wanted, |name| labels.get(name).map(String::as_str)));
     let mut out = String::new();
     push_list(&mut out, &all, |out, (name, labels)| {
@@ -386,7 +385,7 @@ pub(crate) async fn receivers(
 
 /// Versions and the configuration, secrets masked.
 pub(crate) async fn status(State(state): SharedState, params: Params) -> Response {
-    let config = alerting(&state, &params).map(Alerting::config_text).unwrap_or_default();
+    let config = alerting(&state, &params).as_ref().map(Alerting::config_text).unwrap_or_default();
     let mut out = String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
     push_string(&mut out, &config);
     out.push('}');

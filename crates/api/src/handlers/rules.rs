@@ -281,8 +281,8 @@ pub(crate) async fn notification_log(
     };
     let search = params.get("search").to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();
-    let journal = match of(&state, &params) {
-        Some(rules) => rules.alerting.journal().await,
+    let journal = match super::alertmanager::alerting(&state, &params) {
+        Some(alerting) => alerting.journal().await,
         None => Vec::new(),
     };
     let wanted = |delivery: &&Arc<Delivery>| {

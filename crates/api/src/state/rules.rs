@@ -17,6 +17,8 @@ pub struct Rules {
     pub alerting: Alerting,
     /// Groups stored over HTTP.
     pub store: Arc<dyn RuleStore>,
+    /// The Alertmanager configurations of tenants.
+    pub configs: Arc<dyn AlertmanagerConfigStore>,
     /// URLs of alertmanagers outside: those that are told, and those that relabelling dropped.
     pub alertmanagers: Arc<dyn Fn() -> (Vec<String>, Vec<String>) + Send + Sync>,
     /// The node that knows of them, when it is not this one.
@@ -46,6 +48,19 @@ pub trait RuleStore: Send + Sync {
         namespace: &'a str,
         group: Option<&'a str>,
     ) -> BoxFuture<'a, Result<bool, Failure>>;
+}
+
+/// The Alertmanager configurations that tenants have stored, as documents of Mimir's API.
+pub trait AlertmanagerConfigStore: Send + Sync {
+    /// The document of `tenant`, with its secrets.
+    fn get(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure>;
+
+    /// Stores or deletes it. Fails with [`model::Code::Invalid`] when it cannot be used.
+    fn set(
+        self: Arc<Self>,
+        tenant: TenantId,
+        document: Option<Vec<u8>>,
+    ) -> BoxFuture<'static, Result<(), Failure>>;
 }
 
 /// The node that does the alerting, when it is another one.

@@ -192,6 +192,7 @@ async fn the_page_comes_with_its_files_and_a_strict_policy() {
         "/tsdb-status",
         "/rejections",
         "/ha-pairs",
+        "/cardinality",
         "/config",
         "/flags",
         "/status",

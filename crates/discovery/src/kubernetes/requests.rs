@@ -24,6 +24,7 @@ impl ApiClient {
     pub fn new(access: &Access) -> Result<Self, ApiError> {
         let server = access.server()?;
         let common = ConnectionContext {
+            firewall: http_client::Firewall::default(),
             user_agent: http_client::user_agent("isobar"),
             clock: Arc::new(SystemClock::new()),
         };

@@ -16,7 +16,11 @@ use crate::test_server::{Server, gzip, listen, redirect, text};
 
 fn shared(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
-        common: ConnectionContext { user_agent: HeaderValue::from_static("test"), clock: clock.clone() },
+        common: ConnectionContext {
+            firewall: crate::Firewall::default(),
+            user_agent: HeaderValue::from_static("test"),
+            clock: clock.clone(),
+        },
         budget: Arc::new(BodyBudget::new(1 << 20)),
     }
 }

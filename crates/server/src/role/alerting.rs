@@ -6,6 +6,7 @@ mod cluster;
 mod inbox;
 mod senders;
 mod state_store;
+mod tenants;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -31,6 +32,7 @@ use self::state_store::ReplicatedStateStore;
 pub(super) struct Alerting {
     alerting: alert::Alerting,
     senders: Arc<Senders>,
+    tenants: Arc<tenants::TenantConfigs>,
     duties: Coordinator,
     inbox: Arc<Inbox>,
     stop: CancellationToken,
@@ -64,7 +66,7 @@ impl Alerting {
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        let senders = Arc::new(Senders::new(Arc::clone(clock)));
+        let senders = Arc::new(Senders::new(Arc::clone(clock), http_client::Firewall::default()));
         let around = AlertingDependencies {
             transport: Arc::clone(&senders) as _,
             memory: Arc::new(ReplicatedStateStore::new(duties.clone(), may)),
@@ -83,12 +85,19 @@ impl Alerting {
             tracing::warn!(links = %external_url(flags), "--web.external-url is not a URL; links use a corrected one");
         }
         let (external_labels, stopping) = (Arc::default(), stop.child_token());
-        Self { alerting, senders, duties, inbox, stop, has_role, external_labels, stopping }
+        let tenants = tenants::TenantConfigs::new(duties.clone(), alerting.clone(), clock, flags.tenancy);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&tenants).follow()));
+        Self { alerting, senders, tenants, duties, inbox, stop, has_role, external_labels, stopping }
     }
 
     /// What the API shows and changes.
     pub(super) fn served(&self) -> alert::Alerting {
         self.alerting.clone()
+    }
+
+    /// The configurations of tenants, for the API.
+    pub(super) fn configs(&self) -> Arc<dyn api::AlertmanagerConfigStore> {
+        Arc::clone(&self.tenants) as _
     }
 
     /// The node that the API asks when alerting is done there.
@@ -130,6 +139,7 @@ impl Alerting {
 
     /// Makes a configuration the one in force.
     pub(super) fn apply(&self, prepared: PreparedAlerting) {
+        self.tenants.refresh(Some(&prepared.limits));
         self.senders.set(prepared.callers);
         self.alerting.apply(prepared.config, prepared.texts);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));
@@ -137,6 +147,7 @@ impl Alerting {
 
     /// Makes a configuration the one for built-in alerts, without offering this node for the lease.
     pub(super) fn apply_to_built_in(&self, prepared: PreparedAlerting) {
+        self.tenants.refresh(Some(&prepared.limits));
         self.senders.set(prepared.callers);
         self.alerting.apply_to_built_in(prepared.config, prepared.texts);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));

@@ -253,6 +253,7 @@ impl Rules {
             rules: Arc::clone(&self.running.rules),
             store: Arc::new(self.running.stored.clone()),
             alerting: self.alerting.served(),
+            configs: self.alerting.configs(),
             alertmanagers: Arc::new(move || outside.known()),
             holder: self.alerting.holder(),
         }

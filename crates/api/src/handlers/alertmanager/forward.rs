@@ -14,7 +14,7 @@ use tower::ServiceExt as _;
 
 use crate::error::ApiError;
 use crate::http::body::read_limited;
-use crate::params::tenant;
+use crate::params::alerting_tenant;
 use crate::state::{AlertingLeaseHolder, ApiState};
 
 /// For so long it is tried to bring a request that may come twice: as long as it takes until another node does the alerting.
@@ -108,14 +108,14 @@ pub(crate) fn at_holder(
 async fn bring(state: &ApiState, request: Request) -> Result<Response, ApiError> {
     let Some(rules) = &state.rules else { return Err(ApiError::not_implemented("alerting")) };
     let (parts, body) = request.into_parts();
-    let tenant = tenant(&parts, state)?;
+    let tenant = alerting_tenant(&parts, state)?;
     let settings = &state.settings;
     let body = read_limited(body, settings.max_write_bytes, settings.body_timeout).await?;
     let media = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let asked = ForwardedRequestHead {
         method: parts.method.to_string(),
         uri: parts.uri.to_string(),
-        tenant: if settings.tenancy { tenant.to_string() } else { String::new() },
+        tenant: tenant.map(|tenant| tenant.to_string()).unwrap_or_default(),
         media: media.unwrap_or_default().to_owned(),
         of_client: true,
     };

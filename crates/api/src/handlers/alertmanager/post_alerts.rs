@@ -130,10 +130,11 @@ pub(super) async fn take(State(state): SharedState, request: Request) -> Result<
     let (alerting, from_rules) = (changed(&state, &parts)?, parts.extensions.get::<FromRules>().is_some());
     let (body, counter) = (json_bytes(&state, Request::from_parts(parts, body)).await?, alerting.clone());
     let (alerts, rejected) = compute(move || read(&body, from_rules, &counter)).await??;
-    let IntakeReport { invalid, left_out } = alerting.take(alerts).await?;
+    let IntakeReport { invalid, left_out, over_limit } = alerting.take(alerts).await?;
     let mut errors = Vec::new();
-    if left_out > 0 {
-        let message = format!("{left_out} new alerts were dropped: too many alerts");
+    if left_out + over_limit > 0 {
+        let reason = if over_limit > 0 { "the tenant has reached max_alerts" } else { "too many alerts" };
+        let message = format!("{} new alerts were dropped: {reason}", left_out + over_limit);
         // A node would retry at once and hold up its other alerts; its rules resend them anyway.
         if !from_rules {
             return Err(Failure::unavailable(message, RETRY_FULL).into());

@@ -198,7 +198,7 @@ impl PostedMatcher {
 /// Makes a silence, or changes the one whose id it has.
 pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    let alerting = changed(&state, &parts)?.clone();
+    let alerting = changed(&state, &parts)?;
     let Object::<PostedSilence>(posted) =
         json_body(&state, Request::from_parts(parts, body), "silence").await?;
     let comment = posted.comment.ok_or_else(|| RequestRejection::required("comment"))?;
@@ -217,6 +217,7 @@ pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<R
         starts_at: moment_of(Some(&starts_at), "silence")?,
         ends_at: moment_of(Some(&ends_at), "silence")?,
         updated_at: 0,
+        tenant: None,
         created_by,
         comment,
         annotations: posted.annotations.unwrap_or_default(),

@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use config::alertmanager::{clients, settings};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use http_client::{CallError, OutboundRequest, RequestClient};
+use http_client::{CallError, Firewall, OutboundRequest, RequestClient};
 use model::seam::{BoxFuture, Clock};
 
 pub(super) type ClientsByConfig = BTreeMap<alert::HttpConfigYaml, Arc<RequestClient>>;
@@ -18,12 +18,13 @@ pub(super) type ClientsByConfig = BTreeMap<alert::HttpConfigYaml, Arc<RequestCli
 pub(super) struct Senders {
     callers: ArcSwap<ClientsByConfig>,
     clock: Arc<dyn Clock>,
+    firewall: Firewall,
 }
 
 impl Senders {
     /// None yet.
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { callers: ArcSwap::default(), clock }
+    pub(super) fn new(clock: Arc<dyn Clock>, firewall: Firewall) -> Self {
+        Self { callers: ArcSwap::default(), clock, firewall }
     }
 
     /// Makes these the clients in use.
@@ -48,7 +49,12 @@ impl Senders {
     }
 
     fn caller(&self, http: &alert::HttpConfigYaml) -> Result<RequestClient, String> {
-        let caller = RequestClient::new(&settings(http)?, http_client::USER_AGENT, Arc::clone(&self.clock));
+        let caller = RequestClient::behind(
+            self.firewall.clone(),
+            &settings(http)?,
+            http_client::USER_AGENT,
+            Arc::clone(&self.clock),
+        );
         caller.check().map_err(|error| error.to_string())?;
         Ok(caller)
     }
