@@ -143,6 +143,16 @@ fn pages_show_what_they_are_for() -> Result<()> {
     shows(node, "service-discovery", &["3 kept, 1 dropped", "dropped by relabeling", "__scrape_interval__"])?;
     shows(node, "regions", &["isobar.federation"])?;
     shows(node, "tsdb-status", &["Series by metric", text])?;
+    shows(
+        node,
+        "cardinality",
+        &["since the day before", "Unread metrics", "scrape_series_added", "<b>job</b>"],
+    )?;
+    shows(
+        node,
+        "cardinality?selector=up&label=evil",
+        &["Values of evil", text, "Drop these series", "saves 3 series"],
+    )?;
     node.client().request("POST", "/api/v1/write", &[("User-Agent", text)], b"not snappy")?;
     shows(&nodes[1], "rejections", &["bad_data", "127.0.0.1", text])?;
     for replica in ["a", text] {

@@ -47,6 +47,35 @@ fn days_that_ended_during_a_downtime_are_flushed_whichever_entry_comes_first() {
 }
 
 #[test]
+fn the_series_of_a_day_and_their_sizes_are_found_in_pages_and_in_files() {
+    let visit = |node: &Node, day: i64| {
+        let range = TimeRange::closed(FIRST + day * DAY_MS, FIRST + (day + 1) * DAY_MS - 1);
+        let request = SelectRequest {
+            tenant: node.shard.tenants()[0].clone(),
+            matchers: Vec::new(),
+            range,
+            budget: QueryBudget::unlimited(),
+        };
+        let mut found = Vec::new();
+        node.shard
+            .visit_series(&request, &mut |labels, bytes| {
+                bytes().map(|bytes| found.push((labels.clone(), bytes)))
+            })
+            .unwrap();
+        found.sort();
+        assert!(found.iter().map(|(labels, _)| labels).eq(node.read(any_series(), range).keys()));
+        // 288 random values.
+        assert!(found.iter().all(|(_, bytes)| (288 * 7..288 * 10).contains(bytes)), "{found:?}");
+        found.len()
+    };
+    for mut node in [filled(2, 300_000), sealed(2, 300_000)] {
+        assert_eq!([-1, 0, 1, 2].map(|day| visit(&node, day)), [0, SERIES, SERIES, 0]);
+        node.delete("m2", TimeRange::ALL);
+        assert!(visit(&node, 0) < SERIES);
+    }
+}
+
+#[test]
 fn a_power_cut_at_any_change_of_a_file_loses_nothing() {
     for is_rewrite in [false, true] {
         for changes in 0.. {

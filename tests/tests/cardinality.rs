@@ -1,0 +1,12 @@
+//! Cardinality control and the isolation of tenants, on real processes.
+
+#[path = "cardinality/aggregation.rs"]
+mod aggregation;
+#[path = "cardinality/explorer.rs"]
+mod explorer;
+#[path = "cardinality/isolation.rs"]
+mod isolation;
+#[path = "cardinality/limits.rs"]
+mod limits;
+#[path = "cardinality/support.rs"]
+mod support;

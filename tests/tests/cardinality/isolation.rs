@@ -1,0 +1,226 @@
+//! Tenants and roles in rules and alerting.
+
+use anyhow::{Context as _, Result, ensure};
+use model::time::format_rfc3339;
+use serde_json::{Value, json};
+use tests::receivers::Receivers;
+
+use crate::support::{Api, cluster, eventually, node, node_with, now, series};
+
+fn alerts(labels: &[Value]) -> String {
+    Value::from_iter(
+        labels.iter().map(|labels| json!({"labels": labels, "endsAt": format_rfc3339(now() + 3_600_000)})),
+    )
+    .to_string()
+}
+
+fn silence(id: &str, name: &str) -> String {
+    let (start, end) = (format_rfc3339(now()), format_rfc3339(now() + 3_600_000));
+    let matchers = [json!({"name": "alertname", "value": name, "isRegex": false})];
+    json!({"id": id, "matchers": matchers, "startsAt": start, "endsAt": end, "createdBy": "a", "comment": "b"}).to_string()
+}
+
+/// `tenant name state` of the alerts that a client sees.
+fn seen(api: &Api) -> Result<Vec<String>> {
+    let line = |a: &Value| {
+        format!("{} {} {}", a["labels"]["tenant"], a["labels"]["alertname"], a["status"]["state"])
+            .replace('"', "")
+    };
+    let mut all: Vec<String> =
+        api.json("/api/v2/alerts")?.as_array().context("a list")?.iter().map(line).collect();
+    all.sort();
+    Ok(all)
+}
+
+fn alertmanager(integrations: &str) -> String {
+    format!(
+        "route: {{receiver: r, group_wait: 0s, group_interval: 1s}}\nreceivers: [{{name: r, {integrations}}}]\n\
+         inhibit_rules: [{{source_matchers: [alertname=Down], target_matchers: [alertname=Slow]}}]"
+    )
+}
+
+fn document(integrations: &str) -> String {
+    let templates = json!({"t.tmpl": "{{ define \"own\" }}from the template{{ end }}"});
+    json!({"alertmanager_config": alertmanager(integrations), "template_files": templates}).to_string()
+}
+
+#[test]
+fn alerts_silences_and_configurations_are_a_tenants_own_also_after_a_failover() -> Result<()> {
+    let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
+    let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
+    let file = dir.path().join("alertmanager.yml");
+    std::fs::write(&file, alertmanager(&hook("operator")))?;
+    let limits = "limits: {max_alerts: 2, max_silences: 1}, overrides: {a: {allowed_receiver_networks: [127.0.0.0/8]}}";
+    let mut cluster = cluster(&format!("isobar: {{alertmanager_file: {file:?}, tenancy: {{{limits}}}}}"))?;
+    let holder = node_with(&cluster, "isobar_alerting_here 1")?;
+    let [operator, a, b, default] =
+        ["", "a", "b", "anonymous"].map(|tenant| Api::of(cluster.node((holder + 1) % 3).unwrap(), tenant));
+    let own = document(&format!(
+        "slack_configs: [{{api_url: 'http://{}/a', title: '{{{{ template \"own\" . }}}}'}}], {}",
+        receivers.address,
+        hook("own")
+    ));
+    a.expect(201, "POST", "/api/v1/alerts", &own)?;
+    for at in 0..3 {
+        let api = Api::of(cluster.node(at)?, "a");
+        eventually(|| api.json("/api/v2/receivers")?.get(0).map(drop).context("the tenant's receiver"))?;
+        assert_eq!(api.with("Accept", "application/yaml").expect(200, "GET", "/api/v1/alerts", "")?, own);
+    }
+    b.with("Accept", "application/yaml").expect(404, "GET", "/api/v1/alerts", "")?;
+    assert_eq!(b.json("/api/v2/receivers")?, json!([]));
+
+    let post = |api: &Api, labels: Value| api.expect(200, "POST", "/api/v2/alerts", &alerts(&[labels]));
+    post(&a, json!({"alertname": "Slow", "tenant": "b"}))?;
+    post(&b, json!({"alertname": "Slow"}))?;
+    post(&default, json!({"alertname": "Down"}))?;
+    eventually(|| {
+        receivers
+            .find("/a", |body| body.to_string().contains("from the template"))
+            .context("the tenant's notification")
+    })?;
+    eventually(|| {
+        b.json("/api/v1/notification_log")?["data"].get(0).map(drop).context("an entry of the tenant")
+    })?;
+    assert!(!b.json("/api/v1/notification_log")?.to_string().contains("slack"));
+
+    let id = eventually(|| {
+        Ok(serde_json::from_str::<Value>(&default.expect(
+            200,
+            "POST",
+            "/api/v2/silences",
+            &silence("", "Slow"),
+        )?)?)
+    })?;
+    let id = id["silenceID"].as_str().unwrap();
+    assert!(
+        default.expect(400, "POST", "/api/v2/silences", &silence("", "X"))?.contains("max_silences is 1")
+    );
+    b.expect(404, "POST", "/api/v2/silences", &silence(id, "Slow"))?;
+    b.expect(404, "DELETE", &format!("/api/v2/silence/{id}"), "")?;
+    assert_eq!(b.json("/api/v2/silences")?, json!([]));
+    a.expect(200, "POST", "/api/v2/silences", &silence("", "Slow"))?;
+
+    cluster.kill(node_with(&cluster, "isobar_alerting_here 1")?)?;
+    let holder = node_with(&cluster, "isobar_alerting_here 1")?;
+    let [operator, a, b, default] =
+        [operator, a, b, default].map(|api| api.at(cluster.node(holder).unwrap()));
+    assert_eq!(seen(&operator)?, ["a Slow suppressed", "b Slow active", "null Down active"]);
+    assert_eq!((seen(&b)?, seen(&default)?), (vec!["b Slow active".into()], vec!["null Down active".into()]));
+    let storm = alerts(&[json!({"alertname": "Second"}), json!({"alertname": "Third"})]);
+    assert!(
+        a.expect(503, "POST", "/api/v2/alerts", &storm)?
+            .contains("1 new alerts were dropped: the tenant has reached max_alerts")
+    );
+    let has_second = |body: &Value| body.to_string().contains("Second");
+    eventually(|| receivers.find("/own", has_second).context("a notification from the new lease holder"))?;
+    assert_eq!(receivers.find("/operator", |body| body.to_string().contains(r#""tenant":"a""#)), None);
+    a.expect(200, "DELETE", "/api/v1/alerts", "")?;
+    eventually(|| receivers.find("/operator", has_second).map(drop).context("the operator's route"))
+}
+
+#[test]
+fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
+    let (dir, listener) = (tempfile::tempdir()?, std::net::TcpListener::bind("127.0.0.1:0")?);
+    let node = node(dir.path(), "", &["--tenancy.enabled"])?;
+    let (api, port) = (Api::of(&node, "a"), listener.local_addr()?.port());
+    let integrations = format!(
+        "email_configs: [{{to: a@b.c, from: a@b.c, smarthost: 'localhost:{port}'}}], webhook_configs: [
+           {{url: 'http://127.0.0.1:{port}'}}, {{url: 'http://localhost:{port}'}}, {{url: 'http://[::ffff:127.0.0.1]:{port}'}},
+           {{url: 'http://a.invalid', http_config: {{proxy_url: 'http://127.0.0.1:{port}'}}}},
+           {{url: 'http://localhost:{port}', http_config: {{oauth2: {{client_id: a, client_secret: b, token_url: 'http://127.0.0.1:{port}'}}}}}}]"
+    );
+    assert!(
+        api.expect(400, "POST", "/api/v1/alerts", &document("webhook_configs: [{url_file: x}]"))?
+            .contains("url_file is not allowed")
+    );
+    api.expect(201, "POST", "/api/v1/alerts", &document(&integrations))?;
+    api.expect(200, "POST", "/api/v2/alerts", &alerts(&[json!({"alertname": "A"})]))?;
+    eventually(|| {
+        let log = api.json("/api/v1/notification_log?search=allowed_receiver_networks")?.to_string();
+        ensure!(
+            log.contains("email[0]") && (0..5).all(|at| log.contains(&format!("webhook[{at}]"))),
+            "{log}"
+        );
+        Ok(())
+    })?;
+    listener.set_nonblocking(true)?;
+    assert!(listener.accept().is_err(), "a connection was made");
+    Ok(())
+}
+
+#[test]
+fn stored_rules_are_limited_and_slow_ones_do_not_stop_those_of_another_tenant() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let config = "isobar: {tenancy: {enabled: true, limits: {max_rule_groups: 2, max_rules_per_group: 50}}}";
+    let node = node(dir.path(), config, &["--rules.max-concurrent-evals=1"])?;
+    let (a, b) = (Api::of(&node, "a"), Api::of(&node, "b"));
+    let store = |api: &Api, status, name: &str, interval: &str, count: usize, expr: &str| {
+        let rules =
+            Value::from_iter((0..count).map(|at| json!({"record": format!("{name}{at}"), "expr": expr})));
+        api.expect(
+            status,
+            "POST",
+            "/config/v1/rules/n",
+            &json!({"name": name, "interval": interval, "rules": rules}).to_string(),
+        )
+    };
+    assert!(store(&a, 400, "g", "1ms", 1, "1")?.contains("1ms is below min_rule_interval of 1s"));
+    assert!(store(&a, 400, "g", "1s", 51, "1")?.contains("51 rules exceed max_rules_per_group of 50"));
+    let slow = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
+    store(&a, 202, "first", "1h", 1, "1")?;
+    store(&a, 202, "slow", "1s", 50, slow)?;
+    assert!(store(&a, 400, "third", "1s", 1, "1")?.contains("max_rule_groups of 2 is reached"));
+    let running = || {
+        a.json("/api/v1/status/active_queries")?["data"]
+            .get(0)
+            .map(|query| query["id"].clone())
+            .context("no evaluation")
+    };
+    let before = eventually(running)?;
+    store(&a, 202, "slow", "1s", 49, slow)?;
+    store(&b, 202, "beat", "1s", 1, "1")?;
+    eventually(|| {
+        (b.value("count_over_time(beat0[1h])")? >= 3.0).then_some(()).context("three evaluations")
+    })?;
+    assert_eq!(running()?, before, "the slow evaluation has held the only permit all the time");
+    Ok(())
+}
+
+#[test]
+fn a_role_allows_only_its_own_requests() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let web = "isobar:
+      bearer_tokens:
+        reader: sha256:454349e422f05297191ead13e21d3db520e5abef52055e4964b82fb213f593a1
+        sender: sha256:50e721e49c013f00c62cf59f2163542a9d8df02464efeb615d31051b0fddc326
+        owner: sha256:ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb
+      user_roles: {reader: [read], sender: [write]}
+      user_tenants: {sender: [a]}";
+    std::fs::write(dir.path().join("web.yml"), web)?;
+    let file = format!("--web.config.file={}", dir.path().join("web.yml").display());
+    let node = node(dir.path(), "", &["--tenancy.enabled", "--web.enable-admin-api", &file])?;
+    let [reader, sender, owner, wrong] = ["Bearer r", "Bearer w", "Bearer a", "Bearer x"]
+        .map(|token| Api::of(&node, "a").with("Authorization", token));
+    wrong.expect(401, "GET", "/-/ready", "")?;
+    Api::of(&node, "a").expect(401, "GET", "/-/ready", "")?;
+    assert_eq!(sender.write(&series("m", 0..1, 1, now()))?, "");
+    assert_eq!(Api::of(&node, "b").with("Authorization", "Bearer w").write_once(&[])?.0, 403);
+    assert_eq!((reader.value("m")?, reader.write_once(&[])?.0), (1.0, 403));
+    reader.with("Accept", "application/yaml").expect(403, "GET", "/api/v1/alerts", "")?;
+    reader.expect(403, "POST", "/api/v2/silences", &silence("", "A"))?;
+    eventually(|| owner.expect(200, "POST", "/api/v2/silences", &silence("", "A")))?;
+    let open = ["/write", "/push", "/receive", "/v1/metrics", "/import/samples", "/v2/alerts"];
+    for endpoint in
+        api::endpoints().iter().filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
+    {
+        let path = endpoint.path.replace(['{', '}', '*'], "");
+        for method in endpoint.methods {
+            let is_write = *method == "POST" && open.iter().any(|end| path.ends_with(end));
+            assert_eq!(sender.request(method, &path, &[])?.0 != 403, is_write, "{method} {path}");
+            if is_write || matches!(*method, "DELETE" | "PUT") || path.contains("/admin/") {
+                reader.expect(403, method, &path, "")?;
+            }
+        }
+    }
+    Ok(())
+}

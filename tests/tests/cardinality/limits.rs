@@ -1,0 +1,147 @@
+//! Limits on series, samples, labels and memory.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use anyhow::{Result, ensure};
+use tests::remote_write::Series;
+
+use crate::support::{Api, cluster, eventually, node, node_with, now, reload, series};
+
+fn limits(text: &str) -> String {
+    format!("isobar: {{tenancy: {{limits: {{{text}}}}}}}")
+}
+
+#[test]
+fn a_flood_stays_within_the_limit_while_the_leader_that_counts_is_killed() -> Result<()> {
+    const LIMIT: u32 = 40_000;
+    let mut cluster = cluster(&limits(&format!("max_series: {LIMIT}")))?;
+    assert_eq!(Api::of(cluster.node(0)?, "calm").write(&series("steady", 0..50, 50, now()))?, "");
+    let victim = node_with(&cluster, "isobar_tenant_limit_usage{")?;
+    let [noisy, calm] = [(1, "noisy"), (2, "calm")]
+        .map(|(at, tenant)| Api::of(cluster.node((victim + at) % 3).unwrap(), tenant));
+    calm.expect(
+        202,
+        "POST",
+        "/config/v1/rules/n",
+        "{name: g, interval: 1s, rules: [{record: beat, expr: count(steady)}]}",
+    )?;
+    let (next, mut rounds) = (AtomicU32::new(0), 0);
+    std::thread::scope(|scope| -> Result<()> {
+        let flood = || -> Result<String> {
+            let ids = std::iter::repeat_with(|| next.fetch_add(1000, Ordering::Relaxed))
+                .take_while(|id| *id < 5 * LIMIT);
+            ids.map(|id| noisy.write(&series("flood", id..id + 1000, 50, now()))).collect()
+        };
+        let senders = [scope.spawn(flood), scope.spawn(flood), scope.spawn(flood)];
+        while next.load(Ordering::Relaxed) < LIMIT / 3 && !senders[0].is_finished() {
+            std::thread::yield_now();
+        }
+        cluster.kill(victim)?;
+        assert!(next.load(Ordering::Relaxed) < 5 * LIMIT, "the node was killed during the flood");
+        while senders.iter().any(|sender| !sender.is_finished()) {
+            rounds += 1;
+            assert_eq!(calm.write(&series("steady", 0..50 + rounds, 50, now()))?, "");
+        }
+        let rejections: String =
+            senders.into_iter().map(|sender| sender.join().unwrap()).collect::<Result<_>>()?;
+        assert!(
+            rejections.contains(
+                r#"tenant noisy has reached max_series of 40000: label "request_id" of metric "flood""#
+            ),
+            "{rejections}"
+        );
+        Ok(())
+    })?;
+    let stored = noisy.value("count(last_over_time(flood[1h]))")? / f64::from(LIMIT);
+    assert!((0.9..1.01).contains(&stored), "{stored} of the limit");
+    assert_eq!(noisy.write(&series("flood", 0..1000, 50, now()))?, "");
+    eventually(|| {
+        ensure!(calm.value("beat")? == f64::from(50 + rounds), "the rule has not seen all series");
+        Ok(())
+    })
+}
+
+#[test]
+fn one_target_uses_the_whole_limit_and_existing_series_lose_nothing() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = node(dir.path(), &limits("max_series: 100"), &[])?;
+    let (api, start) = (Api::of(&node, ""), now() - 10_000);
+    assert!(
+        api.write(&series("m", 0..150, 1, start))?
+            .starts_with("50 samples were not stored (50 series_limit), 100 were")
+    );
+    let usage = r#"isobar_tenant_limit_usage{tenant="anonymous",limit="max_series",scope=""} 100"#;
+    assert!(node.get("/metrics")?.1.contains(usage));
+
+    reload(&node, dir.path(), &limits("max_series: 10"))?;
+    assert!(api.write(&series("m", 0..101, 1, start + 1))?.contains("(1 series_limit), 100 were"));
+    for exempt in ["up", "scrape_duration_seconds", "ALERTS_FOR_STATE"] {
+        assert_eq!(api.write(&series(exempt, 0..20, 20, start))?, "");
+    }
+    let ended =
+        series("m", 0..95, 1, start + 2).into_iter().map(|one| one.float(start + 3, model::stale_nan()));
+    assert_eq!(api.write(&Vec::from_iter(ended))?, "");
+    eventually(|| {
+        let text = api.write(&series("other", 0..20, 20, start))?;
+        ensure!(text.contains("(15 series_limit), 5 were"), "{text}");
+        Ok(())
+    })
+}
+
+#[test]
+fn each_limit_is_named_and_the_daily_one_survives_a_restart() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let config = "isobar: {tenancy: {enabled: true, overrides: {
+        metric: {max_series_per_metric: 10},
+        set: {limits_per_label_set: [{label_set: {job: shop}, limits: {max_series: 10}}]},
+        daily: {max_new_series_per_day: 10},
+        labels: {max_label_value_length: 8},
+        rate: {max_samples_per_second: 1, max_samples_burst: 1000}}}}";
+    let (first, day) = (node(dir.path(), config, &[])?, now() / 86_400_000);
+    for (tenant, expected) in [
+        ("metric", "max_series_per_metric of 10 for long_name"),
+        ("set", r#"limits_per_label_set of 10 for {job="shop"}"#),
+        ("daily", "max_new_series_per_day of 10"),
+        ("labels", "the limit is 8 (max_label_value_length)"),
+    ] {
+        let api = Api::of(&first, tenant);
+        let text = api.write(&series("long_name", 0..30, 1, now()))?;
+        assert!(text.contains(expected), "{text}");
+        assert!(
+            tenant == "daily"
+                || api.write(&[Series::of(&[("__name__", "other")]).float(now(), 1.0)])?.is_empty()
+        );
+    }
+    let (rate, samples) = (Api::of(&first, "rate"), series("m", 0..1000, 1, now()));
+    assert_eq!(rate.write_once(&samples)?.0, 204);
+    let (status, text) = rate.write_once(&samples)?;
+    assert!(status == 503 && text.contains("max_samples_per_second of 1"), "{status} {text}");
+    assert_eq!(Api::of(&first, "unlimited").write(&samples)?, "");
+
+    first.kill()?;
+    let second = node(dir.path(), config, &[])?;
+    for tenant in ["metric", "set", "daily"] {
+        let text = Api::of(&second, tenant).write(&series("long_name", 0..30, 1, now()))?;
+        assert!(
+            text.contains("(20 series_limit), 10 were") || tenant == "daily" && now() / 86_400_000 > day,
+            "{tenant}: {text}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_node_above_its_memory_limit_accepts_only_existing_series() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let first = node(dir.path(), "", &[])?;
+    assert_eq!(Api::of(&first, "").write(&series("m", 0..10, 5, now()))?, "");
+    first.stop()?;
+    let second = node(dir.path(), "", &["--ingest.memory-limit=1MiB"])?;
+    let text = Api::of(&second, "").write(&series("m", 0..30, 5, now()))?;
+    assert!(
+        text.contains("(20 series_limit), 10 were") && text.contains("--ingest.memory-limit of 1MiB"),
+        "{text}"
+    );
+    assert!(second.get("/metrics")?.1.contains("isobar_ingest_memory_limit_exceeded 1"));
+    Ok(())
+}
