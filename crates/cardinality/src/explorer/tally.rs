@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use hashbrown::{HashMap, HashSet};
-use model::Failure;
 use model::seam::{CardinalityReport, SelectRequest};
+use model::{Failure, METRIC_NAME};
 use serde::{Deserialize, Serialize};
 use storage::Shard;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -43,6 +43,47 @@ struct SizeEstimate {
     bytes: u64,
 }
 
+/// The counts of one label name.
+#[derive(Default)]
+struct LabelTally {
+    name: String,
+    /// Of the hashes of its values, so that they identify the name too.
+    seed: u64,
+    is_focus: bool,
+    series: u64,
+    last: u64,
+    values: HashSet<u64>,
+    by_value: Option<HashMap<String, u64>>,
+}
+
+/// Finds the tally of a label. Neighbouring series mostly have the same names, which saves the lookup.
+#[derive(Default)]
+struct LabelTallies {
+    all: Vec<LabelTally>,
+    by_name: HashMap<String, usize>,
+    by_position: Vec<usize>,
+}
+
+impl LabelTallies {
+    fn get(&mut self, position: usize, name: &str, options: &TallyOptions) -> &mut LabelTally {
+        if self.by_position.get(position).is_none_or(|at| self.all[*at].name != name) {
+            let at = *self.by_name.entry_ref(name).or_insert(self.all.len());
+            if at == self.all.len() {
+                self.all.push(LabelTally {
+                    name: name.to_owned(),
+                    seed: xxh3_64(name.as_bytes()),
+                    is_focus: options.focus.as_deref() == Some(name),
+                    by_value: options.count_by.iter().any(|wanted| wanted == name).then(HashMap::new),
+                    ..LabelTally::default()
+                });
+            }
+            self.by_position.resize(position + 1, at);
+            self.by_position[position] = at;
+        }
+        &mut self.all[self.by_position[position]]
+    }
+}
+
 impl Tally {
     /// Blocks.
     pub(super) fn of(
@@ -50,57 +91,57 @@ impl Tally {
         selection: &SelectRequest,
         options: &TallyOptions,
     ) -> Result<Self, Failure> {
-        let mut tally = Self::default();
-        let mut by_value = vec![HashMap::<String, u64>::new(); options.count_by.len()];
-        let mut by_name = HashMap::<String, (u64, HashSet<u64>)>::new();
+        let (mut tally, mut tallies) = (Self::default(), LabelTallies::default());
         let mut sizes = HashMap::<String, SizeEstimate>::new();
         let (mut by_job, mut without) = (HashMap::<String, Vec<u64>>::new(), HashSet::new());
         shard.visit_series(selection, &mut |labels, stored_bytes| {
             tally.series += 1;
-            let mut rest = 0;
-            for (name, value) in labels {
-                if let Some(at) = options.count_by.iter().position(|wanted| wanted == name) {
-                    *by_value[at].entry_ref(value).or_default() += 1;
+            let (mut rest, mut focus, mut metric, mut job) = (0u64, None, "", "");
+            for (position, (name, value)) in labels.iter().enumerate() {
+                let label = tallies.get(position, name, options);
+                let hash = xxh3_64_with_seed(value.as_bytes(), label.seed);
+                label.series += 1;
+                if let Some(by_value) = &mut label.by_value {
+                    *by_value.entry_ref(value).or_default() += 1;
                 }
-                if options.with_labels {
-                    let (series, values) = by_name.entry_ref(name).or_default();
-                    *series += 1;
-                    values.insert(xxh3_64(value.as_bytes()));
+                if options.with_labels && std::mem::replace(&mut label.last, hash) != hash {
+                    label.values.insert(hash);
                 }
-                if options.focus.as_deref() == Some(name) {
-                    by_job
-                        .entry_ref(labels.get("job").unwrap_or_default())
-                        .or_default()
-                        .push(xxh3_64(value.as_bytes()));
-                    if tally.examples.len() < EXAMPLES && !tally.examples.contains(value) {
-                        tally.examples.insert(value.to_owned());
-                    }
-                } else if options.focus.is_some() {
-                    rest = xxh3_64_with_seed(value.as_bytes(), xxh3_64_with_seed(name.as_bytes(), rest));
+                match name {
+                    METRIC_NAME => metric = value,
+                    "job" => job = value,
+                    _ => {}
+                }
+                if label.is_focus {
+                    focus = Some((hash, value));
+                } else {
+                    rest = rest.wrapping_add(hash);
                 }
             }
-            without.insert(rest);
+            if let Some((hash, value)) = focus {
+                by_job.entry_ref(job).or_default().push(hash);
+                if tally.examples.len() < EXAMPLES && !tally.examples.contains(value) {
+                    tally.examples.insert(value.to_owned());
+                }
+            }
+            if options.focus.is_some() {
+                without.insert(rest);
+            }
             if options.with_bytes {
-                let size = sizes.entry_ref(labels.metric_name()).or_default();
+                let size = sizes.entry_ref(metric).or_default();
                 size.series += 1;
-                if size.series == 4u64.pow(size.measured) {
+                if size.series == 1 << (2 * size.measured) {
                     size.measured += 1;
                     size.bytes += stored_bytes()? + INDEX_BYTES;
                 }
             }
             Ok(())
         })?;
+        for LabelTally { name, series, values, by_value, .. } in tallies.all {
+            tally.by_value.extend(by_value.map(|values| (name.clone(), Vec::from_iter(values))));
+            tally.labels.extend(options.with_labels.then(|| (name, series, Vec::from_iter(values))));
+        }
         Ok(Self {
-            by_value: options
-                .count_by
-                .iter()
-                .cloned()
-                .zip(by_value.into_iter().map(Vec::from_iter))
-                .collect(),
-            labels: by_name
-                .into_iter()
-                .map(|(name, (series, values))| (name, series, Vec::from_iter(values)))
-                .collect(),
             bytes_by_metric: sizes
                 .into_iter()
                 .map(|(name, size)| (name, size.bytes * size.series / u64::from(size.measured)))
