@@ -101,6 +101,8 @@ fn the_metric_that_grew_comes_first_and_its_suggested_rules_are_valid() -> Resul
         "--label=request_id",
     ];
     let text = String::from_utf8(Command::new(binary()).args(args).output()?.stdout)?;
+    assert!(text.contains("\nisobar:\n  stream_aggregation:\n"), "{text}");
+
     assert!(
         text.starts_with(&format!("200 series on {date}, +190 since")) && text.contains("saves 180 series"),
         "{text}"

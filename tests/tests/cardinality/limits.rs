@@ -137,6 +137,15 @@ fn a_node_above_its_memory_limit_accepts_only_existing_series() -> Result<()> {
     assert_eq!(Api::of(&first, "").write(&series("m", 0..10, 5, now()))?, "");
     first.stop()?;
     let second = node(dir.path(), "", &["--ingest.memory-limit=1MiB"])?;
+    // Memory is measured periodically.
+    let mut id = 0;
+    eventually(|| {
+        id += 1;
+        let text = Api::of(&second, "").write(&series("probe", id..id + 1, 1, now()))?;
+        ensure!(!text.is_empty(), "new series are accepted");
+        Ok(())
+    })?;
+
     let text = Api::of(&second, "").write(&series("m", 0..30, 5, now()))?;
     assert!(
         text.contains("(20 series_limit), 10 were") && text.contains("--ingest.memory-limit of 1MiB"),

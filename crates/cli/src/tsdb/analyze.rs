@@ -85,7 +85,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), |text| printable(text).replace('\n', " "))
+    value.as_str().map_or_else(|| value.to_string(), printable)
 }
 
 fn render(data: &Value, label: Option<&str>) -> String {
@@ -131,7 +131,8 @@ fn render(data: &Value, label: Option<&str>) -> String {
         ));
     }
     parts.extend(items(&data["suggestions"]).map(|rule| {
-        let yaml = printable(rule["yaml"].as_str().unwrap_or_default());
+        let lines = rule["yaml"].as_str().unwrap_or_default().lines();
+        let yaml: String = lines.map(|line| format!("{}\n", printable(line))).collect();
         format!(
             "# {}: saves {} series.\n# {}\n{yaml}",
             text(&rule["title"]),
