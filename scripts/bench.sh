@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|ha|import|history|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|ha|import|history|cardinality|all]   (default: all)
 #   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
@@ -9,13 +9,14 @@
 #   import   isobar tsdb import beside remote write, with a block of Prometheus 3; results in benchmark-import.json
 #   history  a month, 400 days and 10 million series (16 GB of memory) beside victoria-metrics; results in benchmark-history.json
 #            (PARTS=month,year,series; BASELINE_BIN adds another version of Isobar)
+#   cardinality  the explorer at a million series, and stream aggregation; results in benchmark-cardinality.json
 # Tables go to standard output. SERIES, STEPS and RUNS change the size, OUT names another file for the results of `peers`,
 # QUERIES what the names of the queries contain that it times, and TURNS how often it writes alone and beside queries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | rules | scrape | regions | ha | import | history | all) ;; *) sed -n '2,13p' "$0" >&2; exit 2 ;; esac
+case $what in peers | cluster | rules | scrape | regions | ha | import | history | cardinality | all) ;; *) sed -n '2,14p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
@@ -49,4 +50,7 @@ fi
 if [ "$what" = history ] || [ "$what" = all ]; then
     "$target/history" --isobar "$target/isobar" --victoria "$victoria" ${BASELINE_BIN:+--baseline "$BASELINE_BIN"} \
         --parts "${PARTS:-month,year,series}" --steps "${STEPS:-6}"
+fi
+if [ "$what" = cardinality ] || [ "$what" = all ]; then
+    "$target/cardinality-cost" --isobar "$target/isobar" --series "${SERIES:-1000000}" --steps "${STEPS:-720}"
 fi
