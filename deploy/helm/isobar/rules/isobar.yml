@@ -103,6 +103,20 @@ groups:
     annotations:
       summary: Node {{ $labels.instance }} rejects samples sent by {{ $labels.protocol }}, and the sender drops them
       runbook_url: docs/operate/runbooks.md#isobarwritesrejected
+  # With the label `tenant`, the alert would belong to that tenant instead of the operator.
+  - alert: IsobarTenantNearLimit
+    expr: max without (instance, pod, tenant) (label_replace(isobar_tenant_limit_usage / isobar_tenant_limit, "limited_tenant", "$1", "tenant", "(.*)")) >= 0.8
+    for: 5m
+    labels: {severity: ticket}
+    annotations:
+      summary: Tenant {{ $labels.limited_tenant }} uses {{ $value | humanizePercentage }} of {{ $labels.limit }}{{ with $labels.scope }} for {{ . }}{{ end }}
+      runbook_url: docs/operate/runbooks.md#isobartenantnearlimit
+  - alert: IsobarMemoryLimitReached
+    expr: avg_over_time(isobar_ingest_memory_limit_exceeded[5m]) > 0.5
+    labels: {severity: page}
+    annotations:
+      summary: '{{ $labels.instance }} is near its memory limit and rejects new series'
+      runbook_url: docs/operate/runbooks.md#isobarmemorylimitreached
   - alert: IsobarSamplesInterleaved
     expr: increase(isobar_storage_interleaved_samples_total[10m]) > 0
     for: 15m

@@ -70,3 +70,27 @@ tests:
       exp_annotations:
         summary: No scheduled backup was completed for two intervals
         runbook_url: docs/operate/runbooks.md#isobarbackupstale
+- interval: 1m
+  input_series:
+  - {series: 'isobar_tenant_limit{instance="a:9090", tenant="shop", limit="max_series_per_metric", scope="m"}', values: 1000x30}
+  - {series: 'isobar_tenant_limit_usage{instance="a:9090", tenant="shop", limit="max_series_per_metric", scope="m"}', values: 799x10 800x20}
+  - {series: 'isobar_ingest_memory_limit_exceeded{instance="a:9090"}', values: 0x8 1 0 1x20}
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: IsobarTenantNearLimit
+  - eval_time: 10m
+    alertname: IsobarMemoryLimitReached
+  - eval_time: 20m
+    alertname: IsobarTenantNearLimit
+    exp_alerts:
+    - exp_labels: {limited_tenant: shop, limit: max_series_per_metric, scope: m, severity: ticket}
+      exp_annotations:
+        summary: Tenant shop uses 80% of max_series_per_metric for m
+        runbook_url: docs/operate/runbooks.md#isobartenantnearlimit
+  - eval_time: 20m
+    alertname: IsobarMemoryLimitReached
+    exp_alerts:
+    - exp_labels: {instance: 'a:9090', severity: page}
+      exp_annotations:
+        summary: a:9090 is near its memory limit and rejects new series
+        runbook_url: docs/operate/runbooks.md#isobarmemorylimitreached
