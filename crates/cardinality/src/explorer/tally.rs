@@ -8,7 +8,7 @@ use model::seam::{CardinalityReport, SelectRequest};
 use model::{Failure, METRIC_NAME};
 use serde::{Deserialize, Serialize};
 use storage::Shard;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use storage::index::LabelTable;
 
 const EXAMPLES: usize = 5;
 /// About what a series takes in a day's index, bytes.
@@ -43,47 +43,6 @@ struct SizeEstimate {
     bytes: u64,
 }
 
-/// The counts of one label name.
-#[derive(Default)]
-struct LabelTally {
-    name: String,
-    /// Of the hashes of its values, so that they identify the name too.
-    seed: u64,
-    is_focus: bool,
-    series: u64,
-    last: u64,
-    values: HashSet<u64>,
-    by_value: Option<HashMap<String, u64>>,
-}
-
-/// Finds the tally of a label. Neighbouring series mostly have the same names, which saves the lookup.
-#[derive(Default)]
-struct LabelTallies {
-    all: Vec<LabelTally>,
-    by_name: HashMap<String, usize>,
-    by_position: Vec<usize>,
-}
-
-impl LabelTallies {
-    fn get(&mut self, position: usize, name: &str, options: &TallyOptions) -> &mut LabelTally {
-        if self.by_position.get(position).is_none_or(|at| self.all[*at].name != name) {
-            let at = *self.by_name.entry_ref(name).or_insert(self.all.len());
-            if at == self.all.len() {
-                self.all.push(LabelTally {
-                    name: name.to_owned(),
-                    seed: xxh3_64(name.as_bytes()),
-                    is_focus: options.focus.as_deref() == Some(name),
-                    by_value: options.count_by.iter().any(|wanted| wanted == name).then(HashMap::new),
-                    ..LabelTally::default()
-                });
-            }
-            self.by_position.resize(position + 1, at);
-            self.by_position[position] = at;
-        }
-        &mut self.all[self.by_position[position]]
-    }
-}
-
 impl Tally {
     /// Blocks.
     pub(super) fn of(
@@ -91,44 +50,30 @@ impl Tally {
         selection: &SelectRequest,
         options: &TallyOptions,
     ) -> Result<Self, Failure> {
-        let (mut tally, mut tallies) = (Self::default(), LabelTallies::default());
+        let (mut tally, mut series_by_label, mut names) = (Self::default(), Vec::<u64>::new(), None);
         let mut sizes = HashMap::<String, SizeEstimate>::new();
         let (mut by_job, mut without) = (HashMap::<String, Vec<u64>>::new(), HashSet::new());
-        shard.visit_series(selection, &mut |labels, stored_bytes| {
+        let table = shard.visit_series(selection, &mut |table, row, stored_bytes| {
+            let [metric, job, focus] = *names.get_or_insert_with(|| {
+                series_by_label = vec![0; table.labels.len()];
+                [METRIC_NAME, "job", options.focus.as_deref().unwrap_or_default()]
+                    .map(|wanted| table.names.iter().position(|name| name == wanted))
+            });
+            let find = |name: Option<usize>| {
+                row.iter()
+                    .map(|number| &table.labels[*number as usize])
+                    .find(|label| Some(label.name) == name)
+            };
+            let value = |name| find(name).map_or("", |label| table.value(label));
             tally.series += 1;
-            let (mut rest, mut focus, mut metric, mut job) = (0u64, None, "", "");
-            for (position, (name, value)) in labels.iter().enumerate() {
-                let label = tallies.get(position, name, options);
-                let hash = xxh3_64_with_seed(value.as_bytes(), label.seed);
-                label.series += 1;
-                if let Some(by_value) = &mut label.by_value {
-                    *by_value.entry_ref(value).or_default() += 1;
-                }
-                if options.with_labels && std::mem::replace(&mut label.last, hash) != hash {
-                    label.values.insert(hash);
-                }
-                match name {
-                    METRIC_NAME => metric = value,
-                    "job" => job = value,
-                    _ => {}
-                }
-                if label.is_focus {
-                    focus = Some((hash, value));
-                } else {
-                    rest = rest.wrapping_add(hash);
-                }
-            }
-            if let Some((hash, value)) = focus {
-                by_job.entry_ref(job).or_default().push(hash);
-                if tally.examples.len() < EXAMPLES && !tally.examples.contains(value) {
-                    tally.examples.insert(value.to_owned());
-                }
-            }
+            row.iter().for_each(|number| series_by_label[*number as usize] += 1);
             if options.focus.is_some() {
-                without.insert(rest);
+                let focus = find(focus);
+                without.insert(table.hash_of(row).wrapping_sub(focus.map_or(0, |label| label.hash)));
+                by_job.entry_ref(value(job)).or_default().extend(focus.map(|label| label.hash));
             }
             if options.with_bytes {
-                let size = sizes.entry_ref(metric).or_default();
+                let size = sizes.entry_ref(value(metric)).or_default();
                 size.series += 1;
                 if size.series == 1 << (2 * size.measured) {
                     size.measured += 1;
@@ -137,10 +82,7 @@ impl Tally {
             }
             Ok(())
         })?;
-        for LabelTally { name, series, values, by_value, .. } in tallies.all {
-            tally.by_value.extend(by_value.map(|values| (name.clone(), Vec::from_iter(values))));
-            tally.labels.extend(options.with_labels.then(|| (name, series, Vec::from_iter(values))));
-        }
+        tally.add_labels(&table, series_by_label, options);
         Ok(Self {
             bytes_by_metric: sizes
                 .into_iter()
@@ -150,6 +92,27 @@ impl Tally {
             focus_by_job: by_job.into_iter().map(|(job, values)| (job, distinct(values))).collect(),
             ..tally
         })
+    }
+
+    /// A value may be added more than once: [`TallySum`] merges them.
+    fn add_labels(&mut self, table: &LabelTable, series_by_label: Vec<u64>, options: &TallyOptions) {
+        let mut by_name = vec![Vec::new(); table.names.len()];
+        for (label, series) in table.labels.iter().zip(series_by_label).filter(|(_, series)| *series > 0) {
+            by_name[label.name].push((label, series));
+        }
+        for (name, labels) in table.names.iter().zip(by_name).filter(|(_, labels)| !labels.is_empty()) {
+            let values = labels.iter().map(|(label, series)| (table.value(label).to_owned(), *series));
+            if options.focus.as_ref() == Some(name) {
+                self.examples = values.clone().map(|(value, _)| value).take(EXAMPLES).collect();
+            }
+            if options.count_by.contains(name) {
+                self.by_value.push((name.clone(), values.collect()));
+            }
+            if options.with_labels {
+                let hashes = labels.iter().map(|(label, _)| label.hash).collect();
+                self.labels.push((name.clone(), labels.iter().map(|(_, series)| series).sum(), hashes));
+            }
+        }
     }
 }
 

@@ -418,6 +418,10 @@ impl View for MemIndex {
         Ok(found)
     }
 
+    fn name_text(&self, name: u32) -> Result<&str, IndexError> {
+        Ok(&self.names[name as usize].text)
+    }
+
     fn value(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
         Ok(Cow::Borrowed(self.texts(&self.pairs[value]).1))
     }

@@ -14,6 +14,7 @@
 //! | `seal.rs` | the bytes of an ended partition's index (drawn in `FORMAT.md`) |
 //! | `sealed.rs` | look-ups in those bytes |
 //! | `cardinality.rs` | statistics for the status page |
+//! | `table.rs` | the labels of many series as numbers, for the cardinality explorer |
 //!
 //! Not here: which ordinal belongs to which source and slot, samples, the database.
 
@@ -25,6 +26,7 @@ mod query;
 mod seal;
 mod sealed;
 mod shared;
+mod table;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -32,6 +34,7 @@ mod values;
 pub use mem::MemIndex;
 pub use sealed::SealedIndex;
 pub(crate) use shared::SharedIndex;
+pub use table::{LabelTable, TableLabel};
 
 use std::borrow::Cow;
 

@@ -58,6 +58,8 @@ pub(super) trait View {
         })?;
         Ok(found)
     }
+    /// The text of a name that [`Self::visit_pairs`] gave.
+    fn name_text(&self, name: u32) -> Result<&str, IndexError>;
     /// The text of a value that [`Self::visit_pairs`] gave.
     fn value(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
     /// The pairs of each series `within` that exists, ascending.

@@ -261,6 +261,10 @@ impl<B: AsRef<[u8]>> View for SealedIndex<B> {
         Ok(())
     }
 
+    fn name_text(&self, name: u32) -> Result<&str, IndexError> {
+        Ok(self.name_at(name as usize)?.text)
+    }
+
     fn value(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
         let value = value as usize;
         let mut values = self.group(self.name_at(name as usize)?, value / GROUP)?;
@@ -350,19 +354,22 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         within: &RoaringBitmap,
         each: &mut dyn FnMut(u32, Labels) -> bool,
     ) -> Result<(), IndexError> {
-        // Series share most of their labels, so recently decoded ones are cached.
-        let slots = (within.len().clamp(64, 4096) as usize).next_power_of_two();
-        let mut cache = vec![(None, Vec::new()); slots];
+        // Neighbours share most of their labels: only those that differ are decoded again.
+        let mut known: Vec<((u32, u32), String)> = Vec::new();
         let mut bytes = Vec::new();
         self.visit_pairs(within, &mut |ordinal, pairs| {
             bytes.clear();
-            for &(name, value) in pairs {
-                let (key, encoded) = &mut cache[(name as usize * 331 + value as usize) & (slots - 1)];
-                if key.replace((name, value)) != Some((name, value)) {
-                    encoded.clear();
-                    push_pair(encoded, self.name_at(name as usize)?.text, &self.value(name, value)?);
+            known.truncate(pairs.len());
+            for (i, pair) in pairs.iter().enumerate() {
+                if known.get(i).is_none_or(|(before, _)| before != pair) {
+                    let value = self.value(pair.0, pair.1)?.into_owned();
+                    if i < known.len() {
+                        known[i] = (*pair, value);
+                    } else {
+                        known.push((*pair, value));
+                    }
                 }
-                bytes.extend_from_slice(encoded);
+                push_pair(&mut bytes, self.name_at(pair.0 as usize)?.text, &known[i].1);
             }
             let labels = Labels::from_canonical(&bytes).map_err(|_| IndexError::Format("label set"))?;
             Ok(each(ordinal, labels))

@@ -58,8 +58,8 @@ fn the_series_of_a_day_and_their_sizes_are_found_in_pages_and_in_files() {
         };
         let mut found = Vec::new();
         node.shard
-            .visit_series(&request, &mut |labels, bytes| {
-                bytes().map(|bytes| found.push((labels.clone(), bytes)))
+            .visit_series(&request, &mut |table, row, bytes| {
+                bytes().map(|bytes| found.push((table.labels_of(row), bytes)))
             })
             .unwrap();
         found.sort();
