@@ -68,20 +68,21 @@ fn line(
     }
 }
 
-/// Does `strike` to a node that is at `step` of a slot; gives the node once another one has gone on with that slot.
+/// Applies `strike` to a node that is at `step` of a slot, and waits until another node resumes that slot. Returns false if the
+/// signal arrived only after the evaluation had finished.
 fn at_step(
     s: &mut Scenario,
     step: Step,
     strike: impl Fn(&mut Scenario, usize) -> Result<()>,
-) -> Result<usize> {
+) -> Result<bool> {
     let (delay, jitter) = STRETCH;
     s.cluster.proxy.set_standing(&Condition::slow(delay, jitter));
     pause(s, 1_000, 2_000);
     let marks = s.cluster.marks();
     let begun = line(s, &marks, HEAL, step.line(), |line| line.contains(step.line()));
-    let struck = begun.and_then(|(at, line)| strike(s, at).map(|()| (at, line)));
+    let struck = begun.and_then(|(at, line)| strike(s, at).map(|()| line));
     s.cluster.proxy.set_standing(&Condition::default());
-    let (at, begun) = struck?;
+    let begun = struck?;
     let (group, slot) = (field(&begun, "group")?, field(&begun, "slot")?.parse::<i64>()?);
     let is_next = |line: &str| {
         line.contains("resuming the rule group on this node")
@@ -91,30 +92,48 @@ fn at_step(
     let went_on: i64 = field(&next, "slot")?.parse()?;
     // What was to be noted may have been.
     let noted = step == Step::Note && went_on > slot;
-    ensure!(went_on == slot || noted, "{step:?}: slot {slot} of {group} was to be ended anew, not {went_on}");
-    Ok(at)
+    let finished = format!("{} group={group} slot={slot}", Step::Note.line());
+    if !noted && went_on > slot && s.cluster.logs().contains(&finished) {
+        return Ok(false);
+    }
+    ensure!(went_on == slot || noted, "{step:?}: {group} resumed at slot {went_on} instead of {slot}");
+    Ok(true)
+}
+
+/// Injects a fault until it hits its step, which a signal can miss on a busy machine. Any error ends the test.
+fn until_hit(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
+    for _ in 0..5 {
+        if inject()? {
+            return Ok(1);
+        }
+    }
+    anyhow::bail!("the fault never interrupted an evaluation")
 }
 
 /// A node dies at `step` of a slot, and another one ends that.
 pub(super) fn kill_ruler(s: &mut Scenario, step: Step) -> Result<u64> {
-    at_step(s, step, |s, at| s.cluster.kill(at))?;
-    resumes(s)?;
-    s.cluster.restart()?;
-    Ok(1)
+    until_hit(|| {
+        let is_hit = at_step(s, step, |s, at| s.cluster.kill(at))?;
+        resumes(s)?;
+        s.cluster.restart()?;
+        Ok(is_hit)
+    })
 }
 
 /// A node is frozen when it is about to store what rules gave, and wakes when others have gone on for a while.
 pub(super) fn freeze_ruler(s: &mut Scenario) -> Result<u64> {
-    let at = at_step(s, Step::Store, |s, at| s.cluster.node(at)?.signal("STOP"));
-    if at.is_ok() {
-        pause(s, 5_000, 2_000);
-    }
-    for node in s.cluster.running() {
-        s.cluster.node(node)?.signal("CONT")?;
-    }
-    at?;
-    resumes(s)?;
-    Ok(1)
+    until_hit(|| {
+        let is_hit = at_step(s, Step::Store, |s, at| s.cluster.node(at)?.signal("STOP"));
+        if is_hit.is_ok() {
+            pause(s, 5_000, 2_000);
+        }
+        for node in s.cluster.running() {
+            s.cluster.node(node)?.signal("CONT")?;
+        }
+        let is_hit = is_hit?;
+        resumes(s)?;
+        Ok(is_hit)
+    })
 }
 
 pub(super) fn receivers(s: &Scenario) -> Result<Receivers> {
