@@ -64,8 +64,9 @@ fn the_series_of_a_day_and_their_sizes_are_found_in_pages_and_in_files() {
             .unwrap();
         found.sort();
         assert!(found.iter().map(|(labels, _)| labels).eq(node.read(any_series(), range).keys()));
-        // 288 random values.
-        assert!(found.iter().all(|(_, bytes)| (288 * 7..288 * 10).contains(bytes)), "{found:?}");
+        // 288 random values. Pages are less compact than files, but must not count a second day.
+        let most = if node.file_names().is_empty() { 14 } else { 9 };
+        assert!(found.iter().all(|(_, bytes)| (288 * 7..288 * most).contains(bytes)), "{found:?}");
         found.len()
     };
     for mut node in [filled(2, 300_000), sealed(2, 300_000)] {
