@@ -64,15 +64,17 @@ fn the_series_of_a_day_and_their_sizes_are_found_in_pages_and_in_files() {
             .unwrap();
         found.sort();
         assert!(found.iter().map(|(labels, _)| labels).eq(node.read(any_series(), range).keys()));
-        // 288 random values. Pages are less compact than files, but must not count a second day.
-        let most = if node.file_names().is_empty() { 14 } else { 9 };
-        assert!(found.iter().all(|(_, bytes)| (288 * 7..288 * most).contains(bytes)), "{found:?}");
-        found.len()
+        (found.len(), found.iter().map(|(_, bytes)| bytes).sum::<u64>())
     };
-    for mut node in [filled(2, 300_000), sealed(2, 300_000)] {
-        assert_eq!([-1, 0, 1, 2].map(|day| visit(&node, day)), [0, SERIES, SERIES, 0]);
+    let (in_pages, in_files) = (filled(2, 300_000), sealed(2, 300_000));
+    let file = in_files.kv.files().size(in_files.file_names().iter().min().unwrap()).unwrap();
+    // A file also has an index. Pages are less compact, but must not count the second day.
+    for (mut node, most) in [(in_pages, file * 13 / 10), (in_files, file)] {
+        assert_eq!([-1, 0, 1, 2].map(|day| visit(&node, day).0), [0, SERIES, SERIES, 0]);
+        let bytes = visit(&node, 0).1;
+        assert!((file * 9 / 10..most).contains(&bytes), "{bytes} bytes for a file of {file}");
         node.delete("m2", TimeRange::ALL);
-        assert!(visit(&node, 0) < SERIES);
+        assert!(visit(&node, 0).0 < SERIES);
     }
 }
 
