@@ -152,8 +152,14 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
         |count| move |status: &Value| status.to_string().matches("\"drained\":true").count() == count;
     set.scale(4);
     set.wait_for(0, "one node is drained", drained(1))?;
+    // No process that runs after this has seen the smaller size.
+    let mut kill = |ordinal| set.node(ordinal).signal("KILL").and_then(|()| set.exited(ordinal)).map(drop);
+    (0..5).try_for_each(&mut kill)?;
     set.scale(5);
+    (0..5).try_for_each(|ordinal| set.start(ordinal))?;
+    (0..5).try_for_each(|ordinal| set.node(ordinal).wait_until_ready())?;
     set.wait_for(0, "the reverted scale-down undrains it", drained(0))?;
+    set.wait_healthy()?;
 
     // One surplus pod is down, and the other must wait.
     set.node(4).signal("KILL")?;

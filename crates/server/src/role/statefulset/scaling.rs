@@ -12,11 +12,13 @@ use replication::data_dir::MembershipState;
 use super::{StatefulSet, StatefulSetSpec};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// In the coordination store, followed by the name of a node that a scale-down drains. The leader that undrains it may
+/// never have seen the smaller size.
+const DRAINED_PREFIX: &str = "statefulset/drained/";
 
 impl StatefulSet {
     /// Returns only if the node must restart, because the size changed before the cluster was bootstrapped.
     pub(in crate::role) async fn follow(&self, replication: &Replication) {
-        let mut leaving = BTreeSet::new();
         loop {
             let is_empty = || replication.identity().standing == MembershipState::Empty;
             let outcome = match self.spec().await {
@@ -31,15 +33,12 @@ impl StatefulSet {
                         "the StatefulSet was scaled before this node joined a cluster; restarting"
                     );
                 }
-                Ok(spec) => self
-                    .reconcile(replication, &spec, &mut leaving)
-                    .await
-                    .context("the scale-down is blocked"),
+                Ok(spec) => self.reconcile(replication, &spec).await.context("the scale-down is blocked"),
                 Err(error) => Err(error).context(
                     "failed to read the StatefulSet, so updates and scale-downs can cost the quorum",
                 ),
             };
-            self.surplus_nodes.set(i64::try_from(leaving.len()).unwrap_or(i64::MAX));
+
             self.errors.inc_by(outcome.is_err().into());
             let problem = outcome.err().map(|error| format!("{error:#}"));
             if replication.set_note("statefulset", problem.as_deref())
@@ -51,31 +50,36 @@ impl StatefulSet {
         }
     }
 
-    /// Drains and removes surplus members. `leaving` remembers them, so that a reverted scale-down undrains these and no others.
+    /// Drains and removes surplus members. A reverted scale-down undrains these and no others.
     /// Every node tracks them; the meta group's leader acts.
-    async fn reconcile(
-        &self,
-        replication: &Replication,
-        spec: &StatefulSetSpec,
-        leaving: &mut BTreeSet<String>,
-    ) -> Result<()> {
+    async fn reconcile(&self, replication: &Replication, spec: &StatefulSetSpec) -> Result<()> {
         let members = replication.storage_nodes();
-        leaving.retain(|name| members.contains(name));
-        leaving.extend(members.into_iter().filter(|name| self.is_surplus(name, spec)));
+        if members.is_empty() {
+            return Ok(());
+        }
+        let records = replication.duties().read(DRAINED_PREFIX.as_bytes())?;
+        let recorded =
+            records.iter().map(|(key, _)| String::from_utf8_lossy(&key[DRAINED_PREFIX.len()..]).into_owned());
+        let leaving: BTreeSet<_> =
+            members.into_iter().filter(|name| self.is_surplus(name, spec)).chain(recorded).collect();
+        self.surplus_nodes.set(i64::try_from(leaving.len()).unwrap_or(i64::MAX));
         if leaving.is_empty() {
             return Ok(());
         }
         let status = replication.status().await;
         let leads = status.members.iter().any(|member| member.node == status.node && member.meta_leader);
-        let members: Vec<_> = status.members.iter().filter(|member| leaving.contains(&member.name)).collect();
-        for member in members {
-            let node = &member.name;
+        for node in &leaving {
+            let Some(member) = status.members.iter().find(|member| member.name == *node) else {
+                if leads {
+                    record_drain(replication, node, false).await?;
+                }
+                continue;
+            };
             if !self.is_surplus(node, spec) {
-                if !member.drained {
-                    leaving.remove(node);
-                } else if leads {
+                if leads {
                     tracing::info!(node, "the scale-down was reverted; undraining a node");
                     replication.drain(node.clone(), false, false).await?;
+                    record_drain(replication, node, false).await?;
                 }
             } else if !member.drained {
                 self.check_remaining(&status, spec)?;
@@ -115,7 +119,14 @@ impl StatefulSet {
     }
 }
 
+async fn record_drain(replication: &Replication, node: &str, is_drained: bool) -> Result<()> {
+    let write = (format!("{DRAINED_PREFIX}{node}").into_bytes(), is_drained.then(|| vec![1]));
+    replication.duties().change(Vec::new(), vec![write]).await?;
+    Ok(())
+}
+
 async fn drain(replication: &Replication, node: &str) -> Result<()> {
+    record_drain(replication, node, true).await?;
     match replication.drain(node.to_owned(), true, false).await {
         // The pod is already deleted: fewer zones are better than replicas that vanish with it.
         Err(failure) if failure.code == Code::Invalid => {
