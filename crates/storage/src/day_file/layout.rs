@@ -69,6 +69,10 @@ impl RecordBlock {
         self.contents.get(self.records.get(record.checked_sub(self.first)? as usize)?.clone())
     }
 
+    pub(super) fn decompressed_len(&self) -> usize {
+        self.contents.len()
+    }
+
     pub(super) fn memory(&self) -> usize {
         self.contents.len() + size_of_val(&*self.records)
     }

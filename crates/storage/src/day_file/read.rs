@@ -239,10 +239,13 @@ impl DayReader {
         Ok(None)
     }
 
-    /// The size of the record of a series.
+    /// The share of a series in the compressed size of its block.
     pub(crate) fn stored_bytes(&mut self, location: SeriesLocation) -> Result<u64, StorageError> {
         let Some(record) = self.find(location)? else { return Ok(0) };
-        Ok(self.series.record(&self.file, &self.directory, record)?.len() as u64)
+        let own = self.series.record(&self.file, &self.directory, record)?.len() as u64;
+        let all = self.series.block.as_ref().map_or(0, |block| block.decompressed_len()) as u64;
+        let (_, stored) = self.file.locate(&self.directory, self.directory.block_of(record))?;
+        Ok((own * (stored.end - stored.start)).div_ceil(all.max(1)))
     }
 
     /// Appends the samples of a series in `range`: all, or at least those that `windows` need. All calls with windows must

@@ -68,8 +68,8 @@ fn the_series_of_a_day_and_their_sizes_are_found_in_pages_and_in_files() {
     };
     let (in_pages, in_files) = (filled(2, 300_000), sealed(2, 300_000));
     let file = in_files.kv.files().size(in_files.file_names().iter().min().unwrap()).unwrap();
-    // A file also has an index. Pages are less compact, but must not count the second day.
-    for (mut node, most) in [(in_pages, file * 13 / 10), (in_files, file)] {
+    // A file also has an index. Pages count uncompressed, but must not count the second day.
+    for (mut node, most) in [(in_pages, file * 3 / 2), (in_files, file)] {
         assert_eq!([-1, 0, 1, 2].map(|day| visit(&node, day).0), [0, SERIES, SERIES, 0]);
         let bytes = visit(&node, 0).1;
         assert!((file * 9 / 10..most).contains(&bytes), "{bytes} bytes for a file of {file}");
