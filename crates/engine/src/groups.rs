@@ -83,6 +83,19 @@ impl State {
         }
     }
 
+    /// Adds the aggregates that another engine has computed over `members` series.
+    pub(crate) fn add_aggregated(&mut self, op: AggregateOp, floats: &[f64], members: &[u32]) {
+        let count = match self {
+            Self::Sum { sums, count } => {
+                sums.add_column(floats);
+                count
+            }
+            Self::Count(count) => count,
+            _ => return self.add_floats(op, floats),
+        };
+        count.iter_mut().zip(members).for_each(|(count, more)| *count = count.saturating_add(*more));
+    }
+
     /// Adds what another part of the data gave for the same group.
     fn absorb(&mut self, op: AggregateOp, other: Self) {
         let join = |into: &mut ExactSums, from: &ExactSums, count: &[u32]| {

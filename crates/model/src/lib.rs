@@ -17,6 +17,7 @@ pub mod number;
 pub mod regex;
 pub mod relabel;
 pub mod sample;
+pub mod scope;
 pub mod seam;
 pub mod size;
 pub mod strings;

@@ -23,7 +23,7 @@ mod walk;
 
 pub use fragment::{Fragment, LANGUAGE_VERSION};
 pub use partial::Partial;
-pub use run::run;
+pub use run::{Delegate, GroupValues, run, run_delegated};
 pub use table::{Row, Rule, TABLE};
 
 use std::cell::{Cell, RefCell};
@@ -31,7 +31,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use model::seam::{QueryBudget, SeriesSource};
-use model::{Failure, StepGrid, TimeRange};
+use model::{Failure, Matcher, StepGrid, TimeRange};
 use promql::ast::{AggregateOp, Expr};
 
 use crate::annotations::Annotations;
@@ -124,7 +124,24 @@ pub struct Plan {
 /// # Errors
 /// As [`crate::evaluate`], for what is wrong whatever the data.
 pub fn plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext, push: Pushdown) -> Result<Plan, EvalError> {
-    walk::plan(lower(expr, grid, ctx)?, grid, ctx, push)
+    plan_except(expr, grid, ctx, push, &|_| false)
+}
+
+/// Whether the series of a selector may be in several places.
+pub type SharedSelectors<'a> = &'a dyn Fn(&[Matcher]) -> bool;
+
+/// As [`plan()`], but the `shared` selectors transfer raw series.
+///
+/// # Errors
+/// As [`plan()`].
+pub fn plan_except(
+    expr: &Expr,
+    grid: StepGrid,
+    ctx: &EvalContext,
+    push: Pushdown,
+    shared: SharedSelectors<'_>,
+) -> Result<Plan, EvalError> {
+    walk::plan(lower(expr, grid, ctx)?, grid, ctx, push, shared)
 }
 
 impl Plan {

@@ -76,6 +76,11 @@ impl Partial {
         self.error = Some(error);
     }
 
+    /// A partial with this [`Partial::error`].
+    pub fn failed(error: String) -> Self {
+        Self { error: Some(error), ..Self::empty() }
+    }
+
     pub(super) fn count(&mut self, samples: u64, peak_bytes: u64) {
         self.samples = samples;
         self.peak_bytes = peak_bytes;

@@ -3,13 +3,14 @@
 use std::cell::RefCell;
 
 use model::seam::{SelectRequest, SeriesData, SeriesSource};
-use model::{Code, Failure};
+use model::{Code, Failure, Labels};
 
 use super::partial::{PartResult, Partial};
-use super::{Part, PartKind, nothing_found};
+use super::{Part, PartKind, nothing_found, operator};
 use crate::annotations::Annotations;
-use crate::column::Charge;
+use crate::column::{ABSENT, Charge};
 use crate::eval::{Evaluator, RemoteResult, SelectOptions, with_types};
+use crate::groups::Groups;
 use crate::plan::Kind;
 use crate::steps::StepCounts;
 use crate::{EvalContext, EvalError};
@@ -27,11 +28,50 @@ pub fn run(
     ctx: &EvalContext,
     order: u32,
 ) -> Result<Partial, Failure> {
+    run_delegated(parts, source, ctx, order, &|_| Ok(None))
+}
+
+/// A share of one group of an aggregation, with one entry for each step.
+#[derive(Debug)]
+pub struct GroupValues {
+    /// The labels of the group.
+    pub labels: Labels,
+    /// The sum, minimum or maximum.
+    pub values: Vec<Option<f64>>,
+    /// The number of series. Only `avg` and `count` need more than whether there are any.
+    pub members: Vec<u32>,
+}
+
+/// Has another engine evaluate a `sum`, `avg`, `min`, `max`, `count` or `group`; `None` if it cannot.
+pub type Delegate<'a> = &'a dyn Fn(&Part) -> Result<Option<Vec<GroupValues>>, Failure>;
+
+fn delegated(part: &Part, all: Vec<GroupValues>, ctx: &EvalContext) -> Result<PartResult, EvalError> {
+    let op = operator(&part.text.open().map_err(Failure::invalid)?)?;
+    let mut groups = Groups::new(op, part.grid.count, &ctx.budget);
+    for GroupValues { labels, values, members } in all {
+        let floats: Vec<f64> = values.into_iter().map(|value| value.unwrap_or(ABSENT)).collect();
+        groups.group(labels.as_bytes())?.state.add_aggregated(op, &floats, &members);
+    }
+    Ok(PartResult::Found(RemoteResult::Groups(groups)))
+}
+
+/// As [`run`], but offers each aggregation to `delegate` first.
+///
+/// # Errors
+/// As [`run`], and those of `delegate`.
+pub fn run_delegated(
+    parts: &[Part],
+    source: &dyn SeriesSource,
+    ctx: &EvalContext,
+    order: u32,
+    delegate: Delegate<'_>,
+) -> Result<Partial, Failure> {
     let before = ctx.budget.samples();
     let mut partial = Partial::empty();
     for part in parts {
         let notes = RefCell::new(Annotations::default());
-        match one(part, source, ctx, order, &notes) {
+        let groups = if part.kind == PartKind::Groups { delegate(part)? } else { None };
+        match groups.map_or_else(|| one(part, source, ctx, order, &notes), |all| delegated(part, all, ctx)) {
             Ok(found) => partial.push(found, notes.into_inner()),
             Err(EvalError::Source(failure)) => return Err(failure),
             Err(error) => {

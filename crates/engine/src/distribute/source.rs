@@ -50,7 +50,8 @@ impl MovedSeries {
                 && s.range.until >= request.range.until
                 && s.matchers.iter().all(|m| request.matchers.contains(m))
         };
-        self.all.iter().find(holds).ok_or_else(|| {
+        // The narrowest: a selector without a metric name does not get the series of global rules.
+        self.all.iter().filter(holds).max_by_key(|s| s.matchers.len()).ok_or_else(|| {
             Failure::new(Code::Internal, format!("series of {:?} did not move to the root", request.matchers))
         })
     }

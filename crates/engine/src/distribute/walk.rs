@@ -9,7 +9,7 @@ use promql::functions::Action;
 use super::splits::{is_split, splits_group};
 use super::table::{Rule, rule_of};
 use super::text::{PartText, selector_text};
-use super::{Part, PartKind, Plan, Pushdown, broadcast};
+use super::{Part, PartKind, Plan, Pushdown, SharedSelectors, broadcast};
 use crate::eval::{info_matchers, info_shift, subquery_grid};
 use crate::plan::{Kind, Node, Select};
 use crate::{EvalContext, EvalError};
@@ -17,6 +17,7 @@ use crate::{EvalContext, EvalError};
 struct Walk<'c> {
     ctx: &'c EvalContext,
     push: Pushdown,
+    shared: SharedSelectors<'c>,
     parts: Vec<Part>,
     inputs: VecDeque<(usize, Plan)>,
 }
@@ -27,8 +28,9 @@ pub(super) fn plan(
     grid: StepGrid,
     ctx: &EvalContext,
     push: Pushdown,
+    shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
-    let mut walk = Walk { ctx, push, parts: Vec::new(), inputs: VecDeque::new() };
+    let mut walk = Walk { ctx, push, shared, parts: Vec::new(), inputs: VecDeque::new() };
     walk.place(&mut node, grid)?;
     Ok(Plan { node, grid, parts: walk.parts, inputs: walk.inputs })
 }
@@ -36,7 +38,10 @@ pub(super) fn plan(
 impl Walk<'_> {
     fn place(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
         let grid = if node.once && grid.count > 1 { StepGrid { count: 1, ..grid } } else { grid };
-        if self.push != Pushdown::Nothing && node.value_type() == ValueType::Vector {
+        if self.push != Pushdown::Nothing
+            && node.value_type() == ValueType::Vector
+            && !self.reads_shared(node)
+        {
             let kind = match &node.kind {
                 _ if is_split(node) => Some(PartKind::Columns),
                 Kind::Aggregate(group) if splits_group(group) => match rule_of(group.op.as_str()) {
@@ -51,7 +56,10 @@ impl Walk<'_> {
                 && self.push == Pushdown::Joins
                 && let Some((text, side)) = broadcast::cut(node)
             {
-                self.inputs.push_back((self.parts.len(), plan(side, grid, self.ctx, Pushdown::Everything)?));
+                self.inputs.push_back((
+                    self.parts.len(),
+                    plan(side, grid, self.ctx, Pushdown::Everything, self.shared)?,
+                ));
                 pushed = Some((PartKind::Groups, text));
             }
             if let Some((kind, text)) = pushed {
@@ -62,6 +70,19 @@ impl Walk<'_> {
             }
         }
         self.inside(node, grid)
+    }
+
+    fn reads_shared(&self, node: &Node) -> bool {
+        let reads = |node| self.reads_shared(node);
+        match &node.kind {
+            Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
+            Kind::Select(select) | Kind::Matrix(select, _) => (self.shared)(&select.matchers),
+            Kind::Subquery(sub) => reads(&sub.inner),
+            Kind::Call(call) => call.args.iter().any(reads),
+            Kind::Aggregate(group) => reads(&group.inner) || group.param.iter().any(reads),
+            Kind::Binary(pair) => reads(&pair.lhs) || reads(&pair.rhs),
+            Kind::Negate(inner) | Kind::Plus(inner) => reads(inner),
+        }
     }
 
     fn inside(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
