@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
 use crate::deliver::DeliveryContext;
-use crate::manager::AlertingDependencies;
+use crate::manager::{AlertingDependencies, GlobalAlerts};
 use crate::metrics::{Metrics, StateLabel};
 use crate::notification::{Fallbacks, tell};
 use crate::silence::SilenceState;
@@ -66,6 +66,7 @@ pub(crate) struct DispatcherShared {
     pub(crate) metrics: Metrics,
     pub(crate) stands: Fallbacks,
     pub(crate) quorum: Mutex<QuorumSpan>,
+    pub(crate) global: Mutex<GlobalAlerts>,
     /// Whether this node does the alerting.
     pub(crate) here: watch::Sender<bool>,
     /// It does not, and the state is a copy of this node's replica, to be shown while there is no quorum.
@@ -106,6 +107,7 @@ impl DispatcherShared {
             metrics,
             stands: Fallbacks::default(),
             quorum: Mutex::default(),
+            global: Mutex::default(),
             here: watch::Sender::new(false),
             shows_replica: AtomicBool::new(false),
             changed: Notify::new(),
@@ -283,6 +285,7 @@ async fn work(shared: &Arc<DispatcherShared>, over: &CancellationToken) -> Lease
             }
             let quorum = *shared.quorum.lock();
             state.expire(&loaded.config, quorum, now);
+            state.standby_delay = shared.global.lock().standby_delay;
             let notifications = state.flush(&loaded.config, now);
             if cleans {
                 state.clean(now);

@@ -3,6 +3,8 @@
 //! The cluster's alerts are dispatched on the node that holds the lease from [`AlertStateStore`]; on the other nodes that dispatcher
 //! is on standby. Built-in alerts have their own dispatcher on every node, with the same configuration and no storage.
 
+mod peers;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,10 +21,11 @@ use crate::dropped::DropReason;
 use crate::metrics::{Metrics, StatusLabel};
 use crate::silence::Silence;
 use crate::snapshot::{FiringAlerts, Snapshot};
-use crate::state::{Delivery, State};
+use crate::state::{COPIED_FROM, Delivery, State};
 use crate::state_store::{AlertStateStore, LeaseState, VolatileStateStore};
 use crate::templates::NotificationTemplates;
 use crate::tenants::Tenants;
+pub use peers::{GlobalAlerts, PeerResponse};
 
 /// The alerting of a node. Must be used inside a tokio runtime.
 #[derive(Clone)]
@@ -254,13 +257,20 @@ impl Alerting {
 
     /// Makes or changes a silence, see [`State::set_silence`]. Fails with [`model::Code::Invalid`] and upstream's words when something is
     /// wrong with it.
-    pub async fn set_silence(&self, mut silence: Silence) -> Result<String, Failure> {
+    pub async fn set_silence(&self, silence: Silence) -> Result<String, Failure> {
+        self.set_silence_as(silence, fresh_id().map_err(Failure::internal)?).await
+    }
+
+    /// The same with the `id` that a new silence gets, so that it has one ID in all regions and a retry creates no second one.
+    pub async fn set_silence_as(&self, mut silence: Silence, id: String) -> Result<String, Failure> {
         silence.check().map_err(Failure::invalid)?;
-        let id = fresh_id().map_err(Failure::internal)?;
         let tenant = self.tenant.clone();
         let set = move |_: &DispatcherShared, DispatcherCore { state, loaded }: &mut DispatcherCore, now| {
-            if is_foreign(state, &silence.id, tenant.as_ref()) {
+            if [&silence.id, &id].iter().any(|id| is_foreign(state, id, tenant.as_ref())) {
                 return Err("silence not found".to_owned());
+            }
+            if state.silences.get(&id).is_some_and(|known| !known.annotations.contains_key(COPIED_FROM)) {
+                return Ok(id);
             }
             tenant.iter().try_for_each(|tenant| silence.confine_to(tenant))?;
             state.make_room_for(&silence, &loaded.config, now)?;
@@ -361,7 +371,7 @@ fn take_in(
 }
 
 /// A random UUID (version 4).
-fn fresh_id() -> Result<String, String> {
+pub fn fresh_id() -> Result<String, String> {
     let mut bytes = [0u8; 16];
     aws_lc_rs::rand::fill(&mut bytes)
         .map_err(|_| "failed to get random numbers from the system".to_owned())?;

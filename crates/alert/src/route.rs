@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use model::scope::{SCOPE_LABEL, is_global};
 use model::{Labels, Matcher};
 
 use crate::matcher::{matchers_text, matches};
@@ -108,7 +109,10 @@ impl Route {
     pub fn group_labels(&self, labels: &Labels) -> Labels {
         match &self.group_by {
             None => labels.clone(),
-            Some(names) => labels.filtered(|name| names.iter().any(|by| by == name)),
+            // Global alerts never share a group with local ones, which other regions do not have.
+            Some(names) => labels.filtered(|name| {
+                name == SCOPE_LABEL && is_global(labels) || names.iter().any(|by| by == name)
+            }),
         }
     }
 }

@@ -96,21 +96,27 @@ impl State {
         muted: &BTreeSet<u64>,
         now: i64,
     ) -> Vec<Notification> {
+        let waits = model::scope::is_global(&id.1) && self.groups.contains_key(id);
+        let deferred = waits.then(|| self.after_standby(config, route, id, muted, now)).flatten();
+        if waits && deferred.is_none() {
+            return Vec::new();
+        }
         let Some(group) = self.groups.get_mut(id) else {
             self.timers.remove(id);
             return Vec::new();
         };
-        self.timers.insert(id.clone(), now + route.timers.interval);
+        let (due_at, members) = deferred.as_ref().map_or((now, &group.alerts), |(at, alerts)| (*at, alerts));
+        self.timers.insert(id.clone(), due_at + route.timers.interval);
         group.muted_by = muted_by(config, route, now);
         let is_muted = !group.muted_by.is_empty();
-        let resolved = group.alerts.iter().filter(|(_, alert)| alert.is_resolved(now));
+        let resolved = members.iter().filter(|(_, alert)| alert.is_resolved(now));
         let mut sending = InFlightFlush {
             at: now,
             waiting: 0,
             failed: false,
             resolved: resolved.map(|(fingerprint, alert)| (*fingerprint, alert.updated_at)).collect(),
         };
-        let told = group.alerts.iter().filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
+        let told = members.iter().filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
         let mut alerts: Vec<Alert> = told.map(|(_, alert)| alert.clone()).collect();
         alerts.sort_by(|a, b| crate::order::of_alerts(&a.labels, &b.labels));
         let due = Due { id, route, key: group_key(route, &id.1), alerts, now };

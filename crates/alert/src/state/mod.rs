@@ -13,6 +13,7 @@ mod inhibit;
 mod intake;
 mod journal;
 mod log;
+mod peers;
 mod record;
 mod silence_index;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub(crate) use inhibit::InhibitSources;
 pub use intake::Overflow;
 pub use journal::Delivery;
 pub use log::{LogEntry, LogKey, NotificationIntent, NotifyReason};
+pub use peers::{COPIED_FROM, SharedState};
 pub use record::RecordChange;
 pub(crate) use silence_index::SilenceIndex;
 pub use tracked_map::TrackedMap;
@@ -60,6 +62,8 @@ pub struct Group {
     pub muted_by: Vec<String>,
     /// What is being sent.
     pub(crate) sending: Option<InFlightFlush>,
+    /// The flush that waits for another region.
+    deferred: Option<peers::DueAlerts>,
 }
 
 /// A flush whose notifications are under way.
@@ -93,6 +97,8 @@ pub struct State {
     pub intents: TrackedMap<LogKey, NotificationIntent>,
     /// Who was told what, by number.
     pub journal: TrackedMap<u64, Arc<Delivery>>,
+    /// How long notifications of global alerts wait for another region, ms.
+    pub(crate) standby_delay: i64,
 }
 
 /// Why an alert is not told of.

@@ -124,6 +124,7 @@ impl State {
             log: TrackedMap::known(log),
             intents: TrackedMap::known(intents),
             journal: TrackedMap::known(journal),
+            standby_delay: 0,
         };
         (state, errors)
     }

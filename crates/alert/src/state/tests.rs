@@ -1,5 +1,7 @@
 //! Tests of which notifications are sent when, minute by minute, without receivers or clocks.
 
+mod peers;
+
 use std::path::Path;
 
 use super::*;

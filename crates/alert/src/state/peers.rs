@@ -1,0 +1,155 @@
+//! Regions that evaluate the same global rules send each notification once.
+//!
+//! There is no lease between regions: two cannot form a quorum. Each copies the notification log of the others, and a standby
+//! region defers a notification to see whether it appears there. Only a recorded delivery suppresses a notification, so a
+//! partition can duplicate one but not lose it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use model::Matcher;
+use model::scope::{GLOBAL, SCOPE_LABEL};
+use serde::{Deserialize, Serialize};
+
+use super::log::reason;
+use super::{GroupId, LogEntry, LogKey, MAX_SILENCES, State, group_key};
+use crate::{Alert, Config, Route, Silence, SilenceState, matches_value};
+
+/// The annotation of a silence that was copied from another region, and mutes only global alerts.
+pub const COPIED_FROM: &str = "copied_from_region";
+/// How often a deferred flush looks at the notification log, ms.
+const RECHECK: i64 = 1_000;
+
+/// What a region shares about its global alerts.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SharedState {
+    log: Vec<(LogKey, LogEntry)>,
+    silences: Vec<Arc<Silence>>,
+}
+
+/// When a group became due, ms, and its alerts at that time.
+pub(super) type DueAlerts = (i64, BTreeMap<u64, Alert>);
+
+fn is_global_group(key: &LogKey) -> bool {
+    key.group.contains(&format!("{SCOPE_LABEL}=\"{GLOBAL}\""))
+}
+
+impl State {
+    /// The log of global groups, and the visible silences that may match a global alert with one of these names.
+    pub(crate) fn shared(
+        &self,
+        names: &BTreeSet<String>,
+        is_visible: impl Fn(&Silence) -> bool,
+    ) -> SharedState {
+        let may_match = |silence: &&Arc<Silence>| {
+            let allows = |name: &str, value: &str| {
+                silence.matchers.iter().all(|one| one.name() != name || matches_value(one, value))
+            };
+            is_visible(silence)
+                && allows(SCOPE_LABEL, GLOBAL)
+                && names.iter().any(|name| allows("alertname", name))
+        };
+        let log = self.log.iter().filter(|(key, _)| is_global_group(key));
+        SharedState {
+            log: log.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
+            silences: self.silences.values().filter(may_match).cloned().collect(),
+        }
+    }
+
+    /// Takes over what is newer in `region`. Returns the number of silences for which there is no room.
+    pub(crate) fn merge(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
+        for (key, entry) in &peer.log {
+            if is_global_group(key) && entry.expires_at > now && self.is_superseded_by(key, entry, now) {
+                self.log.insert(key.clone(), entry.clone());
+            }
+        }
+        let mut left_out = 0;
+        for silence in &peer.silences {
+            let mut copy = Silence::clone(silence);
+            match self.silences.get(&silence.id) {
+                Some(own) if own.updated_at >= silence.updated_at => continue,
+                Some(own) => {
+                    (copy.matchers, copy.annotations) = (own.matchers.clone(), own.annotations.clone())
+                }
+                None if silence.span(now) == SilenceState::Expired => continue,
+                None if self.silences.len() >= MAX_SILENCES => {
+                    left_out += 1;
+                    continue;
+                }
+                None => {
+                    let scope = Matcher::equal(SCOPE_LABEL, GLOBAL);
+                    if !copy.matchers.contains(&scope) {
+                        copy.matchers.insert(0, scope);
+                    }
+                    copy.annotations.entry(COPIED_FROM.to_owned()).or_insert_with(|| region.to_owned());
+                }
+            }
+            self.silences.insert(copy.id.clone(), Arc::new(copy));
+            self.index.reset();
+        }
+        left_out
+    }
+
+    fn is_superseded_by(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
+        let firing = |fingerprint: &u64| self.alerts.get(fingerprint).filter(|alert| !alert.is_resolved(now));
+        // This region has yet to evaluate the alert's end, and would report it as firing again.
+        let is_behind = entry.resolved.iter().filter_map(firing).any(|alert| alert.updated_at < entry.at);
+        // Regions with different alerts in one group would otherwise overwrite each other's entries forever.
+        let is_covered =
+            |id: &u64| entry.firing.contains(id) || entry.resolved.contains(id) || firing(id).is_none();
+        !is_behind
+            && self.log.get(key).is_none_or(|own| own.at < entry.at && own.firing.iter().all(is_covered))
+    }
+
+    /// The alerts with which a due global group is flushed; `None` while it waits for another region.
+    pub(super) fn after_standby(
+        &mut self,
+        config: &Config,
+        route: &Route,
+        id: &GroupId,
+        muted: &BTreeSet<u64>,
+        now: i64,
+    ) -> Option<DueAlerts> {
+        let group = self.groups.get_mut(id)?;
+        let (at, due) = group.deferred.take().unwrap_or_else(|| (now, group.alerts.clone()));
+        let is_logged = |alerts: &BTreeMap<u64, Alert>, since: i64| {
+            let unmuted = alerts.keys().filter(|fingerprint| !muted.contains(fingerprint));
+            let (resolved, firing): (BTreeSet<u64>, BTreeSet<u64>) =
+                unmuted.partition(|one| alerts[one].is_resolved(now));
+            config.receivers.get(&route.receiver).into_iter().flat_map(|receiver| &receiver.integrations).all(
+                |integration| {
+                    let key = LogKey {
+                        group: group_key(route, &id.1),
+                        receiver: route.receiver.clone(),
+                        integration: integration.name.clone(),
+                    };
+                    let entry = self.log.get(&key);
+                    entry.map_or(i64::MIN, |entry| entry.at) >= since
+                        && reason(
+                            entry,
+                            &firing,
+                            &resolved,
+                            integration.send_resolved,
+                            route.timers.repeat,
+                            now,
+                        )
+                        .is_none()
+                },
+            )
+        };
+        // The other region may have notified twice since.
+        let newest = due.values().map(|alert| alert.starts_at).max().unwrap_or(now);
+        if is_logged(&group.alerts, newest) {
+            return Some((at, group.alerts.clone()));
+        }
+        if !(at..at + self.standby_delay).contains(&now)
+            || due.keys().all(|one| muted.contains(one))
+            || is_logged(&due, i64::MIN)
+        {
+            return Some((at.min(now), due));
+        }
+        group.deferred = Some((at, due));
+        self.timers.insert_unrecorded(id.clone(), now + RECHECK);
+        None
+    }
+}

@@ -1,0 +1,94 @@
+//! Two regions with the same global alerts.
+
+use super::*;
+
+const GLOBAL: &str = "__scope__=global alertname=A severity=critical";
+const FIRST: [&str; 1] = ["pager 1+0 first notification"];
+
+/// The alert fires in both; the second is the standby, for two minutes.
+fn regions() -> [Bench; 2] {
+    [0, 2 * MINUTE].map(|delay| {
+        let mut region = bench();
+        region.state.standby_delay = delay;
+        region.fire(0, &[GLOBAL]);
+        region
+    })
+}
+
+fn sync(from: &Bench, to: &mut Bench, minute: i64) {
+    let sent = serde_json::to_vec(&from.state.shared(&["A".to_owned()].into(), |_| true)).unwrap();
+    assert_eq!(to.state.merge("other", &serde_json::from_slice(&sent).unwrap(), START + minute * MINUTE), 0);
+}
+
+#[test]
+fn the_standby_notifies_unless_the_other_region_has_delivered() {
+    for is_delivered in [true, false] {
+        let [mut eu, mut us] = regions();
+        us.fire(0, &["alertname=A severity=critical"]);
+        assert_eq!(eu.flush(1), FIRST);
+        assert_eq!(us.flush(1), FIRST, "the local alert does not wait");
+        eu.outcome(is_delivered);
+        sync(&eu, &mut us, 1);
+        assert!(us.flush(2).is_empty());
+        assert_eq!(us.flush(3).is_empty(), is_delivered);
+    }
+}
+
+#[test]
+fn an_alert_that_ends_during_the_wait_is_not_lost() {
+    let [_, mut us] = regions();
+    assert!(us.flush(1).is_empty());
+    us.resolve(2, GLOBAL, 0);
+    assert_eq!(us.flush(3), FIRST);
+    us.outcome(true);
+    assert!(us.flush(6).is_empty());
+    assert_eq!(us.flush(8), ["pager 0+1 all alerts resolved"]);
+}
+
+#[test]
+fn a_returning_region_repeats_nothing() {
+    let [mut eu, mut us] = regions();
+    assert_eq!(eu.flush(1), FIRST);
+    eu.outcome(true);
+    sync(&eu, &mut us, 1);
+    us.state.standby_delay = 0;
+    us.resolve(4, GLOBAL, 0);
+    assert_eq!(us.flush(6), ["pager 0+1 all alerts resolved"]);
+    us.outcome(true);
+    sync(&us, &mut eu, 7);
+    assert!(eu.flush(7).is_empty(), "it has not evaluated the rule yet");
+    eu.resolve(8, GLOBAL, 0);
+    sync(&us, &mut eu, 8);
+    assert!(eu.flush(12).is_empty());
+    eu.fire(13, &[GLOBAL]);
+    assert_eq!(eu.flush(14), FIRST);
+}
+
+#[test]
+fn a_copied_silence_mutes_only_global_alerts_and_expires_in_both_regions() {
+    let [mut eu, mut us] = regions();
+    for name in ["A", "Local"] {
+        let silence = Silence {
+            id: String::new(),
+            matchers: parse_matchers(&format!("alertname={name}")).unwrap(),
+            starts_at: START,
+            ends_at: START + 60 * MINUTE,
+            updated_at: 0,
+            created_by: String::new(),
+            comment: String::new(),
+            annotations: BTreeMap::new(),
+            schedule: None,
+            tenant: None,
+        };
+        eu.state.set_silence(silence, name, START).unwrap();
+    }
+    sync(&eu, &mut us, 0);
+    let mutes = |region: &Bench, text| {
+        region.state.silences["A"].mutes(&alert(text, 0, 1).labels, START + 2 * MINUTE)
+    };
+    assert!(us.state.silences.len() == 1 && mutes(&us, GLOBAL) && !mutes(&us, "alertname=A"));
+    us.state.expire_silence("A", START + MINUTE);
+    sync(&eu, &mut us, 1);
+    sync(&us, &mut eu, 1);
+    assert!(!mutes(&us, GLOBAL) && !mutes(&eu, GLOBAL));
+}
