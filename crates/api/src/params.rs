@@ -49,6 +49,14 @@ impl Params {
         Ok(params)
     }
 
+    /// The same request without other parameters than these.
+    pub(crate) fn only(&self, names: &[&str]) -> Self {
+        Self {
+            pairs: self.pairs.iter().filter(|(name, _)| names.contains(&name.as_str())).cloned().collect(),
+            ..self.clone()
+        }
+    }
+
     /// The first value of `name`, or the empty string.
     pub(crate) fn get(&self, name: &str) -> &str {
         self.pairs.iter().find(|(n, _)| n == name).map_or("", |(_, v)| v)
@@ -228,8 +236,13 @@ pub(crate) fn alerting_tenant(
 /// Whether a request neither names a tenant nor comes from a user who is restricted to some.
 fn is_operator(request: &http::request::Parts, state: &ApiState) -> bool {
     let is_restricted = request.extensions.get::<Caller>().is_some_and(|caller| caller.tenants.is_some());
+    // A frontend without tenancy names no tenant either.
+    let has = |name| request.headers.contains_key(name);
+    let is_for_default = has(query::headers::FRONTEND) && !has(query::headers::ALL_TENANTS);
     !state.settings.tenancy
-        || !is_restricted && !TENANT_HEADERS.iter().any(|name| request.headers.contains_key(*name))
+        || !is_restricted
+            && !is_for_default
+            && !TENANT_HEADERS.iter().any(|name| request.headers.contains_key(*name))
 }
 
 /// Fails if this node would take the request for another tenant's than the rest of its cluster. Another node may serve a retry.

@@ -349,6 +349,14 @@ fn states(table: RouteTable) -> RouteTable {
             get(targets::scrape_pool_config),
         )
         .add(
+            "/api/v1/federation/regions",
+            GET,
+            NONE,
+            ResponseMedia::Json,
+            "Region names for the parameter region[]",
+            get(region::names),
+        )
+        .add(
             "/api/v1/features",
             GET,
             NONE,
@@ -506,14 +514,24 @@ fn rules_and_alerts(table: RouteTable) -> RouteTable {
 }
 
 fn alerting_rows(table: RouteTable) -> RouteTable {
-    table.about(AccessScope::Changes).add(
-        "/api/v1/notification_log",
-        GET,
-        JOURNAL,
-        ResponseMedia::Json,
-        "The notification log, latest first",
-        at_holder(MethodFilter::GET, get(rules::notification_log)),
-    )
+    table
+        .about(AccessScope::Changes)
+        .add(
+            "/api/v1/notification_log",
+            GET,
+            JOURNAL,
+            ResponseMedia::Json,
+            "The notification log, latest first",
+            at_holder(MethodFilter::GET, get(rules::notification_log)),
+        )
+        .add(
+            "/api/v1/region/alerting",
+            GET,
+            NONE,
+            ResponseMedia::Json,
+            "Internal endpoint for regions that evaluate the same global rules",
+            at_holder(MethodFilter::GET, get(region::alerting_state)),
+        )
 }
 
 /// The paths that the node answers which does the alerting.

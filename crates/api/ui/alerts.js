@@ -2,10 +2,11 @@
 
 import { aboutNodes, moment, roughly, summaryOf, weight } from "./alert.js";
 import { quorumIsLost } from "./banner.js";
-import { alertmanager, api, el, note } from "./base.js";
+import { alertmanager, api, el, note, regions } from "./base.js";
 import { live } from "./live.js";
 import { matchersOf } from "./matchers.js";
 import { cell, pill, some, table } from "./parts.js";
+import { inRegions, setAddress } from "./region_filter.js";
 import { badges, formatNumber, numberOf } from "./series.js";
 import { openSilence, saySilenced } from "./silence.js";
 
@@ -32,7 +33,7 @@ function sorted(groups) {
   for (const { labels, receiver, alerts } of groups) {
     const key = keyOf(labels) + alerts.map(({ fingerprint }) => fingerprint).sort().join();
     const group = merged.get(key) ?? { key: keyOf(labels), labels, alerts, receivers: [] };
-    group.receivers.push(receiver.name);
+    if (receiver.name) group.receivers.push(receiver.name);
     merged.set(key, group);
   }
   const worst = ({ alerts }) => Math.min(...alerts.map(({ labels }) => weight(labels)));
@@ -65,16 +66,19 @@ function lastTold(journal) {
 }
 
 async function load(filters) {
-  const [rules, receivers, journal] = await Promise.all([api("alerts", { own: true }), alertmanager("receivers"), api("notification_log", { limit: JOURNAL })]);
+  const [rules, receivers, journal] = await Promise.all([api("alerts", inRegions()), alertmanager("receivers"), api("notification_log", { ...inRegions(), limit: JOURNAL })]);
   const alerts = rules.data.alerts;
-  const groups = receivers.length
-    ? await alertmanager("alerts/groups", { params: filters })
-    : byName(alerts.filter(({ state }) => state === "firing"));
+  const tells = receivers.length > 0 || regions.names.length > 0;
+  const groups = tells ? await alertmanager("alerts/groups", { params: { ...inRegions(), ...filters } }) : [];
+  // Other stores have no Alertmanager API.
+  const grouped = new Set(groups.map(({ labels }) => labels.__region__));
+  const addsRules = !tells || (regions.names.length > 0 && !Object.values(filters).flat().length);
+  if (addsRules) groups.push(...byName(alerts.filter(({ state, labels }) => state === "firing" && !grouped.has(labels.__region__))));
   return {
     groups: sorted(groups),
     pending: alerts.filter(({ state }) => state === "pending"),
     ofRules: Map.groupBy(alerts, ({ labels }) => labels.alertname),
-    tells: receivers.length > 0,
+    tells,
     told: lastTold(journal.data),
   };
 }
@@ -120,7 +124,8 @@ function says(alert, ofRules) {
   return found ? `value ${formatNumber(numberOf(found.value))}` : "";
 }
 
-function groupCard(group, { tells, told, ofRules }, { silence, opened, redraw }) {
+function groupCard(group, { told, ofRules }, { silence, opened, redraw }) {
+  const tells = group.receivers.length > 0;
   const { key, labels, alerts } = group;
   const [common, own] = commonOf(alerts.map((alert) => alert.labels));
   const { alertname, ...rest } = common;
@@ -191,10 +196,11 @@ export async function alertsPage(main) {
       return [groupCard({ ...group, alerts }, known, doing)];
     });
     const soon = pending.filter(fits).slice(0, MAX_ROWS);
-    const nothing = firing ? "No alerts match." : quorumIsLost() ? "Unknown: rules are not evaluated without a quorum." : "No alerts are firing.";
+    const nothing = firing ? "No alerts match." : quorumIsLost() ? "Unknown: rules are not evaluated without a quorum."
+      : regions.missing().length ? "No alerts are firing in the regions that responded." : "No alerts are firing.";
     return [
       tells ? null : note("warn", "No notifications are sent: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), "."),
-      el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${held.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
+      el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() || regions.missing().length ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${held.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
       ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
       room > 0 ? null : note("info", "Not all groups are shown: search for the others."),
       soon.length ? pendingCard(soon, ofRules) : null,
@@ -206,7 +212,7 @@ export async function alertsPage(main) {
     for (const name of OF_API) for (const value of filters[name]) next.append(name, value);
     if (search.value) next.set("search", search.value);
     if (muted.checked) next.set("silenced", "true");
-    history.replaceState(null, "", next.size ? `?${next}` : location.pathname);
+    setAddress(next);
     page.redraw();
   }
 

@@ -11,6 +11,7 @@ import { notificationsPage } from "./notifications.js";
 import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
 import { loading } from "./parts.js";
 import { graphPage } from "./query.js";
+import { overRegions } from "./region_filter.js";
 import { regionsPage } from "./regions.js";
 import { rejectionsPage } from "./rejections.js";
 import { rulesPage } from "./rules.js";
@@ -23,11 +24,11 @@ const PAGES = [
   ["graph", "Query", graphPage],
   ["cluster", "Cluster", clusterPage],
   ["regions", "Regions", regionsPage],
-  ["alerts", "Alerts", alertsPage],
-  ["silences", "Silences", silencesPage],
-  ["notifications", "Notifications", notificationsPage],
-  ["rules", "Rules", rulesPage],
-  ["targets", "Targets", targetsPage],
+  ["alerts", "Alerts", overRegions(alertsPage)],
+  ["silences", "Silences", overRegions(silencesPage)],
+  ["notifications", "Notifications", overRegions(notificationsPage)],
+  ["rules", "Rules", overRegions(rulesPage)],
+  ["targets", "Targets", overRegions(targetsPage)],
   ["service-discovery", "Discovery", discoveryPage],
   ["tsdb-status", "Storage", storagePage],
   ["cardinality", "Cardinality", cardinalityPage],

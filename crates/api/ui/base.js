@@ -33,6 +33,12 @@ class ApiError extends Error {
 /** By how much the server's clock is ahead of the browser's, ms, as of the last answer. */
 export const clock = { ahead: 0 };
 
+/** The regions that the last response of each list lacked. */
+const lacking = new Map();
+
+/** The regions of this node, on pages that list all of them. */
+export const regions = { names: [], missing: () => [...new Set([...lacking.values()].flat())], changed() {} };
+
 /** Parameters as a form; lists give their name several times, what is empty is left out. */
 function formOf(params) {
   const form = new URLSearchParams();
@@ -54,6 +60,10 @@ async function request(url, how, again = !how.method) {
   }
   const date = Date.parse(response.headers.get("date"));
   if (!Number.isNaN(date)) clock.ahead = date - Date.now();
+  if (!how.method && !how.signal && url.includes("all_regions=")) {
+    lacking.set(url.split("?")[0], response.headers.get("x-isobar-missing-regions")?.split(",").map(decodeURIComponent) ?? []);
+    regions.changed();
+  }
   return [response, await response.text()];
 }
 
@@ -92,7 +102,7 @@ export async function search(path, params, how = {}) {
 /** Asks Alertmanager's API, or with `body` changes something; gives what it answers, null for nothing. */
 export async function alertmanager(path, { params = {}, signal, method, body } = {}) {
   const how = body === undefined ? { method } : { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-  const [response, text] = await request(addressOf("api/v2/" + path, formOf(params)), { signal, ...how });
+  const [response, text] = await request(addressOf("api/v2/" + path, formOf({ all_regions: regions.names.length > 0 || undefined, ...params })), { signal, ...how });
   let answer = null;
   try {
     answer = JSON.parse(text);

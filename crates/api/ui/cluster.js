@@ -49,6 +49,8 @@ function underWay(moves) {
 const KINDS = { leader: "lead", follower: "good", learner: "info", "catching up": "warn", failed: "bad", quarantined: "bad", unknown: "" };
 
 function draw(cluster) {
+  const [, reason] = /^nothing: (.*)/.exec(cluster.waitsFor) ?? [];
+  if (reason) return el("div", { class: "card empty" }, `There are no nodes or shards: ${reason}.`);
   const names = new Map(cluster.members.map((node) => [node.node, node.name]));
   const notes = troubles(cluster, names);
   const nodes = cluster.members.toSorted((a, b) => a.name.localeCompare(b.name, undefined, { numeric: true }));

@@ -4,6 +4,7 @@ import { moment } from "./alert.js";
 import { api, el, note } from "./base.js";
 import { live } from "./live.js";
 import { cell, code, pill, table } from "./parts.js";
+import { inRegions, setAddress } from "./region_filter.js";
 import { badges } from "./series.js";
 
 const AGAIN_MS = 10e3;
@@ -20,7 +21,7 @@ export async function notificationsPage(main) {
   const rowsOf = (one) => {
     const row = [
       cell(el("b", {}, moment(one.time))),
-      cell(one.receiver, el("div", { class: "soft" }, one.integration, one.insteadOf ? `, instead of ${one.insteadOf}` : null)),
+      cell(one.receiver, el("div", { class: "soft" }, one.integration, one.region ? `, from ${one.region}` : null, one.insteadOf ? `, instead of ${one.insteadOf}` : null)),
       one.labels ? el("td", { class: "what" }, badges(one.labels)) : code(one.groupKey),
       cell(one.reason),
       cell([[one.firing, "firing"], [one.resolved, "resolved"]].filter(([count]) => count).map(([count, what]) => `${count.toLocaleString()} ${what}`).join(", ")),
@@ -28,7 +29,7 @@ export async function notificationsPage(main) {
     ];
     return one.error ? [row, [el("td", { class: "said", colspan: 6 }, note("bad", one.error))]] : [row];
   };
-  const load = async () => (await api("notification_log", { limit: MOST, search: search.value, failed: failed.checked || undefined })).data;
+  const load = async () => (await api("notification_log", { ...inRegions(), limit: MOST, search: search.value, failed: failed.checked || undefined })).data;
   const draw = (entries) => {
     if (!entries.length) return el("div", { class: "card empty" }, search.value || failed.checked ? "No notifications match." : "No notifications have been sent yet.");
     return [el("section", { class: "card stack" }, table(["Time", "Receiver", "Group", "Reason", "Alerts", "Result"], entries.flatMap(rowsOf))),
@@ -38,7 +39,7 @@ export async function notificationsPage(main) {
     const next = new URLSearchParams();
     if (search.value) next.set("search", search.value);
     if (failed.checked) next.set("failed", "true");
-    history.replaceState(null, "", next.size ? `?${next}` : location.pathname);
+    setAddress(next);
     page.look();
   }
   main.replaceChildren(el("div", { class: "controls" }, search, el("label", {}, failed, "Failed only")), box);

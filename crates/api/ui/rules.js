@@ -5,6 +5,7 @@ import { api, el, errorNote, note } from "./base.js";
 import { pageOf } from "./link.js";
 import { live } from "./live.js";
 import { card, cell, counted, number, pill, table } from "./parts.js";
+import { inRegions, setAddress } from "./region_filter.js";
 import { badges, formatNumber, inked, labelName, numberOf, quoted, selectorOf } from "./series.js";
 import { formatDuration } from "./time.js";
 
@@ -16,6 +17,9 @@ const seconds = (value) => formatDuration(value * 1000);
 const ago = (time) => `${roughly(Date.now() - Date.parse(time))} ago`;
 const took = (value) => `${value < 1 ? (value * 1000).toFixed(1) + " ms" : value.toFixed(1) + " s"}`;
 const isWell = (rule) => rule.health !== "err" && !rule.alerts?.length;
+const isGlobal = ({ labels }) => labels?.__scope__ === "global";
+/** The labels by which a query finds the series of a rule. Those of a global rule have no region. */
+const queried = (rule) => (isGlobal(rule) ? { ...rule.labels, __scope__: "", __region__: "" } : rule.labels ?? {});
 
 /** What several values come to: the value, or how many there are and from where to where they go. */
 function valuesText(count, low, high) {
@@ -28,7 +32,9 @@ async function valuesOf(rules) {
   if (!rules.length) return new Map();
   const names = [...new Set(rules.map(({ name }) => name.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&")))];
   const labels = ["__name__", ...new Set(rules.flatMap(({ labels: own = {} }) => Object.keys(own)))].map(labelName).join(", ");
-  const ask = async (how) => (await api("query", { query: `${how} by (${labels}) ({__name__=~${quoted(names.join("|"))}})` }, { post: true })).data.result;
+  const selectors = ["", ...(rules.some(isGlobal) ? [', __region__=""'] : [])].map((more) => `{__name__=~${quoted(names.join("|"))}${more}}`);
+  const query = async (text) => (await api("query", { query: text, partial_response: true }, { post: true })).data.result;
+  const ask = async (how) => (await Promise.all(selectors.map((selector) => query(`${how} by (${labels}) (${selector})`)))).flat();
   const [counts, lows, highs] = await Promise.all(["count", "min", "max"].map(ask));
   const byMetric = (result) => new Map(result.map(({ metric, value }) => [JSON.stringify(Object.entries(metric).sort()), numberOf(value[1])]));
   const [low, high] = [byMetric(lows), byMetric(highs)];
@@ -40,7 +46,7 @@ async function valuesOf(rules) {
 }
 
 /** What a recording rule gave last; nothing while `values` are not known. */
-function recordedNode({ name, labels = {} }, values) {
+function recordedNode(name, labels, values) {
   if (!values) return "";
   const own = Object.entries(labels);
   const found = (values.get(name) ?? []).filter(({ metric }) => own.every(([label, value]) => (metric[label] ?? "") === value));
@@ -73,10 +79,14 @@ function rowsOf(rule, values) {
       summary ? el("div", { class: "soft" }, summary) : null,
       Object.keys(rule.labels ?? {}).length ? badges(rule.labels) : null),
     cell(stateOf(rule)),
-    el("td", { class: "num" }, rule.type === "recording" ? recordedNode(rule, values) : alertsNode(rule)),
+    el("td", { class: "num" }, rule.type === "recording" ? recordedNode(rule.name, queried(rule), values) : alertsNode(rule)),
     number(rule.health === "unknown" ? "" : took(rule.evaluationTime)),
   ];
-  return rule.lastError ? [row, [el("td", { class: "said", colspan: 4 }, note("bad", rule.lastError))]] : [row];
+  const said = [
+    rule.lastError && note("bad", rule.lastError),
+    !isGlobal(rule) && rule.query.includes("__region__") && note("warn", "This rule names __region__, but reads only its own cluster. List its file in isobar.federation.rule_files to read all regions."),
+  ].filter(Boolean);
+  return said.length ? [row, [el("td", { class: "said", colspan: 4 }, said)]] : [row];
 }
 
 /** What is wrong with how a group is evaluated, or null. */
@@ -108,7 +118,7 @@ export async function rulesPage(main) {
   }
 
   const load = async () => {
-    const { data: { groups } } = await api("rules", { own: true });
+    const { data: { groups } } = await api("rules", inRegions());
     look(groups);
     return groups;
   };
@@ -128,7 +138,7 @@ export async function rulesPage(main) {
       room -= fitting.length;
       if (!fitting.length) return [];
       const how = `${group.file}, every ${seconds(group.interval)}, ${group.rules.every(({ health }) => health === "unknown") ? "not evaluated yet" : `last ${ago(group.lastEvaluation)} in ${took(group.evaluationTime)}`}`;
-      return [card(group.name, el("p", { class: "soft how" }, how), trouble ? note("warn", `This group ${trouble}.`) : null,
+      return [card(group.rules.some(isGlobal) ? [group.name, " ", pill("info", "global")] : group.name, el("p", { class: "soft how" }, how), trouble ? note("warn", `This group ${trouble}.`) : null,
         table(["Rule", "State", "#Last value", "#Took"], fitting.flatMap((rule) => rowsOf(rule, values))))];
     });
     const nothing = rules.length ? (unwell.checked ? "No rule has a problem." : "No rules match.") : "There are no rules: the configuration has no rule_files.";
@@ -142,7 +152,7 @@ export async function rulesPage(main) {
     const next = new URLSearchParams();
     if (search.value) next.set("search", search.value);
     if (unwell.checked) next.set("problems", "1");
-    history.replaceState(null, "", next.size ? `?${next}` : location.pathname);
+    setAddress(next);
     page.redraw();
   }
 

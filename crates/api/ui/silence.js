@@ -2,9 +2,10 @@
 // click is enough.
 
 import { alertCount, hoursText, moment, summaryOf } from "./alert.js";
-import { alertmanager, el, errorNote, note, store } from "./base.js";
+import { alertmanager, el, errorNote, note, regions, store } from "./base.js";
 import { filterOf, matcherText, parseMatchers } from "./matchers.js";
 import { empty } from "./parts.js";
+import { inRegions, regionSelect } from "./region_filter.js";
 import { badges } from "./series.js";
 import { formatDuration, formatTime, parseDuration, parseTime, TIME_FORMS, zoneName } from "./time.js";
 
@@ -17,11 +18,16 @@ const WAIT_MS = 150;
  * Opens the dialog. `matchers` may have `off: true`: they are offered and not used. `silence` is what is changed, if any; `start`
  * and `length` in ms, `comment` are what stands there first. The length of a silence that is active counts from now. With `hours`, the
  * API's `timeIntervals`, it mutes only then.
- * `done(text, id)` is called when the silence is made.
+ * `done(text, response)` is called when the silence is made.
  */
 export function openSilence({ matchers = [], silence, start = null, length = USUAL, comment = "", hours }, done) {
   const isActive = silence?.status.state === "active";
-  const chosen = matchers.map(({ off, ...matcher }) => ({ matcher, on: !off }));
+  const isRegion = ({ name }) => name === "__region__" && regions.names.length > 0;
+  const regionMatcher = (value) => ({ name: "__region__", value, isRegex: false, isEqual: true });
+  // An equality is the choice of a region; other operators stay among the matchers.
+  const given = matchers.find((one) => isRegion(one) && one.isEqual && !one.isRegex);
+  let region = given?.value ?? ((!matchers.length && inRegions()["region[]"]) || "");
+  const chosen = matchers.filter((one) => one !== given).map(({ off, ...matcher }) => ({ matcher, on: !off }));
   const said = el("div", { role: "alert" });
   const chips = el("div", { class: "chips", role: "group", "aria-label": "Matchers" });
   const preview = el("div", { class: "preview", "aria-live": "polite", tabindex: 0 });
@@ -47,7 +53,7 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
     times();
   } }, formatDuration(one)));
 
-  const used = () => chosen.filter(({ on }) => on).map(({ matcher }) => matcher);
+  const used = () => chosen.filter(({ on }) => on).map(({ matcher }) => matcher).concat(region ? [regionMatcher(region)] : []);
 
   const lengthOf = () => (time.value.trim() ? parseDuration(time.value) : preset);
 
@@ -132,7 +138,7 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
     store.set("who", who.value.trim());
     confirm.disabled = true;
     try {
-      const { silenceID } = await alertmanager("silences", { body: {
+      const response = await alertmanager("silences", { body: {
         id: silence?.id,
         matchers: used(),
         startsAt: new Date(found.begins).toISOString(),
@@ -142,7 +148,7 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
         timeIntervals: hours,
       } });
       dialog.close();
-      done(`Silenced ${until.textContent}: ${used().map(matcherText).join(", ")}`, silenceID);
+      done(`Silenced ${until.textContent}: ${used().map(matcherText).join(", ")}`, response);
     } catch (error) {
       said.replaceChildren(errorNote(error));
       confirm.disabled = false;
@@ -159,7 +165,10 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
   chips,
   el("div", { class: "controls" }, el("span", { class: "named" }, "For", el("span", { class: "group" }, lengths, time)), el("span", { class: "named", hidden: isActive }, "from", from), until,
     hours ? el("span", {}, `only ${hoursText(hours)}`) : null),
-  el("div", { class: "controls" }, el("label", {}, "Creator", who), el("label", { class: "grow" }, "Comment", why)),
+  el("div", { class: "controls" }, regions.names.length > 0 && regionSelect(region, (name) => {
+    region = name;
+    change(false);
+  }), el("label", {}, "Creator", who), el("label", { class: "grow" }, "Comment", why)),
   preview, said,
   el("div", { class: "actions" }, el("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), confirm));
   document.body.append(dialog);
@@ -170,19 +179,23 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
   if (!chosen.length) more.focus();
 }
 
+/** Where the change of a silence did not take effect. */
+export const missedNotes = (response) => (response?.warnings ?? []).map((text) => note("warn", `No effect in ${text}`));
+
 /** Says what was silenced, with a way back. `look` shows anew what is silenced. */
 export function saySilenced(place, look) {
-  return (text, id) => {
+  return (text, response) => {
+    const ids = [response.silenceID, ...Object.values(response.otherIDs ?? {})];
     const undo = el("button", { type: "button", class: "small", onclick: async () => {
       try {
-        await alertmanager(`silence/${encodeURIComponent(id)}`, { method: "DELETE" });
-        place.replaceChildren();
+        const [report] = await Promise.all(ids.map((id) => alertmanager(`silence/${encodeURIComponent(id)}`, { method: "DELETE" })));
+        place.replaceChildren(...missedNotes(report));
       } catch (error) {
         place.replaceChildren(errorNote(error));
       }
       await look();
     } }, "Undo");
-    place.replaceChildren(note("info", text, " ", undo));
+    place.replaceChildren(note("info", text, " ", undo), ...missedNotes(response));
     return look();
   };
 }

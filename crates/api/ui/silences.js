@@ -5,7 +5,8 @@ import { alertmanager, el, errorNote, note } from "./base.js";
 import { live } from "./live.js";
 import { matcherBadges, matcherText, parseMatchers } from "./matchers.js";
 import { card, cell, empty, table } from "./parts.js";
-import { openSilence, saySilenced } from "./silence.js";
+import { inRegions } from "./region_filter.js";
+import { missedNotes, openSilence, saySilenced } from "./silence.js";
 
 const AGAIN_MS = 30e3;
 const MAX_OVER = 100;
@@ -13,7 +14,7 @@ const MAX_OVER = 100;
 const lengthOf = ({ startsAt, endsAt }) => Math.max(6e4, Math.round((Date.parse(endsAt) - Date.parse(startsAt)) / 6e4) * 6e4);
 
 async function load() {
-  const [silences, alerts] = await Promise.all([alertmanager("silences"), alertmanager("alerts")]);
+  const [silences, alerts] = await Promise.all(["silences", "alerts"].map((path) => alertmanager(path, { params: inRegions() })));
   const mutes = new Map();
   for (const { status } of alerts) for (const id of status.silencedBy) mutes.set(id, (mutes.get(id) ?? 0) + 1);
   return { silences, mutes };
@@ -30,9 +31,9 @@ export async function silencesPage(main) {
 
   async function end(silence) {
     try {
-      await alertmanager(`silence/${encodeURIComponent(silence.id)}`, { method: "DELETE" });
+      const report = await alertmanager(`silence/${encodeURIComponent(silence.id)}`, { method: "DELETE" });
       const again = el("button", { type: "button", class: "small", onclick: () => open({ ...silence, hours: silence.timeIntervals, silence: null, length: Math.max(6e4, Date.parse(silence.endsAt) - Date.now()) }) }, "Silence again");
-      said.replaceChildren(note("info", `Expired: ${silence.matchers.map(matcherText).join(", ")} `, again));
+      said.replaceChildren(note("info", `Expired: ${silence.matchers.map(matcherText).join(", ")} `, again), ...missedNotes(report));
     } catch (error) {
       said.replaceChildren(errorNote(error));
     }

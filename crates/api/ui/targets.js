@@ -3,6 +3,7 @@
 import { api, el, note } from "./base.js";
 import { live } from "./live.js";
 import { card, cell, number, pill, some, table } from "./parts.js";
+import { inRegions, setAddress } from "./region_filter.js";
 import { stepsButton } from "./relabel.js";
 import { badges, seriesNodes } from "./series.js";
 import { ago } from "./time.js";
@@ -13,7 +14,7 @@ const MAX_ROWS = 1000;
 /** How many targets of each of so many jobs are shown at first: some of all, so that the page stays quick. */
 const fewOf = (jobs) => Math.max(5, Math.min(20, Math.floor(300 / jobs)));
 
-const keyOf = ({ scrapePool, scrapeUrl, node }) => `${scrapePool}\n${scrapeUrl}\n${node ?? ""}`;
+const keyOf = ({ scrapePool, scrapeUrl, node, labels }) => `${labels?.__region__ ?? ""}\n${scrapePool}\n${scrapeUrl}\n${node ?? ""}`;
 const isWell = (target) => target.health === "up" && !target.lastWarning;
 
 /** Whether a target has all words of a search, in whatever the page shows of it. */
@@ -42,7 +43,7 @@ function choices(withHealth, show) {
     if (search.value) next.set("search", search.value);
     if (chosen) next.set("pool", chosen);
     if (unwell.checked) ["unknown", "down"].forEach((one) => next.append("health", one));
-    history.replaceState(null, "", next.size ? `?${next}` : location.pathname);
+    setAddress(next);
     show();
   };
   search.addEventListener("input", apply);
@@ -92,14 +93,14 @@ function emptyJob(pool, dropped, notActive) {
 }
 
 async function loadTargets() {
-  const [{ data, warnings }, { data: { scrapePools } }] = await Promise.all([api("targets", { own: true, state: "active" }), api("scrape_pools", { own: true })]);
+  const [{ data, warnings }, { data: { scrapePools } }] = await Promise.all([api("targets", { ...inRegions(), state: "active" }), api("scrape_pools", inRegions())]);
   const found = Map.groupBy(data.activeTargets, ({ scrapePool }) => scrapePool);
   const byPool = new Map(scrapePools.map((pool) => [pool, found.get(pool) ?? []]));
   const without = [...byPool.values()].some((targets) => !targets.length);
   const [dropped, notActive] = without
-    ? await Promise.all([api("targets", { own: true, state: "dropped" }).then((answer) => answer.data.droppedTargetCounts), api("status/not_active").then((answer) => answer.data)])
+    ? await Promise.all([api("targets", { ...inRegions(), state: "dropped" }).then((answer) => answer.data.droppedTargetCounts), api("status/not_active").then((answer) => answer.data)])
     : [{}, []];
-  return { all: data.activeTargets, byPool, dropped, notActive, warnings: warnings ?? [] };
+  return { all: data.activeTargets, byPool, dropped, notActive, warnings: (warnings ?? []).filter((text) => !/^region \S+ is not available/.test(text)) };
 }
 
 /** How many targets there are in each state, worst first. */

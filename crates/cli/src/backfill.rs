@@ -49,6 +49,9 @@ struct Backfill {
     /// Evaluation interval of groups that do not set one.
     #[arg(long = "eval-interval", value_name = "DURATION", default_value = "60s", value_parser = interval)]
     interval: i64,
+    /// Evaluate the files as global rules, over all regions of the server.
+    #[arg(long)]
+    global: bool,
     /// The rule files.
     #[arg(required = true)]
     files: Vec<PathBuf>,
@@ -103,7 +106,9 @@ async fn carry_out(command: Backfill) -> Result<(), String> {
         let mut from = command.start;
         while from <= end {
             let until = from.saturating_add(span).min(end);
-            let done = ask(&server, &name, &text, command.interval, from, until).await?;
+            // A parameter of its own, so that an earlier server does not backfill them as local rules.
+            let rules = (if command.global { "global_rules" } else { "rules" }, text.as_str());
+            let done = ask(&server, &name, rules, command.interval, from, until).await?;
             let count = |key: &str| done[key].as_u64().unwrap_or_default();
             let (samples, rejected) = (count("samples"), count("rejected"));
             let why = match done["firstReason"].as_str() {
@@ -125,7 +130,7 @@ async fn carry_out(command: Backfill) -> Result<(), String> {
 async fn ask(
     server: &Server,
     file: &str,
-    text: &str,
+    rules: (&str, &str),
     interval: i64,
     from: i64,
     until: i64,
@@ -134,7 +139,7 @@ async fn ask(
     let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
     let seconds = |ms: i64| number::format_float(ms as f64 / 1000.0);
     let pairs = [
-        ("rules", text),
+        rules,
         ("file", file),
         ("start", &seconds(from)),
         ("end", &seconds(until)),

@@ -197,6 +197,17 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
     for file in rule_files {
         check_rules(&file, options, parser, &mut checked);
     }
+    if checked.good && !options.syntax_only {
+        match loaded.load_rules(parser) {
+            Ok((_, groups)) => groups
+                .iter()
+                .flat_map(ruler::Group::region_warnings)
+                .for_each(|warning| checked.say(&format!("  WARNING: {warning}"))),
+            // A server does not ignore unknown fields.
+            Err(error) if options.ignore_unknown_fields => checked.say(&format!("  WARNING: {error}")),
+            Err(error) => checked.fail(&error),
+        }
+    }
     checked
 }
 
@@ -231,7 +242,7 @@ fn check_named_files(
         }
     }
     let mut found = Vec::new();
-    for pattern in &loaded.rule_files {
+    for (pattern, _) in loaded.rule_patterns() {
         match discovery::glob::glob(pattern) {
             Ok(paths) if paths.is_empty() && !discovery::glob::has_meta(pattern) => {
                 missing(

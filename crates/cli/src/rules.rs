@@ -201,7 +201,10 @@ fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestG
         Err(errors) => return failed(errors),
     };
     let mut files = Vec::new();
-    for pattern in &tests.rule_files {
+    let local = tests.rule_files.iter().map(|pattern| (pattern, ruler::RuleScope::Local));
+    for (pattern, scope) in
+        local.chain(tests.global_rule_files.iter().map(|pattern| (pattern, ruler::RuleScope::Global)))
+    {
         let pattern = file.parent().unwrap_or(Path::new("")).join(pattern);
         let found = match discovery::glob::glob(&pattern.to_string_lossy()) {
             Ok(found) => found,
@@ -210,7 +213,7 @@ fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestG
         if found.is_empty() {
             eprintln!("  WARNING: no file match pattern {}", pattern.display());
         }
-        files.extend(found);
+        files.extend(found.into_iter().map(|file| (file, scope)));
     }
     let read = |path: &PathBuf| ruler::read_text(path);
     unit::run(&tests, &files, &read, choice, engine, &engine.options)

@@ -1,10 +1,11 @@
-//! `isobar.federation`: the regions that this node queries.
+//! `isobar.federation`: the regions that this node queries, and the rules that it evaluates over them.
 
 use std::time::Duration;
 
 use http_client::{Secret, redact_url};
 use model::seam::HaConfig;
-use query::{RegionConfig, StoreKind};
+use query::{RegionConfig, StoreKind, StorePushdown};
+use ruler::RuleScope;
 
 use crate::effective::EffectiveValue;
 use crate::http;
@@ -14,10 +15,10 @@ use crate::section::Section;
 /// Of a region that names no timeout, or zero.
 const TIMEOUT_MS: i64 = 30_000;
 
-/// Reads the section.
-pub(crate) fn regions(block: &mut Section<'_>, ha: &HaConfig) -> Vec<RegionConfig> {
+/// The regions, and the patterns of global rule files.
+pub(crate) fn read(block: &mut Section<'_>, ha: &HaConfig) -> (Vec<RegionConfig>, Vec<(String, RuleScope)>) {
     let mut all: Vec<RegionConfig> = Vec::new();
-    let Some(mut federation) = block.section("federation") else { return all };
+    let Some(mut federation) = block.section("federation") else { return Default::default() };
     let region_label = federation.text_or("region_label", query::REGION_LABEL);
     if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
         // Stored series may have any other name.
@@ -70,6 +71,7 @@ pub(crate) fn regions(block: &mut Section<'_>, ha: &HaConfig) -> Vec<RegionConfi
         all.push(RegionConfig {
             name,
             kind,
+            pushdown: pushdown(&mut region, kind),
             endpoints,
             http,
             timeout,
@@ -81,9 +83,77 @@ pub(crate) fn regions(block: &mut Section<'_>, ha: &HaConfig) -> Vec<RegionConfi
         });
         region.finish()
     });
+    let files = rule_files(&mut federation);
+    if all.is_empty() && !files.is_empty() {
+        federation.problem("rule_files", "global rules require isobar.federation.regions");
+    }
     let out = federation.finish();
     block.put("federation", out);
-    all
+    (all, files)
+}
+
+fn pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
+    if kind.is_isobar() && region.has("pushdown") {
+        region.problem("pushdown", "pushdown applies only to stores other than Isobar");
+    }
+    match region.one_of("pushdown", &["exact", "always", "never"]).as_deref() {
+        Some("always") => StorePushdown::Always,
+        Some("never") => StorePushdown::Never,
+        _ => StorePushdown::Exact,
+    }
+}
+
+/// Each entry is a pattern, or a mapping with `path` and `partial_response`.
+pub(crate) fn rule_files(federation: &mut Section<'_>) -> Vec<(String, RuleScope)> {
+    let (mut files, mut shown) = (Vec::new(), Vec::new());
+    for (at, item) in federation.items("rule_files").into_iter().enumerate() {
+        let mut entry = match item.text() {
+            Some(_) => federation.empty_section("rule_files"),
+            None => {
+                Section::new(federation.reader, item, format!("{}[{at}]", federation.path_of("rule_files")))
+            }
+        };
+        let path = entry.text_or("path", item.text().unwrap_or_default());
+        if path.is_empty() || path.find('*').is_some_and(|star| path[star..].contains('/')) {
+            federation.reader.problem(item, format!("invalid rule file path {path:?}"));
+        }
+        let scope =
+            if entry.bool_or("partial_response", false) { RuleScope::Partial } else { RuleScope::Global };
+        files.push((federation.reader.join(&path).to_string_lossy().into_owned(), scope));
+        shown.push(entry.finish());
+    }
+    if !shown.is_empty() {
+        federation.put("rule_files", EffectiveValue::List(shown));
+    }
+    files
+}
+
+/// Fails without regions, and on what a standalone frontend cannot do.
+pub fn check_frontend(loaded: &crate::LoadedConfig) -> Result<(), String> {
+    let isobar = &loaded.isobar;
+    if isobar.regions.is_empty() {
+        return Err(
+            "--role=query has nothing to query: configure isobar.federation.regions, or set --cluster.join"
+                .into(),
+        );
+    }
+    let fields = [
+        ("scrape_configs", !loaded.scrape.jobs.is_empty()),
+        ("rule_files", !loaded.rule_files.is_empty()),
+        ("alerting", loaded.alerting != Default::default()),
+        ("remote_write", !loaded.remote_write.is_empty()),
+        ("isobar.federation.rule_files", !isobar.global_rule_files.is_empty()),
+        ("isobar.alertmanager_file", isobar.alertmanager_file.is_some()),
+        ("isobar.stream_aggregation", !isobar.aggregations.is_empty()),
+        ("isobar.prometheus_operator", isobar.operator.is_some()),
+        ("isobar.backup", isobar.backup.is_some()),
+    ];
+    match fields.iter().find(|(_, is_set)| *is_set) {
+        Some((key, _)) => Err(format!(
+            "field {key} is not allowed on a standalone frontend: it needs a cluster that stores"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The label of the region that `copies_of` names. It is not active unless that is one of those `before`: of a copy it cannot be told

@@ -34,6 +34,8 @@ pub struct Isobar {
     pub alerting: alert::Extras,
     /// Regions that queries are about.
     pub regions: Vec<RegionConfig>,
+    /// The patterns of rule files that are evaluated over them.
+    pub global_rule_files: Vec<(String, ruler::RuleScope)>,
     /// Objects that add jobs, rules and routes.
     pub operator: Option<OperatorConfig>,
     /// The first rule that matches a series sets its retention.
@@ -121,7 +123,7 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     found.backup = crate::backup::schedule(&mut block);
     found.ha = ha(&mut block);
     query(&mut block, &mut found);
-    found.regions = crate::federation::regions(&mut block, &found.ha);
+    (found.regions, found.global_rule_files) = crate::federation::read(&mut block, &found.ha);
     found.operator = crate::operator::operator(&mut block);
     found.alertmanager_file = block.file("alertmanager_file", "alertmanager configuration");
     found.alerting = crate::alerting::alerting(&mut block);

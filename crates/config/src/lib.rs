@@ -23,6 +23,7 @@ mod operator;
 mod outgoing;
 mod relabel;
 mod remote_write;
+mod rule_files;
 mod scrape_job;
 mod sd_configs;
 mod section;
@@ -42,6 +43,7 @@ use model::seam::SystemClock;
 use scrape::JobConfig;
 
 pub use engine::{FileRetention, Storage};
+pub use federation::check_frontend;
 pub use isobar::{Isobar, RetentionRule};
 pub use operator::OperatorConfig;
 pub use remote_write::RemoteWrite;

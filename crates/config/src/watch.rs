@@ -62,6 +62,11 @@ pub fn fingerprint(path: &Path) -> Result<u64, String> {
         );
         patterns.push(file);
     }
+    if let Some(mut federation) = top.section("isobar").and_then(|mut block| block.section("federation")) {
+        patterns.extend(
+            crate::federation::rule_files(&mut federation).into_iter().map(|(pattern, _)| pattern.into()),
+        );
+    }
     for pattern in patterns {
         for file in discovery::glob::glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())? {
             let content = std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?;

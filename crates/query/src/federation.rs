@@ -7,7 +7,8 @@
 pub(crate) mod config;
 pub(crate) mod digests;
 mod external;
-mod foreign;
+pub(crate) mod foreign;
+pub(crate) mod global_series;
 mod identity;
 mod link;
 pub(crate) mod local;
@@ -18,6 +19,7 @@ pub(crate) mod regions;
 pub(crate) mod serve;
 pub(crate) mod tenancy;
 pub(crate) mod transport;
+mod version_fallback;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +50,8 @@ pub struct Region {
     pub has_copies: bool,
     /// Whether it is a frontend over further regions.
     pub is_federation: bool,
+    /// Whether it is Isobar, and so has an Alertmanager API.
+    pub is_isobar: bool,
     /// What is known of its labels, where it may be left out by that.
     pub digests: Option<Arc<Digests>>,
     /// Its HTTP interface.
@@ -68,8 +72,9 @@ impl Region {
     /// False only where it has no series that match.
     fn may_have(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> bool {
         let mut of_label = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
-        self.label.as_ref().is_none_or(|label| of_label.all(|matcher| matcher.matches(label)))
-            && !self.digests.as_ref().is_some_and(|digests| digests.rule_out(tenant, matchers, range))
+        self.label.as_ref().is_none_or(|label| {
+            of_label.all(|matcher| matcher.matches(label)) || global_series::selects_only(matchers)
+        }) && !self.digests.as_ref().is_some_and(|digests| digests.rule_out(tenant, matchers, range))
     }
 }
 
@@ -106,16 +111,21 @@ impl Federation {
         (self.local.id)()
     }
 
-    /// The region label that queries show on the series of this cluster.
-    pub fn local_region(&self) -> LocalRegion {
-        let (regions, id) = (self.regions.load(), self.cluster());
+    /// This cluster among the regions.
+    pub fn listed_self(&self) -> Option<Region> {
+        let id = self.cluster();
         let is_local = |region: &&Region| match &self.local.name {
             Some(name) => *name == region.name,
             None => !region.is_federation && id.is_some() && region.link.cluster() == id,
         };
-        match (regions.1.iter().find(is_local), &self.local.name) {
+        self.regions.load().1.iter().find(is_local).cloned()
+    }
+
+    /// The region label that queries show on the series of this cluster.
+    pub fn local_region(&self) -> LocalRegion {
+        match (&self.listed_self(), &self.local.name) {
             (Some(Region { label: Some(name), .. }), _) | (_, Some(name)) => LocalRegion::Named(name.clone()),
-            (None, None) if !regions.1.is_empty() => LocalRegion::Unknown,
+            (None, None) if !self.regions.load().1.is_empty() => LocalRegion::Unknown,
             (_, None) => LocalRegion::Unnamed,
         }
     }

@@ -20,6 +20,7 @@ use crate::distributed::union::Union;
 use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
 use crate::federation::Federation;
+use crate::federation::foreign::Store;
 use crate::federation::missing_regions::MissingRegions;
 use crate::log::{LoggedQuery, Origin, QueryLog};
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
@@ -93,6 +94,9 @@ pub struct Frontend {
     /// Set where matchers on the region are decided by the name that this cluster has there.
     local_to: Option<Arc<Federation>>,
     priority: Priority,
+    is_for_global_rules: bool,
+    /// What `reader` reads, if that is another server.
+    pub(crate) store: Option<Arc<Store>>,
 }
 
 pub(crate) struct Inner {
@@ -107,6 +111,8 @@ pub(crate) struct Inner {
     /// The same two for rules, which never queue behind ad-hoc queries.
     rule_evaluations: PermitPool,
     rule_leaves: PermitPool,
+    /// Global rules can wait for a region until its timeout, which must not delay local rules.
+    global_rule_evaluations: PermitPool,
     pub(crate) active: Arc<ActiveTable>,
     pub(crate) log: QueryLog,
     pub(crate) reads: parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
@@ -151,18 +157,31 @@ impl Frontend {
             leaves: pool(Priority::Low),
             rule_evaluations: pool(Priority::Normal),
             rule_leaves: pool(Priority::Normal),
+            global_rule_evaluations: pool(Priority::Normal),
             active: Arc::new(ActiveTable::of(&config)),
             log: QueryLog::default(),
             reads: parking_lot::Mutex::default(),
             metrics,
             config,
         };
-        Self { reader, inner: Arc::new(inner), local_to: None, priority: Priority::Low }
+        Self {
+            reader,
+            inner: Arc::new(inner),
+            local_to: None,
+            priority: Priority::Low,
+            is_for_global_rules: false,
+            store: None,
+        }
     }
 
     /// The same frontend, with its limits, places and tables, over other data.
     pub fn over(&self, reader: Arc<dyn ShardReader>) -> Self {
-        Self { reader, inner: Arc::clone(&self.inner), local_to: None, priority: self.priority }
+        Self { reader, local_to: None, ..self.clone() }
+    }
+
+    /// The same frontend over all regions, with the permits of global rules.
+    pub fn for_global_rules(&self, federation: Arc<Federation>) -> Self {
+        Self { is_for_global_rules: true, ..self.over(federation).with_rule_priority() }
     }
 
     /// The same frontend of this cluster for rules: an expression may select this region of `federation` by its label, and fails
@@ -201,6 +220,7 @@ impl Frontend {
     pub(crate) fn evaluations(&self) -> &PermitPool {
         match self.priority {
             Priority::Low => &self.inner.evaluations,
+            Priority::Normal if self.is_for_global_rules => &self.inner.global_rule_evaluations,
             Priority::Normal => &self.inner.rule_evaluations,
         }
     }
@@ -540,6 +560,7 @@ impl Frontend {
             budget: &call.budget,
             memory_bytes: inner.config.max_memory_bytes,
             label: None,
+            store: self.store.as_ref(),
             lacks: call.lacks.as_ref(),
             warnings: call.lacks.as_ref().map(|lacks| &lacks.warnings),
         }
@@ -580,7 +601,9 @@ impl Frontend {
         let shards = candidates::shards(reader, &call.tenant, needs);
         let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
         let copies = shards.iter().any(|shard| reader.has_copies(*shard));
-        self.source(&shards, overlapping || copies, call).await
+        let mut union = self.source(&shards, overlapping || copies, call).await?;
+        union.of_regions = shards.iter().any(|shard| reader.region(*shard).is_some());
+        Ok(union)
     }
 
     pub(crate) async fn source(

@@ -29,7 +29,7 @@ pub use config::Config;
 pub use distributed::runner::Leaf;
 pub use engine::{Annotation, AnnotationKind, HistogramPoint, Point, Sample, SampleValue, Series, Value};
 pub use error::QueryError;
-pub use federation::config::{RegionConfig, StoreKind};
+pub use federation::config::{RegionConfig, StoreKind, StorePushdown};
 pub use federation::digests::Digests;
 pub use federation::local::LocalRegion;
 pub use federation::missing_regions::{MissingRegions, Warnings};

@@ -18,6 +18,7 @@ use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, restore, wanted};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
+use crate::scope::RuleScope;
 use crate::seam::{AlertSink, CoordinationStore, Queries, TimedQueryResult};
 use crate::step::{AlertState, EvaluationTime, Outcome, RuleState, Step, step};
 use crate::templates::{TemplateEnvironment, TemplateQueryResults};
@@ -76,6 +77,8 @@ pub(crate) struct Shared {
     pub(crate) around: RwLock<Arc<TemplateEnvironment>>,
     /// One permit an evaluation.
     pub(crate) places: FairSemaphore,
+    /// The same for global groups, which may wait for an unreachable region.
+    pub(crate) global_places: FairSemaphore,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -101,6 +104,8 @@ pub(crate) struct RuleResult {
 pub(crate) struct RunningGroup {
     pub(crate) group: Group,
     pub(crate) shared: Arc<Shared>,
+    /// For its expressions. Its own series are always read from this cluster.
+    queries: Arc<dyn Queries>,
     /// One for each rule, so that those of a batch do not wait for each other.
     pub(crate) rules: Vec<Mutex<(RuleState, EvaluationReport)>>,
     /// The rest of the group's state, when it was last evaluated, and how long that took.
@@ -137,6 +142,7 @@ impl RunningGroup {
         let rules =
             state.rules.drain(..).map(|rule| Mutex::new((rule, EvaluationReport::default()))).collect();
         Self {
+            queries: shared.queries.in_scope(group.scope).unwrap_or_else(|| Arc::clone(&shared.queries)),
             group,
             shared: Arc::clone(shared),
             rules,
@@ -219,9 +225,10 @@ impl RunningGroup {
     async fn ask_all(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
         let (group, shared) = (&self.group, &self.shared);
         let some = batch.chunks(TOGETHER).map(|some| async {
-            let _permit = shared.places.request(&group.tenant).granted().await;
+            let places = if group.scope == RuleScope::Local { &shared.places } else { &shared.global_places };
+            let _permit = places.request(&group.tenant).granted().await;
             let exprs = some.iter().map(|index| group.rules[*index].expr.as_str()).collect();
-            shared.queries.instants(&group.tenant, exprs, due.slot - group.query_offset).await
+            self.queries.instants(&group.tenant, exprs, due.slot - group.query_offset).await
         });
         join_all(some).await.into_iter().flatten().collect()
     }
@@ -359,7 +366,7 @@ impl RunningGroup {
         let reads = AtomicUsize::new(usize::from(first.is_some()));
         let read = || {
             reads.fetch_add(1, Ordering::Relaxed);
-            self.shared.queries.instant(&self.group.tenant, expr, time, &rule.name)
+            self.queries.instant(&self.group.tenant, expr, time, &rule.name)
         };
         let result = self.persist(due.until, first, read).await?;
         // A retry may have outlasted an outage, whose samples are not there yet.

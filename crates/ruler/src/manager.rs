@@ -72,6 +72,7 @@ impl Manager {
     ) -> Self {
         let shared = Shared {
             places: FairSemaphore::new(settings.concurrency),
+            global_places: FairSemaphore::new(settings.concurrency),
             settings,
             queries,
             sink,

@@ -8,6 +8,7 @@ use promql::{Expr, ParseOptions};
 
 use crate::file::{GroupSpec, RuleFile, RuleSpec};
 use crate::order::{self, Batch};
+use crate::scope::RuleScope;
 use crate::templates::Text;
 
 /// What groups take that do not say otherwise.
@@ -30,6 +31,8 @@ pub struct Group {
     pub source: String,
     /// Whether a tenant stored it by the API.
     pub stored: bool,
+    /// The data that it reads.
+    pub scope: RuleScope,
     /// Its name there.
     pub name: String,
     /// How often it is evaluated, ms; positive.
@@ -58,6 +61,7 @@ pub struct Rule {
     /// What it does with what the expression gives.
     pub kind: RuleKind,
     pub(crate) tree: Expr,
+    pub(crate) is_global: bool,
 }
 
 /// What a rule does.
@@ -98,12 +102,12 @@ impl Rule {
             false => RuleKind::Recording,
         };
         let expr = tree.to_string();
-        Ok(Self { name: spec.name().to_owned(), expr, labels: texts(&labels)?, kind, tree })
+        Ok(Self { name: spec.name().to_owned(), expr, labels: texts(&labels)?, kind, tree, is_global: false })
     }
 
     /// The series that it records for an element of what its expression gives.
     pub fn recorded(&self, labels: &Labels) -> Result<Labels, String> {
-        let mut builder = LabelsBuilder::from_labels(labels);
+        let mut builder = LabelsBuilder::from_labels(&self.inherited(labels));
         builder.set(METRIC_NAME, &self.name);
         for (name, text) in &self.labels {
             builder.set(name, text.as_str());
@@ -153,7 +157,7 @@ impl PartialEq for Rule {
 
 impl PartialEq for Group {
     fn eq(&self, other: &Self) -> bool {
-        let key = |g: &Self| (g.interval, g.query_offset, g.limit);
+        let key = |g: &Self| (g.interval, g.query_offset, g.limit, g.scope);
         self.id() == other.id()
             && self.file == other.file
             && key(self) == key(other)
@@ -180,6 +184,7 @@ impl Group {
                 file: file.to_owned(),
                 source: file.to_owned(),
                 stored: false,
+                scope: RuleScope::Local,
                 name: spec.name.clone(),
                 interval: if spec.interval > 0 { spec.interval } else { defaults.interval },
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
@@ -236,7 +241,10 @@ impl Group {
             (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
         let aggregation =
             self.aggregation.as_ref().map(|spec| format!("{} {}", spec.settle, spec.staleness_interval));
-        Labels::empty().with("group", &format!("{all:?}{}", aggregation.unwrap_or_default())).hash128()
+        let partial = if self.scope == RuleScope::Partial { "partial" } else { "" };
+        Labels::empty()
+            .with("group", &format!("{all:?}{partial}{}", aggregation.unwrap_or_default()))
+            .hash128()
     }
 
     /// The slot at which an alert of `rule` fires that is active since `active_at`.
@@ -248,8 +256,14 @@ impl Group {
     /// The last moment up to `now_ms` at which it is due. Groups are spread over their interval by a hash of their id, so that
     /// each node would choose the same moments.
     pub fn slot_before(&self, now_ms: i64) -> i64 {
+        // Regions may spell a file differently, but their samples only merge at equal timestamps.
+        let hash = if self.scope == RuleScope::Local {
+            self.hash()
+        } else {
+            Labels::empty().with("name", &self.name).hash128()
+        };
         // An interval fits.
-        let offset = (self.hash() % u128::from(self.interval.unsigned_abs())) as i64;
+        let offset = (hash % u128::from(self.interval.unsigned_abs())) as i64;
         // The windows of an aggregation end at multiples of its interval.
         let offset = self.aggregation.as_ref().map_or(offset, |spec| spec.delay);
         (now_ms - offset).div_euclid(self.interval) * self.interval + offset

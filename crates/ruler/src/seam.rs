@@ -1,5 +1,6 @@
 //! The ruler's dependencies: a query engine and a sink for alerts.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -10,6 +11,7 @@ use tokio::sync::watch;
 use crate::assignment::Peer;
 use crate::restore::LastSample;
 use crate::sample::Sample;
+use crate::scope::RuleScope;
 use crate::step::OutgoingAlert;
 
 /// The answer to one of several expressions, and how long it took.
@@ -20,6 +22,11 @@ pub type SeriesVisitor = Box<dyn FnMut(usize, &SeriesData) + Send>;
 
 /// Answers queries, from all data or not at all: a part of it would make false series and false alerts.
 pub trait Queries: Send + Sync {
+    /// What evaluates the expressions of groups in this scope, if not `self`.
+    fn in_scope(&self, _: RuleScope) -> Option<Arc<dyn Queries>> {
+        None
+    }
+
     /// The vector that `expr` gives at `time` (ms) over the series of `tenant`; a scalar as one sample without labels. Anything else is
     /// [`model::Code::Invalid`]. `rule` names the asker in logs.
     fn instant<'a>(

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use model::scope::REGION_LABEL;
 use model::{Labels, LabelsBuilder, METRIC_NAME};
 
 use crate::rule::{Group, Rule, RuleKind};
@@ -207,8 +208,14 @@ fn active(
 ) -> Result<BTreeMap<Labels, Alert>, String> {
     let mut found = BTreeMap::new();
     for sample in result {
-        let data = around.data(sample);
-        let mut builder = LabelsBuilder::from_labels(&sample.labels);
+        let inherited = rule.inherited(&sample.labels);
+        // Templates get the region under both names.
+        let labels = sample
+            .labels
+            .get(REGION_LABEL)
+            .map_or_else(|| inherited.clone(), |region| inherited.with(REGION_LABEL, region));
+        let data = around.data(&Sample { labels, value: sample.value.clone() });
+        let mut builder = LabelsBuilder::from_labels(&inherited);
         builder.remove(METRIC_NAME);
         for (name, text) in &rule.labels {
             builder.set(name, &text.expand(&data, tools));

@@ -171,6 +171,10 @@ pub(crate) fn with_external(
     if let Some(tenant) = tenant {
         notice.labels = tenant.label_alert(&notice.labels);
     }
+    // Every region must send the same global alert.
+    if model::scope::is_global(&notice.labels) {
+        return notice;
+    }
     let mut builder = LabelsBuilder::from_labels(&notice.labels);
     for (name, value) in around.external_labels.iter().filter(|(name, _)| notice.labels.get(name).is_none()) {
         builder.set(name, value);

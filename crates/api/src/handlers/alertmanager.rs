@@ -34,6 +34,7 @@ use crate::state::{ApiState, SharedState};
 
 const FILTER: &[Parameter] = &[
     optional("filter", "a=b"),
+    optional("all_regions", "true"),
     optional("receiver", "team"),
     optional("receiver_matchers", "owner=x"),
     optional("active", "true"),
@@ -42,6 +43,7 @@ const FILTER: &[Parameter] = &[
 ];
 const GROUPS: &[Parameter] = &[
     optional("filter", "a=b"),
+    optional("all_regions", "true"),
     optional("receiver", "team"),
     optional("receiver_matchers", "owner=x"),
     optional("active", "true"),
@@ -52,6 +54,7 @@ const GROUPS: &[Parameter] = &[
 const RECEIVERS: &[Parameter] = &[optional("receiver_matchers", "owner=x")];
 const SILENCES: &[Parameter] = &[
     optional("filter", "a=b"),
+    optional("all_regions", "true"),
     optional("active", "true"),
     optional("pending", "true"),
     optional("expired", "true"),
@@ -130,7 +133,7 @@ pub(crate) enum RequestRejection {
 }
 
 impl RequestRejection {
-    fn bad(message: impl Into<String>) -> Self {
+    pub(crate) fn bad(message: impl Into<String>) -> Self {
         Self::Said(StatusCode::BAD_REQUEST, message.into())
     }
 
@@ -195,7 +198,7 @@ fn changed(state: &ApiState, request: &http::request::Parts) -> Result<Alerting,
 }
 
 /// A switch that is on unless it says otherwise; any other word means off.
-fn is_on(params: &Params, name: &str) -> bool {
+pub(crate) fn is_on(params: &Params, name: &str) -> bool {
     let text = params.get(name).to_lowercase();
     let on = ["", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled"];
     on.contains(&text.as_str())
@@ -404,15 +407,6 @@ pub(crate) async fn status(State(state): SharedState, params: Params) -> Respons
     }
     out.push_str("}}");
     json_text(out)
-}
-
-/// A body of JSON. `what` names it in messages.
-async fn json_body<T: DeserializeOwned>(
-    state: &ApiState,
-    request: Request,
-    what: &str,
-) -> Result<T, RequestRejection> {
-    parsed(&json_bytes(state, request).await?, what)
 }
 
 /// A body that is declared as JSON.

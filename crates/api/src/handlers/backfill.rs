@@ -5,7 +5,7 @@ use axum::response::Response;
 use model::seam::{WriteBatch, WriteReport};
 use model::{Sample, TenantId};
 use query::{Options, Value};
-use ruler::{Defaults, Group, Rule};
+use ruler::{Defaults, Group, Rule, RuleScope};
 
 use crate::encode::{push_string, push_unsigned};
 use crate::error::ApiError;
@@ -37,7 +37,7 @@ impl Done {
     }
 }
 
-/// Takes the text of a rule file (`rules`), `start`, `end` and `interval`, the interval of groups that say none.
+/// Takes the text of a rule file (`rules` or `global_rules`), `start`, `end` and `interval`, the interval of groups that say none.
 pub(crate) async fn backfill(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let (start, end) = (params.time("start")?, params.time("end")?);
     if end < start {
@@ -51,10 +51,19 @@ pub(crate) async fn backfill(State(state): SharedState, params: Params) -> Resul
         return Err(ApiError::parameter("interval", "must be positive"));
     }
     let options = &state.frontend.config().parser;
-    let file = ruler::parse(params.get("rules"), false, options)
-        .map_err(|errors| ApiError::parameter("rules", errors.join("; ")))?;
+    let (name, scope) = match params.get("global_rules") {
+        "" => ("rules", RuleScope::Local),
+        _ if state.federation.regions().is_empty() => {
+            return Err(ApiError::parameter("global_rules", "this node has no isobar.federation.regions"));
+        }
+        _ => ("global_rules", RuleScope::Global),
+    };
+    let file = ruler::parse(params.get(name), false, options)
+        .map_err(|errors| ApiError::parameter(name, errors.join("; ")))?;
     let defaults = Defaults { interval, query_offset: 0 };
     let groups = Group::all_of(params.get("file"), &file, defaults, options).map_err(ApiError::bad_data)?;
+    let groups: Vec<Group> = groups.into_iter().map(|group| group.in_scope(scope)).collect();
+    ruler::check_global_names(&groups).map_err(ApiError::bad_data)?;
     let mut done = Done::default();
     for group in &groups {
         for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
@@ -87,8 +96,8 @@ async fn record(
     if first > end {
         return Ok(());
     }
-    // As the rule itself is evaluated: over this cluster alone.
-    let frontend = state.own.for_rules(std::sync::Arc::clone(&state.federation));
+    let local = state.own.for_rules(std::sync::Arc::clone(&state.federation));
+    let frontend = if group.scope == RuleScope::Local { &local } else { &state.frontend };
     let found = frontend.range(&rule.expr, first, end, group.interval, &Options::of(tenant.clone())).await?;
     let Value::Matrix(matrix) = found.value else {
         return Err(ApiError::bad_data(format!("rule {:?} produces no series", rule.name)));

@@ -1,25 +1,29 @@
 //! Multi-region endpoints: requests from a frontend to this region, the status of regions, and the marking of partial
 //! responses.
 
+pub(crate) mod alerting;
 mod handshake;
 pub(crate) mod lists;
+mod sources;
 
 use axum::extract::{Request, State};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use http::{HeaderValue, header};
 use model::text::query_escape;
 use query::{Frontend, LinkStatus, MissingRegions, Region, Warnings, headers};
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub(crate) use self::handshake::handshake;
 use crate::encode::push_missing;
 use crate::error::{ApiError, ErrorKind};
-use crate::http::body::{read_limited, success, success_with};
+use crate::http::body::{json_text, read_limited, success, success_with};
 use crate::params::{Params, tenant};
 use crate::state::{ApiState, SharedState};
 
 /// Bytes of a frontend's request, which may hold the small sides of joins.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
+/// The header of a response that lacks regions.
+const MISSING_REGIONS: &str = "x-isobar-missing-regions";
 
 /// Who answers a frontend over several regions, which says by `own` that it means this cluster alone, or by `nested` that it means
 /// the regions of this node. `None` when no frontend asks.
@@ -45,6 +49,9 @@ pub(crate) fn for_frontend<'s>(
     }
     if !params.flag("own")? {
         return Ok(None);
+    }
+    if state.rules.is_none() && !params.get("region").is_empty() && !state.federation.regions().is_empty() {
+        return refused("this endpoint is a standalone frontend: list it with kind federation".into());
     }
     match (params.get("region"), &state.settings.region) {
         (meant, Some(own)) if !meant.is_empty() && meant != own => {
@@ -81,6 +88,24 @@ pub(crate) async fn probe(State(state): SharedState, params: Params) -> Response
     }
 }
 
+/// The values of the parameter `region[]`.
+pub(crate) async fn names(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    let names: Value = sources::all(&state, &params)?.into_iter().map(|source| source.name).collect();
+    Ok(success(|out| out.push_str(&names.to_string())))
+}
+
+/// The notification log and silences of global alerts, for another region that evaluates them.
+pub(crate) async fn alerting_state(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    for_frontend(&state, &params)?;
+    let response = match super::alertmanager::alerting(&state, &params) {
+        Some(alerting) => {
+            alerting.share(state.settings.default_tenant.clone(), params.get("version").to_owned()).await?
+        }
+        None => alert::PeerResponse::default(),
+    };
+    Ok(json_text(json!(response).to_string()))
+}
+
 /// Each region with its endpoints, which are tried now.
 pub(crate) async fn status(State(state): SharedState, params: Params) -> Response {
     let (regions, tenant) = (state.federation.regions(), params.tenant());
@@ -113,7 +138,7 @@ pub(crate) async fn status(State(state): SharedState, params: Params) -> Respons
 pub(crate) fn with_missing(mut response: Response, lacks: &MissingRegions) -> Response {
     let names: Vec<String> = lacks.regions().iter().map(|name| query_escape(name)).collect();
     if let (false, Ok(value)) = (names.is_empty(), HeaderValue::from_str(&names.join(","))) {
-        response.headers_mut().insert("x-isobar-missing-regions", value);
+        response.headers_mut().insert(MISSING_REGIONS, value);
     }
     response
 }

@@ -45,7 +45,7 @@ macro_rules! script {
 }
 
 /// The files of the document: path, media type, text.
-const FILES: [(&str, &str, &str); 39] = [
+const FILES: [(&str, &str, &str); 40] = [
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
     ("/favicon.svg", IMAGE, ICON),
     script!("alert.js"),
@@ -74,6 +74,7 @@ const FILES: [(&str, &str, &str); 39] = [
     script!("promql.js"),
     script!("query.js"),
     script!("regions.js"),
+    script!("region_filter.js"),
     script!("ha.js"),
     script!("rejections.js"),
     script!("relabel.js"),

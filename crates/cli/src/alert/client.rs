@@ -55,6 +55,7 @@ impl Client {
     }
 
     /// Sends JSON, or nothing; gives the answer, which may be nothing too.
+    #[allow(clippy::print_stderr, reason = "this is the command line")]
     pub(super) async fn send(
         &self,
         method: Method,
@@ -83,6 +84,17 @@ impl Client {
             let message =
                 format!("{path}: status {}{}{said}", reply.status, if said.is_empty() { "" } else { ": " });
             return Err(RequestFailure { status: reply.status, message });
+        }
+        if let Some(warnings) = answer.as_ref().and_then(|answer| answer["warnings"].as_array()) {
+            warnings
+                .iter()
+                .filter_map(Value::as_str)
+                .for_each(|text| eprintln!("warning: no effect in {text}"));
+        } else if let Some(regions) = reply.headers.get("x-isobar-missing-regions") {
+            eprintln!(
+                "warning: the response lacks these regions: {}",
+                String::from_utf8_lossy(regions.as_bytes())
+            );
         }
         match answer {
             Some(answer) => Ok(answer),

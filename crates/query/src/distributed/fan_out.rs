@@ -11,7 +11,7 @@ mod rounds;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::distribute::{Fragment, Part, Partial, Pushdown, run};
+use engine::distribute::{Fragment, Part, Partial, Pushdown};
 use engine::{EvalContext, EvalResult, StepCounts};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -25,6 +25,7 @@ use super::lookup::{Lookup, LookupRequest, LookupResponse};
 use super::snapshot;
 use super::union::Union;
 use crate::error::QueryError;
+use crate::federation::foreign::Store;
 use crate::federation::missing_regions::{MissingRegions, Warnings};
 use crate::federation::region_label::RegionLabelledSource;
 use crate::metrics::Metrics;
@@ -56,6 +57,8 @@ pub(crate) struct FanOut<'f> {
     pub(crate) lacks: Option<&'f MissingRegions>,
     /// Collects the warnings of regions.
     pub(crate) warnings: Option<&'f Warnings>,
+    /// What `reader` reads, if that is another server.
+    pub(crate) store: Option<&'f Arc<Store>>,
 }
 
 /// Whether all shards are answered on this node.
@@ -140,12 +143,22 @@ impl FanOut<'_> {
         let between = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
         let groups = if overlapping { each_alone(&groups) } else { groups };
         let (copies, groups) = groups.into_iter().partition(|group| has_copies(self.reader, group));
-        let mut rounds =
-            Rounds { fan: self, expr, grid, context, groups, copies, place: Some(place), between };
+        let mut rounds = Rounds {
+            fan: self,
+            expr,
+            grid,
+            context,
+            groups,
+            copies,
+            place: Some(place),
+            between,
+            global: Default::default(),
+        };
         loop {
             match (rounds.attempt(push).await?, push) {
                 (None, _) => return Ok(None),
                 (Some(Ok(answer)), _) => return Ok(Some(FanOutResult { answer, between: rounds.between })),
+                (Some(Err(error)), _) if rounds.global.learn(&error) => {}
                 (Some(Err(_)), Pushdown::Joins) => push = Pushdown::Everything,
                 // The error that counts is that of an evaluation over all series.
                 (Some(Err(_)), Pushdown::Everything) => push = Pushdown::Nothing,
@@ -336,9 +349,10 @@ impl FanOut<'_> {
         let source = RegionLabelledSource::new(Box::new(Union::new(taken, false)), self.label.clone());
         let order = shards.first().map_or(0, |shard| shard.0);
         let (question, tenant, budget) = (question.clone(), self.tenant.clone(), Arc::clone(self.budget));
+        let store = self.store.cloned();
         let work = move || match question {
             FanOutRequest::Parts { parts, context } => {
-                Ok(FanOutResponse::Partial(run(&parts, &source, &context, order)?))
+                Ok(FanOutResponse::Partial(source.run(&parts, &context, order, store.as_deref())?))
             }
             FanOutRequest::Lookup { ask, selectors, range, limit } => {
                 let request = |matchers| SelectRequest {

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use engine::distribute::{Fragment, run};
+use engine::distribute::Fragment;
 use model::seam::{BoxFuture, FragmentRunner, ReadLevel};
 use model::{Code, Epoch, Failure, ShardId};
 use tokio::time::Instant;
@@ -57,7 +57,7 @@ impl Leaf {
             let source = self.source(&fragment.shards, fragment.read_level, deadline).await?;
             let source = RegionLabelledSource::new(Box::new(source), fragment.label);
             let parts = fragment.parts;
-            let compute = move || Ok(run(&parts, &source, &context, order)?.encode());
+            let compute = move || Ok(source.run(&parts, &context, order, None)?.encode());
             inner.leaves.run(place, deadline, &budget, compute).await
         };
         crate::frontend::until_stopped(&active, work).await.map_err(Failure::from)

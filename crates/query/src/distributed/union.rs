@@ -19,13 +19,15 @@ const WORTH_THREADS: usize = 512;
 pub(crate) struct Union {
     shards: Vec<Arc<dyn SeriesSource>>,
     overlapping: bool,
+    /// The shards are regions, which have only the series of global rules in common.
+    pub(crate) of_regions: bool,
 }
 
 impl Union {
     /// The union of `shards`; `overlapping` says that a series may be in more than one of them.
     pub(crate) fn new(shards: Vec<Arc<dyn SeriesSource>>, overlapping: bool) -> Self {
         let overlapping = overlapping && shards.len() > 1;
-        Self { shards, overlapping }
+        Self { shards, overlapping, of_regions: false }
     }
 
     /// Label sets that more than one shard has.
@@ -73,7 +75,15 @@ impl SeriesSource for Union {
         if let [only] = self.shards.as_slice() {
             return only.select_projected(request, projection);
         }
-        let shared = if self.overlapping { self.shared(request)? } else { HashSet::new() };
+        let shared = if self.overlapping {
+            self.shared(request)?
+        } else if self.of_regions
+            && let Some(global) = crate::federation::global_series::narrowed(request)
+        {
+            self.shared(&global)?
+        } else {
+            HashSet::new()
+        };
         Ok(Box::new(UnionIter {
             rest: self.shards.iter(),
             request: request.clone(),

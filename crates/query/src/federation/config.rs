@@ -43,6 +43,17 @@ impl StoreKind {
     }
 }
 
+/// When a store other than Isobar evaluates aggregations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StorePushdown {
+    /// If its PromQL gives the same result.
+    Exact,
+    /// Even if its PromQL differs.
+    Always,
+    /// It only returns raw series.
+    Never,
+}
+
 /// A region, and how it is reached.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RegionConfig {
@@ -50,6 +61,8 @@ pub struct RegionConfig {
     pub name: String,
     /// What answers there.
     pub kind: StoreKind,
+    /// When it evaluates aggregations, unless it is Isobar.
+    pub pushdown: StorePushdown,
     /// URLs of its nodes, of which one is asked and the others when that does not answer.
     pub endpoints: Vec<Secret>,
     /// How to connect and authenticate.

@@ -1,6 +1,8 @@
 //! Reads regions through Prometheus's own APIs. Series from stores other than Isobar are evaluated here too, so every query
 //! returns the same result as over Isobar regions.
 
+mod pushdown;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +48,8 @@ impl RegionTransport for ForeignRegion {
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         let store = Arc::new(Store { warnings: Some(warnings.clone()), ..Store::clone(&self.store) });
-        let frontend = self.frontend.over(Arc::new(Reader { store }));
+        let mut frontend = self.frontend.over(Arc::new(Reader { store: Arc::clone(&store) }));
+        frontend.store = Some(store);
         Box::pin(
             async move { frontend.region(tenant.clone(), &request, warnings).await.map_err(Failure::from) },
         )
@@ -60,7 +63,7 @@ pub(super) struct Reader {
 
 /// A store that is asked over HTTP. Reading blocks: queries compute on threads of their own.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(crate) struct Store {
     link: Arc<Link>,
     kind: StoreKind,
     runtime: Handle,
@@ -69,6 +72,8 @@ pub(super) struct Store {
     logged: Arc<Mutex<Option<Instant>>>,
     /// With when they were read.
     external: Arc<Mutex<Option<(Instant, ExternalLabels)>>>,
+    /// Whether it evaluates as Prometheus 3 does, and when that was checked.
+    is_compatible: Arc<Mutex<Option<(Instant, bool)>>>,
 }
 
 impl ShardReader for Reader {
@@ -120,6 +125,9 @@ struct ResultSeries {
     values: Vec<(f64, String)>,
     #[serde(default)]
     histograms: Vec<serde::de::IgnoredAny>,
+    /// These two instead, in the result of an instant query.
+    value: Option<(f64, String)>,
+    histogram: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -181,6 +189,7 @@ impl Store {
             warnings: None,
             logged: Arc::default(),
             external: Arc::default(),
+            is_compatible: Arc::default(),
         }
     }
 
@@ -213,14 +222,33 @@ impl Store {
         Ok(labels)
     }
 
+    pub(super) fn is_isobar(&self) -> bool {
+        self.kind.is_isobar()
+    }
+
+    fn may_log(&self) -> bool {
+        let mut logged = self.logged.lock();
+        let is_due = logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            *logged = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// Counts and logs that the region could not evaluate its part of a query.
+    pub(super) fn note_fallback(&self, reason: &str) {
+        self.link.figures.fallbacks.inc();
+        if self.may_log() {
+            tracing::warn!(region = %self.link.name(), reason, "a region cannot evaluate a query; fetching its raw series instead");
+        }
+    }
+
     fn warn(&self, text: &str) {
         let text = self.link.redactor.redact(text);
         if let Some(warnings) = &self.warnings {
             return warnings.add(&text);
         }
-        let mut logged = self.logged.lock();
-        if logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
-            *logged = Some(Instant::now());
+        if self.may_log() {
             tracing::warn!(region = %self.link.name(), warning = model::text::beginning(&text, 500), "a region returned a warning");
         }
     }

@@ -52,7 +52,7 @@ pub(super) struct Link {
     identity: Arc<Identity>,
     /// Set once the first request has checked the endpoints that were still unknown.
     identified: OnceCell<()>,
-    figures: RegionCounters,
+    pub(super) figures: RegionCounters,
     /// Which endpoint answered last.
     last: AtomicUsize,
     /// Whether a task probes the endpoints until one answers.
@@ -71,6 +71,10 @@ pub(super) struct RegionRequest<'a> {
     pub(super) body: bytes::Bytes,
     /// Whether a store may lack the path: then 404 is [`Code::NotFound`], and no sign that the region is away.
     pub(super) optional: bool,
+    /// Whether 400, 404 and 422 are responses instead of failures.
+    pub(super) passes_rejections: bool,
+    /// Whether no tenant is named.
+    pub(super) all_tenants: bool,
     /// Gets those that a federation passes on.
     pub(super) warnings: Option<&'a Warnings>,
 }
@@ -152,7 +156,11 @@ impl Link {
     }
 
     /// The response of [`Link::hedged`], if the endpoints are what the configuration says.
-    async fn checked(&self, tenant: &TenantId, question: &RegionRequest<'_>) -> Result<Vec<u8>, Failure> {
+    async fn checked(
+        &self,
+        tenant: &TenantId,
+        question: &RegionRequest<'_>,
+    ) -> Result<OutboundResponse, Failure> {
         let first = self.identified.get_or_init(async || {
             if self.config.kind.is_isobar() && self.config.endpoints.len() > 1 {
                 // A slower endpoint is checked when it responds.
@@ -171,6 +179,14 @@ impl Link {
         tenant: &TenantId,
         question: &RegionRequest<'_>,
     ) -> Result<Vec<u8>, Failure> {
+        Ok(self.request(tenant, question).await?.body)
+    }
+
+    async fn request(
+        &self,
+        tenant: &TenantId,
+        question: &RegionRequest<'_>,
+    ) -> Result<OutboundResponse, Failure> {
         let limit = self.config.timeout;
         self.common.tenancy.check(&self.config, tenant).map_err(unavailable)?;
         self.figures.requests.inc();
@@ -189,7 +205,11 @@ impl Link {
     }
 
     /// Asks the endpoint that answered last, and the next one whenever one fails or the newest is silent.
-    async fn hedged(&self, tenant: &TenantId, question: &RegionRequest<'_>) -> Result<Vec<u8>, Failure> {
+    async fn hedged(
+        &self,
+        tenant: &TenantId,
+        question: &RegionRequest<'_>,
+    ) -> Result<OutboundResponse, Failure> {
         let (first, count) = (self.last.load(Ordering::Relaxed), self.config.endpoints.len());
         let mut unasked = (0..count).map(|turn| (first + turn) % count);
         let (mut calls, mut why) = (FuturesUnordered::new(), Vec::new());
@@ -268,7 +288,7 @@ impl Link {
         at: usize,
         tenant: &TenantId,
         question: &RegionRequest<'_>,
-    ) -> Result<Vec<u8>, Failure> {
+    ) -> Result<OutboundResponse, Failure> {
         self.figures.sent.inc_by(question.body.len() as u64);
         let reply = self.send(at, tenant, question).await?;
         let most = self.common.max_answer;
@@ -279,8 +299,9 @@ impl Link {
                     let all = reply.headers.get_all(headers::WARNING);
                     all.iter().for_each(|text| warnings.add(&String::from_utf8_lossy(text.as_bytes())));
                 }
-                Ok(reply.body)
+                Ok(reply)
             }
+            400 | 404 | 422 if question.passes_rejections => Ok(reply),
             200 => Err(Failure::new(Code::TooMany, format!("the response exceeds {most} bytes"))),
             404 => {
                 let code = if question.optional { Code::NotFound } else { Code::Unavailable };
@@ -298,6 +319,10 @@ impl Link {
     ) -> Result<OutboundResponse, Failure> {
         let mut headers = question.headers.clone();
         headers.extend(self.common.tenancy.headers(&self.config, tenant));
+        if question.all_tenants {
+            headers.retain(|(name, _)| name != "x-scope-orgid");
+            headers.push((HeaderName::from_static(headers::ALL_TENANTS), HeaderValue::from_static("true")));
+        }
         headers
             .push((HeaderName::from_static(headers::FRONTEND), (self.common.local.id)().unwrap_or(0).into()));
         // A node of Isobar may itself ask several regions: it is told which is meant.
@@ -359,6 +384,32 @@ impl RegionLink for Link {
                 }
                 answer => answer.map(Some),
             }
+        })
+    }
+
+    fn alerting<'a>(
+        &'a self,
+        tenant: Option<&'a TenantId>,
+        method: Method,
+        path: &'a str,
+        body: Vec<u8>,
+    ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>> {
+        let tenancy = &self.common.tenancy;
+        let request = RegionRequest {
+            method,
+            path,
+            headers: vec![(http::header::CONTENT_TYPE, HeaderValue::from_static("application/json"))],
+            body: body.into(),
+            passes_rejections: true,
+            all_tenants: tenancy.is_enabled && tenant.is_none(),
+            ..RegionRequest::default()
+        };
+        Box::pin(async move {
+            let reply = self.request(tenant.unwrap_or(&tenancy.default), &request).await?;
+            let mut response = http::Response::new(reply.body);
+            *response.status_mut() = reply.status.try_into().unwrap_or(http::StatusCode::BAD_GATEWAY);
+            *response.headers_mut() = reply.headers;
+            Ok(response)
         })
     }
 

@@ -31,7 +31,7 @@ impl LocalRegion {
                 Self::Unnamed | Self::Unknown => "which has no region name (--region)".to_owned(),
             };
             return Err(QueryError::Invalid(format!(
-                "{matcher} does not select this cluster, {this}; rules, backfills and deletions never reach other regions"
+                "{matcher} does not select this cluster, {this}; local rules, their backfills and deletions never reach other regions (global rules belong in isobar.federation.rule_files)"
             )));
         }
         let before = matchers.len();

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 
 type Label = [(&'static str, String); 1];
 
-const COUNTERS: [(&str, &str); 5] = [
+const COUNTERS: [(&str, &str); 6] = [
     ("isobar_region_requests", "Requests to a region"),
     ("isobar_region_failures", "Requests for which a region was not available"),
     (
@@ -15,6 +15,10 @@ const COUNTERS: [(&str, &str); 5] = [
     ),
     ("isobar_region_sent_bytes", "Bytes of request bodies sent to a region"),
     ("isobar_region_received_bytes", "Bytes of response bodies received from a region"),
+    (
+        "isobar_region_pushdown_fallbacks",
+        "Query parts that a region could not evaluate, so that its raw series were fetched",
+    ),
 ];
 
 /// The counters of one region.
@@ -24,10 +28,11 @@ pub(super) struct RegionCounters {
     pub(super) hedges: Counter,
     pub(super) sent: Counter,
     pub(super) received: Counter,
+    pub(super) fallbacks: Counter,
 }
 
 /// Those of all, in the order of [`COUNTERS`].
-pub(super) struct Metrics([Family<Label, Counter>; 5]);
+pub(super) struct Metrics([Family<Label, Counter>; 6]);
 
 fn label(region: &str) -> Label {
     [("region", region.to_owned())]
@@ -43,9 +48,9 @@ impl Metrics {
     }
 
     pub(super) fn of(&self, region: &str) -> RegionCounters {
-        let [requests, failures, hedges, sent, received] =
+        let [requests, failures, hedges, sent, received, fallbacks] =
             self.0.each_ref().map(|family| family.get_or_create(&label(region)).clone());
-        RegionCounters { requests, failures, hedges, sent, received }
+        RegionCounters { requests, failures, hedges, sent, received, fallbacks }
     }
 
     pub(super) fn forget(&self, region: &str) {

@@ -2,10 +2,16 @@
 
 use std::ops::Deref;
 
+use engine::EvalContext;
+use engine::distribute::{Part, Partial, run_delegated};
+use model::scope::{GLOBAL, SCOPE_LABEL, is_global};
 use model::seam::{
     Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
 };
 use model::{Failure, Labels, MatchOp, Matcher, MetricMetadata, TenantId};
+
+use super::foreign::Store;
+use super::global_series;
 
 /// A source whose series all have one label more; `S` points to the one without it.
 pub(crate) struct RegionLabelledSource<S> {
@@ -24,18 +30,52 @@ impl<S> RegionLabelledSource<S> {
         let Some((name, value)) = &self.label else { return Ok(Some(request.clone())) };
         let (own, mut matchers): (Vec<Matcher>, Vec<Matcher>) =
             request.matchers.iter().cloned().partition(|matcher| matcher.name() == name);
-        if !own.iter().all(|matcher| matcher.matches(value)) {
+        if global_series::selects_only(&own) {
+            matchers.push(Matcher::equal(SCOPE_LABEL, GLOBAL));
+        } else if !own.iter().all(|matcher| matcher.matches(value)) {
             return Ok(None);
         }
         if matchers.is_empty() && !own.is_empty() {
             let every = Matcher::new(model::METRIC_NAME, MatchOp::NotEqual, "");
             matchers.push(every.map_err(|error| Failure::internal(error.to_string()))?);
         }
+        if !own.is_empty() && !global_series::selects_only(&own) {
+            matchers.extend(not_global());
+        }
         Ok(Some(SelectRequest { matchers, ..request.clone() }))
     }
 
     fn shown(&self, labels: &Labels) -> Labels {
-        self.label.as_ref().map_or_else(|| labels.clone(), |(name, value)| labels.with(name, value))
+        match &self.label {
+            None => labels.clone(),
+            Some(_) if is_global(labels) => labels.without(SCOPE_LABEL),
+            Some((name, value)) => labels.with(name, value),
+        }
+    }
+}
+
+fn not_global() -> Option<Matcher> {
+    Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL).ok()
+}
+
+impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
+    /// Evaluates `parts`. `store` is what this source reads, if that is another server.
+    pub(crate) fn run(
+        &self,
+        parts: &[Part],
+        context: &EvalContext,
+        order: u32,
+        store: Option<&Store>,
+    ) -> Result<Partial, Failure> {
+        if self.label.is_some()
+            && store.is_none_or(Store::is_isobar)
+            && let Some(rejection) = global_series::rejection(parts, &*self.source, context)?
+        {
+            return Ok(rejection);
+        }
+        let delegate =
+            |part: &Part| store.map_or(Ok(None), |store| store.aggregate(part, self.label.as_ref(), context));
+        run_delegated(parts, self, context, order, &delegate)
     }
 }
 
@@ -78,10 +118,14 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         if self.label.is_none() {
             return self.source.select_projected(request, projection);
         }
-        let series = self
-            .inside(request)?
-            .map(|request| self.source.select_projected(&request, projection))
-            .transpose()?;
+        let mut inside = self.inside(request)?;
+        if let Some(SelectRequest { matchers, .. }) = &mut inside
+            && *matchers == request.matchers
+            && global_series::selected_name(matchers).is_none()
+        {
+            matchers.extend(not_global());
+        }
+        let series = inside.map(|request| self.source.select_projected(&request, projection)).transpose()?;
         Ok(Box::new(LabelledIter { of: self, series }))
     }
 
@@ -99,6 +143,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         if let Some((name, _)) = &self.label
             && !names.is_empty()
         {
+            names.retain(|stored| stored != SCOPE_LABEL);
             names.push(name.clone());
             names.sort_unstable();
             names.truncate(if limit == 0 { usize::MAX } else { limit });
@@ -115,7 +160,8 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         let Some(inside) = self.inside(request)? else { return Ok(Vec::new()) };
         match &self.label {
             Some((own, value)) if own == name => {
-                let any = !self.source.label_names(&inside, 1)?.is_empty();
+                let any = !global_series::selects_only(&request.matchers)
+                    && !self.source.label_names(&inside, 1)?.is_empty();
                 Ok(any.then(|| value.clone()).into_iter().collect())
             }
             _ => self.source.label_values(&inside, name, limit),

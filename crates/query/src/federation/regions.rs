@@ -12,6 +12,7 @@ use super::identity::{Identities, Identity};
 use super::link::{Link, LinkContext};
 use super::metrics::Metrics;
 use super::tenancy::Tenancy;
+use super::version_fallback::VersionFallback;
 use crate::{Digests, Federation, Frontend, LocalCluster, Region, RegionTransport};
 
 /// Bytes of an answer, where queries have no limit of memory.
@@ -86,9 +87,10 @@ impl Regions {
         let figures = self.metrics.of(&config.name);
         let link = Link::new(config, &self.common, figures);
         let store = Arc::new(Store::new(Arc::clone(&link), config.kind));
+        let raw = self.foreign(Arc::clone(&store));
         let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
-            true => Arc::clone(&link) as _,
-            false => Arc::new(self.foreign(Arc::clone(&store))),
+            true => Arc::new(VersionFallback { link: Arc::clone(&link), raw }),
+            false => Arc::new(raw),
         };
         let age = Some(config.digest_max_age).filter(|age| !age.is_zero());
         Region {
@@ -96,6 +98,7 @@ impl Regions {
             label: config.label.clone(),
             has_copies: false,
             is_federation: config.kind == StoreKind::Federation,
+            is_isobar: config.kind.is_isobar(),
             digests: age.map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.common.clock))),
             required: config.required,
             link,

@@ -3,13 +3,11 @@
 
 use std::time::Duration;
 
+pub use model::scope::REGION_LABEL;
 use model::seam::BoxFuture;
 use model::{Failure, TenantId};
 
 use super::missing_regions::Warnings;
-
-/// The label that says of which region a series is. It is never stored.
-pub const REGION_LABEL: &str = "__region__";
 
 /// The HTTP headers between a frontend and a region.
 pub mod headers {
@@ -17,6 +15,8 @@ pub mod headers {
     pub const FRONTEND: &str = "x-isobar-frontend";
     /// Of a request: its tenant is the frontend's default tenant, which may query a region without tenancy.
     pub const DEFAULT_TENANT: &str = "x-isobar-default-tenant";
+    /// Of a request: it concerns the alerts and silences of all tenants.
+    pub const ALL_TENANTS: &str = "x-isobar-all-tenants";
     /// Of a response: the id of the region's cluster.
     pub const CLUSTER: &str = "x-isobar-cluster";
     /// Of a response: the region has checked its name (`--region`).
@@ -45,6 +45,16 @@ pub trait RegionLink: Send + Sync {
         tenant: &'a TenantId,
         path: &'a str,
     ) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>>;
+
+    /// Sends a request with a JSON body to the Alertmanager API, for a tenant or for the operator. A rejection of its content
+    /// is a response too.
+    fn alerting<'a>(
+        &'a self,
+        tenant: Option<&'a TenantId>,
+        method: http::Method,
+        path: &'a str,
+        body: Vec<u8>,
+    ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>>;
 
     /// The id of the region's cluster, once an endpoint has told it.
     fn cluster(&self) -> Option<u64>;

@@ -13,6 +13,8 @@ use super::repeated;
 pub struct TestFile {
     /// Rule files, as written: paths from the test file's folder, with `*`.
     pub rule_files: Vec<String>,
+    /// The same for global rules.
+    pub global_rule_files: Vec<String>,
     /// How often rules are evaluated.
     pub interval: i64,
     /// Names of groups in the order in which they are evaluated.
@@ -86,6 +88,7 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
     for (key, value) in decoder.pairs(&root, TYPE) {
         match key.text().unwrap_or_default() {
             "rule_files" => file.rule_files = decoder.strings(value),
+            "global_rule_files" => file.global_rule_files = decoder.strings(value),
             "evaluation_interval" => file.interval = decoder.duration(value),
             "group_eval_order" => file.order = decoder.strings(value),
             "fuzzy_compare" => file.fuzzy = decoder.bool(value),

@@ -20,6 +20,7 @@ pub use text::histogram_literal;
 use crate::restore::GroupState;
 use crate::rule::{Defaults, Group};
 use crate::sample::{Sample, SampleValue};
+use crate::scope::RuleScope;
 use crate::step::{AlertState, EvaluationTime, Step, step};
 use crate::templates::{TemplateEnvironment, TemplateQueryResults};
 
@@ -61,7 +62,7 @@ pub struct TestOptions<'a> {
 /// Runs the tests of a file. `read` gives the text of a rule file.
 pub fn run(
     tests: &TestFile,
-    files: &[PathBuf],
+    files: &[(PathBuf, RuleScope)],
     read: &dyn Fn(&PathBuf) -> Result<String, String>,
     choice: TestOptions<'_>,
     engine: &dyn Engine,
@@ -73,7 +74,7 @@ pub fn run(
         let interval = if group.interval > 0 { group.interval } else { tests.interval };
         let defaults = Defaults { interval, query_offset: 0 };
         let mut groups = Vec::new();
-        for path in files {
+        for (path, scope) in files {
             let file = path.to_string_lossy();
             let named =
                 |errors: Vec<String>| errors.into_iter().map(|e| format!("{file}: {e}")).collect::<Vec<_>>();
@@ -83,7 +84,8 @@ pub fn run(
                 .map_err(named)
                 .and_then(|rules| Group::all_of(&file, &rules, defaults, options).map_err(|e| vec![e]))
             {
-                Ok(found) => groups.extend(found),
+                Ok(found) if *scope == RuleScope::Local => groups.extend(found),
+                Ok(found) => groups.extend(found.into_iter().map(Group::global_for_tests)),
                 Err(found) => {
                     tested.push((name, found));
                     return tested;

@@ -65,7 +65,8 @@ groups:
 fn outcome(tests: &str) -> Vec<String> {
     let tests = parse(tests).unwrap();
     let read = |_: &PathBuf| Ok(RULES.to_owned());
-    let tested = run(&tests, &["r.yml".into()], &read, ALL, &Promql, &ParseOptions::default());
+    let tested =
+        run(&tests, &[("r.yml".into(), RuleScope::Local)], &read, ALL, &Promql, &ParseOptions::default());
     tested.into_iter().flat_map(|(_, errors)| errors).collect()
 }
 
@@ -152,7 +153,8 @@ tests:
     let say = |text| said.borrow_mut().push(text);
     let choice = TestOptions { diff: true, debug: Some((&clock, &say)), ..ALL };
     let read = |_: &PathBuf| Ok(RULES.to_owned());
-    let tested = run(&tests, &["r.yml".into()], &read, choice, &Promql, &ParseOptions::default());
+    let tested =
+        run(&tests, &[("r.yml".into(), RuleScope::Local)], &read, choice, &Promql, &ParseOptions::default());
     let shown = &tested[0].1[0];
     for part in [
         "\x1b[0;33m\"info\" => \"page\"\x1b[0m",

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod inbox;
+mod regions;
 mod senders;
 mod state_store;
 mod tenants;
@@ -88,6 +89,30 @@ impl Alerting {
         let tenants = tenants::TenantConfigs::new(duties.clone(), alerting.clone(), clock, flags.tenancy);
         tokio::spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&tenants).follow()));
         Self { alerting, senders, tenants, duties, inbox, stop, has_role, external_labels, stopping }
+    }
+
+    /// Shares the notifications of global alerts with the other regions, until the node stops.
+    pub(super) fn follow_regions(&self, federation: Arc<query::Federation>, registry: &mut Registry) {
+        let standby: prometheus_client::metrics::gauge::Gauge = Default::default();
+        registry.register(
+            "isobar_alerting_region_standby",
+            "Whether this lease holder leaves the notifications of global alerts to another region",
+            standby.clone(),
+        );
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(regions::follow(
+            self.served(),
+            federation,
+            standby,
+        )));
+    }
+
+    /// Sets the names of the global alerts.
+    pub(super) fn set_global_alerts(&self, names: BTreeSet<String>) {
+        self.alerting.with_global(|global| {
+            if global.names != names {
+                *global = alert::GlobalAlerts { names, standby_delay: regions::STANDBY_DELAY };
+            }
+        });
     }
 
     /// What the API shows and changes.

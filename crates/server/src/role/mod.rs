@@ -1,10 +1,11 @@
-//! The modes of a process: a cluster `node` with some or all `roles`, or an `agent`, which only forwards
-//! samples.
+//! The modes of a process: a cluster `node` with some or all `roles`, an `agent`, which only forwards
+//! samples, or a standalone `frontend`, which only queries regions.
 
 mod agent;
 mod agreement;
 mod alerting;
 mod availability;
+mod frontend;
 mod node;
 mod notify;
 mod operator;
@@ -14,6 +15,7 @@ mod remote_write;
 mod roles;
 mod rules;
 mod scraping;
+mod standalone;
 mod start;
 mod statefulset;
 mod storeless;
@@ -64,6 +66,8 @@ pub fn run(flags: ServeFlags) -> anyhow::Result<()> {
         .build()?;
     let result = if roles.agent {
         runtime.block_on(agent::run(flags)).map(|()| node::ExitReason::Stopped)
+    } else if roles.only_queries() && flags.cluster.join.is_empty() {
+        runtime.block_on(frontend::run(flags)).map(|()| node::ExitReason::Stopped)
     } else {
         runtime.block_on(node::run(flags, roles))
     };

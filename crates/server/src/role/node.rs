@@ -170,7 +170,9 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
     let shown = (Arc::clone(&readiness), Arc::clone(&notifications));
     let agreement = ConfigComparison::new(&replication, &flags, roles, &settings, shown, &mut registry);
+    let regions = regions(&replication, frontend.config(), &settings, &clock, &mut registry);
     let cluster = Cluster {
+        federation: regions.reader(),
         duties: replication.duties(),
         clock: replication.agreed_clock(),
         availability: Availability::start(&replication, Arc::clone(&notifications)),
@@ -179,9 +181,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         rules_unassigned: agreement.rules_unassigned(),
     };
     let tenant = settings.default_tenant.clone();
-    let regions = regions(&replication, frontend.config(), &settings, &clock, &mut registry);
-    let queries = frontend.for_rules(regions.reader()).with_rule_priority();
-    let rules = Rules::new(&flags, roles, queries, Arc::clone(&sink), cluster, tenant, &mut registry);
+    let rules = Rules::new(&flags, roles, &frontend, Arc::clone(&sink), cluster, tenant, &mut registry);
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
 
     let configuration = Arc::new(Configuration {

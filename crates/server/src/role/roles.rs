@@ -18,6 +18,11 @@ pub(super) struct Roles {
 }
 
 impl Roles {
+    /// Without a cluster to join, such a node is a standalone frontend.
+    pub(super) fn only_queries(self) -> bool {
+        !(self.store || self.scrape || self.rule || self.alert || self.agent)
+    }
+
     /// What the flags say. The error names the flag.
     pub(super) fn of(flags: &ServeFlags) -> Result<Self, String> {
         let joins = !flags.cluster.join.is_empty();
@@ -44,7 +49,7 @@ impl Roles {
                  use --role=scrape instead of --agent"
                 .to_owned());
         }
-        if !roles.agent && !roles.store && !joins {
+        if !roles.agent && !roles.store && !joins && !roles.only_queries() {
             return Err(format!(
                 "--role={}: a node that stores no data must join storage nodes: set --cluster.join",
                 flags.role
@@ -79,7 +84,7 @@ mod tests {
         assert!(roles(&["--role=scrape"]).unwrap().agent && roles(&["--agent"]).unwrap().agent);
         for (args, part) in [
             (&["--agent", join][..], "instead of --agent"),
-            (&["--role=query"], "must join storage nodes"),
+            (&["--role=query,rule"], "must join storage nodes"),
             (&["--role=store,ruler"], "\"ruler\" is not one of"),
         ] {
             let error = roles(args).unwrap_err();

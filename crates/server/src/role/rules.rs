@@ -24,7 +24,7 @@ use promql::ParseOptions;
 use query::Frontend;
 use replication::coordination::Coordinator;
 use ruler::notifier::Alertmanagers;
-use ruler::{Defaults, Group, OutgoingAlert, Settings, TemplateEnvironment};
+use ruler::{Defaults, Group, OutgoingAlert, RuleScope, Settings, TemplateEnvironment};
 use tokio::sync::watch;
 
 use self::coordination::RuleCoordination;
@@ -46,6 +46,7 @@ pub(super) struct Cluster {
     /// The time on which most nodes agree.
     pub(super) clock: Arc<dyn Clock>,
     pub(super) availability: Arc<Availability>,
+    pub(super) federation: Arc<query::Federation>,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: watch::Receiver<bool>,
     /// Whether this node must not evaluate rule files.
@@ -186,13 +187,14 @@ impl Rules {
     pub(super) fn new(
         flags: &ServeFlags,
         roles: Roles,
-        frontend: Frontend,
+        frontend: &Frontend,
         sink: Arc<dyn SampleSink>,
         cluster: Cluster,
         tenant: TenantId,
         registry: &mut Registry,
     ) -> Result<Self, String> {
-        let Cluster { duties, clock, availability, may_alert, suspended, rules_unassigned } = cluster;
+        let Cluster { duties, clock, availability, federation, may_alert, suspended, rules_unassigned } =
+            cluster;
         let settings = Settings {
             resend_delay: flags.rules_resend_delay.0,
             outage_tolerance: flags.rules_outage_tolerance.0,
@@ -205,7 +207,8 @@ impl Rules {
         let external_url = external_url(flags);
         let alerting = Alerting::new(flags, roles.alert, may_alert, duties.clone(), &clock, registry);
         let options = frontend.config().parser;
-        let queries = Arc::new(queries::RuleQueries(frontend));
+        alerting.follow_regions(Arc::clone(&federation), registry);
+        let queries = Arc::new(queries::RuleQueries::new(frontend, federation, registry));
         let limits = ruler::notifier::Limits { capacity: flags.alert_queue, batch: flags.alert_batch };
         let outside = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
         quorum_alert::start(
@@ -271,30 +274,14 @@ impl Rules {
 
     /// Reads the files that a configuration names. Fails with everything that is wrong with them. Blocks.
     pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
-        let mut files = Vec::new();
-        for pattern in &loaded.rule_files {
-            let found = loaded.sources.glob(pattern);
-            files.extend(
-                found.map_err(|error| format!("error retrieving rule files for {pattern}: {error}"))?,
-            );
-        }
-        files.sort();
-        // Patterns may spell one file differently.
-        let mut seen = BTreeSet::new();
-        files.retain(|file| seen.insert(file.canonicalize().unwrap_or_else(|_| file.clone())));
-        let global = &loaded.global;
-        let defaults =
-            Defaults { interval: global.evaluation_interval, query_offset: global.rule_query_offset };
-        let mut groups = ruler::Manager::load(
-            &files,
-            |path| loaded.sources.text(path, ruler::read_text),
-            defaults,
-            &self.options,
-        )
-        .map_err(|error| error.to_string())?;
+        let (files, mut groups) = loaded.load_rules(&self.options)?;
+        let (global, defaults) = (&loaded.global, loaded.rule_defaults());
         for (title, text) in &loaded.rule_texts {
             let more = ruler::load_text(title, text, defaults, &self.options);
             groups.extend(more.map_err(|errors| errors.join("; "))?);
+        }
+        for warning in groups.iter().flat_map(Group::region_warnings) {
+            tracing::warn!("{warning}");
         }
         let aggregations = loaded.isobar.aggregations.iter().map(|entry| entry.group(&self.tenant));
         let groups = groups.into_iter().map(|group| Ok(group.of(self.tenant.clone())));
@@ -322,6 +309,9 @@ impl Rules {
         self.outside.apply(prepared.outside, scraper.discovery());
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
         self.running.stored.limits.store(Arc::clone(&prepared.alerting.limits));
+        let global = prepared.files.groups.iter().filter(|group| group.scope != RuleScope::Local);
+        let alerts = global.flat_map(|group| group.rules.iter()).filter(|rule| rule.is_alerting());
+        self.alerting.set_global_alerts(alerts.map(|rule| rule.name.clone()).collect());
         self.alerting.apply(prepared.alerting);
         let mut files = self.running.files.lock().await;
         self.running.apply(files.insert(prepared.files)).await;

@@ -1,4 +1,4 @@
-//! Startup shared by a node and an agent: their ports, the configuration, and the HTTP server.
+//! Startup shared by all modes: their ports, the configuration, and the HTTP server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -98,7 +98,10 @@ fn log_start(flags: &ServeFlags, web: &WebSource) {
     let config_file = flags.config_path().map_or("built-in".to_owned(), |path| path.display().to_string());
     let is_agent = Roles::of(flags).is_ok_and(|roles| roles.agent);
     let data_dir = if is_agent { &flags.agent_dir } else { &flags.data_dir };
-    let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone());
+    let data_dir = match Roles::of(flags).is_ok_and(Roles::only_queries) && flags.cluster.join.is_empty() {
+        true => "none".into(),
+        false => std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
+    };
     let url = match flags.listen.first() {
         Some(address) if flags.external_url.is_empty() => {
             let scheme = if web.load().tls().is_some() { "https" } else { "http" };
@@ -136,4 +139,13 @@ pub(super) fn serve(
         tokio::spawn(web::watch(file, Arc::clone(web), drained.clone()));
     }
     tokio::spawn(api::serve(listeners, api::router(state), tls, limits, metrics, drained.clone()))
+}
+
+/// The permits of remote reads.
+pub(super) fn read_permits(flags: &ServeFlags) -> Arc<tokio::sync::Semaphore> {
+    Arc::new(tokio::sync::Semaphore::new(match flags.read_concurrency {
+        // As upstream: no limit.
+        0 => tokio::sync::Semaphore::MAX_PERMITS,
+        most => most.min(tokio::sync::Semaphore::MAX_PERMITS),
+    }))
 }

@@ -1,20 +1,43 @@
-//! An agent's responses to HTTP requests that need storage or a cluster.
+//! The responses of an agent or a standalone frontend to HTTP requests that need storage or a cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::seam::{
-    BoxFuture, ClusterStatus, ClusterView, ReadLevel, SeriesSource, ShardReader, StorageStatus, StorageView,
+    BoxFuture, ClusterStatus, ClusterView, ReadLevel, SampleSink, SeriesSource, ShardReader, StorageStatus,
+    StorageView, WriteBatch, WriteReport,
 };
 use model::{Code, Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
 /// There is no store here.
-pub(super) struct NoStore;
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NoStore {
+    Agent,
+    Frontend,
+}
 
-fn refused<T: Send + 'static>() -> BoxFuture<'static, Result<T, Failure>> {
-    let message =
-        "this is an agent: it forwards samples and stores none; query its remote_write endpoints instead";
-    Box::pin(std::future::ready(Err(Failure::new(Code::Execution, message))))
+impl NoStore {
+    fn message(self) -> &'static str {
+        match self {
+            Self::Agent => {
+                "this is an agent: it forwards samples and stores none; query its remote_write endpoints instead"
+            }
+            Self::Frontend => {
+                "this is a standalone frontend: it stores nothing; send this request to a region"
+            }
+        }
+    }
+
+    fn rejected<T: Send + 'static>(self) -> BoxFuture<'static, Result<T, Failure>> {
+        Box::pin(std::future::ready(Err(Failure::new(Code::Execution, self.message()))))
+    }
+}
+
+impl SampleSink for NoStore {
+    /// Retryable, so that a misdirected sender keeps its samples.
+    fn write(&self, _: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
+        Box::pin(std::future::ready(Err(Failure::new(Code::Unavailable, self.message()))))
+    }
 }
 
 impl ShardReader for NoStore {
@@ -24,7 +47,7 @@ impl ShardReader for NoStore {
     }
 
     fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-        refused()
+        self.rejected()
     }
 }
 
@@ -41,15 +64,15 @@ impl StorageView for NoStore {
         _: &'a [Vec<Matcher>],
         _: TimeRange,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        refused()
+        self.rejected()
     }
 
     fn clean_deleted(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        refused()
+        self.rejected()
     }
 
     fn snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
-        refused()
+        self.rejected()
     }
 }
 
@@ -59,7 +82,10 @@ impl ClusterView for NoStore {
             name: String::new(),
             id: 0,
             node: NodeId(0),
-            waits_for: "nothing: an agent belongs to no cluster".into(),
+            waits_for: format!(
+                "nothing: {} belongs to no cluster",
+                if *self == Self::Agent { "an agent" } else { "a standalone frontend" }
+            ),
             members: Vec::new(),
             shards: Vec::new(),
             moves: Vec::new(),
@@ -70,14 +96,14 @@ impl ClusterView for NoStore {
     }
 
     fn change_settings(&self, _: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
-        refused()
+        self.rejected()
     }
 
     fn transfer_leader(&self, _: ShardId, _: String) -> BoxFuture<'_, Result<(), Failure>> {
-        refused()
+        self.rejected()
     }
 
     fn remove_node(&self, _: String) -> BoxFuture<'_, Result<(), Failure>> {
-        refused()
+        self.rejected()
     }
 }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tower::ServiceExt as _;
 
 use crate::error::ApiError;
+use crate::handlers::region::alerting as all_regions;
 use crate::http::body::read_limited;
 use crate::params::alerting_tenant;
 use crate::state::{AlertingLeaseHolder, ApiState};
@@ -91,6 +92,9 @@ pub(crate) fn at_holder(
     on(methods, move |State(state): State<Arc<ApiState>>, request: Request| {
         let handler = handler.clone();
         async move {
+            if request.extensions().get::<Forwarded>().is_none() && all_regions::covers(&state, &request) {
+                return all_regions::serve(state, request).await;
+            }
             let reads = request.method() == Method::GET;
             let answers = |alerting: &Alerting| alerting.is_here() || reads && alerting.shows_replica();
             if state.rules.as_ref().is_none_or(|rules| answers(&rules.alerting)) {

@@ -13,15 +13,16 @@ use serde::de::MapAccess;
 
 use super::go_json::{Fields, Object, skip, strings};
 use super::{
-    RequestRejection, alerting, changed, is_on, json_body, matchers, moment, moment_of, push_field, push_map,
+    RequestRejection, alerting, changed, is_on, json_bytes, matchers, moment, moment_of, parsed, push_field,
+    push_map,
 };
 use crate::encode::{push_list, push_string};
 use crate::http::body::json_text;
 use crate::http::offload::compute;
 use crate::params::Params;
-use crate::state::SharedState;
+use crate::state::{ApiState, SharedState};
 
-fn push_silence(out: &mut String, silence: &Silence, now: i64) {
+pub(crate) fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push_str(r#"{"id":"#);
     push_string(out, &silence.id);
     out.push_str(r#","status":{"state":"#);
@@ -84,7 +85,7 @@ pub(crate) async fn list(State(state): SharedState, params: Params) -> Result<Re
 }
 
 /// Fails for what is no UUID.
-fn checked(id: &str) -> Result<(), RequestRejection> {
+pub(crate) fn checked(id: &str) -> Result<(), RequestRejection> {
     let groups: Vec<usize> = id.split('-').map(str::len).collect();
     if groups == [8, 4, 4, 4, 12] && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit()) {
         return Ok(());
@@ -195,12 +196,8 @@ impl PostedMatcher {
     }
 }
 
-/// Makes a silence, or changes the one whose id it has.
-pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
-    let (parts, body) = request.into_parts();
-    let alerting = changed(&state, &parts)?;
-    let Object::<PostedSilence>(posted) =
-        json_body(&state, Request::from_parts(parts, body), "silence").await?;
+pub(crate) fn decode(body: &[u8]) -> Result<Silence, RequestRejection> {
+    let Object::<PostedSilence>(posted) = parsed(body, "silence")?;
     let comment = posted.comment.ok_or_else(|| RequestRejection::required("comment"))?;
     let created_by = posted.created_by.ok_or_else(|| RequestRejection::required("createdBy"))?;
     let ends_at = posted.ends_at.ok_or_else(|| RequestRejection::required("endsAt"))?;
@@ -211,7 +208,7 @@ pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<R
     let starts_at = posted.starts_at.ok_or_else(|| RequestRejection::required("startsAt"))?;
     let matchers: Result<Vec<Matcher>, RequestRejection> =
         given.into_iter().enumerate().map(|(at, Object(posted))| posted.matcher(at)).collect();
-    let silence = Silence {
+    Ok(Silence {
         id: posted.id.unwrap_or_default(),
         matchers: matchers?,
         starts_at: moment_of(Some(&starts_at), "silence")?,
@@ -228,17 +225,38 @@ pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<R
             ),
             None => None,
         },
-    };
+    })
+}
+
+pub(crate) async fn read(state: &ApiState, request: Request) -> Result<Silence, RequestRejection> {
+    let silence = decode(&json_bytes(state, request).await?)?;
     if silence.starts_at >= silence.ends_at {
         return Err(RequestRejection::bad("Failed to create silence: start time must be before end time"));
     }
     if silence.ends_at < state.clock.now_ms() {
         return Err(RequestRejection::bad("Failed to create silence: end time can't be in the past"));
     }
-    let id = alerting.set_silence(silence).await.map_err(|failure| match failure.message.as_str() {
-        "silence not found" => RequestRejection::Said(StatusCode::NOT_FOUND, failure.message),
-        _ => failure.into(),
-    })?;
+    Ok(silence)
+}
+
+/// The ID for a new silence: the one that a frontend has chosen for all regions, or a random one.
+pub(crate) fn new_id(params: &Params) -> Result<String, RequestRejection> {
+    match params.get("new_id") {
+        "" => Ok(alert::fresh_id().map_err(model::Failure::internal)?),
+        id => checked(id).map(|()| id.to_owned()),
+    }
+}
+
+/// Makes a silence, or changes the one whose id it has.
+pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
+    let (parts, body) = request.into_parts();
+    let (alerting, id) = (changed(&state, &parts)?, new_id(&Params::of_url(&parts.uri)?)?);
+    let silence = read(&state, Request::from_parts(parts, body)).await?;
+    let id =
+        alerting.set_silence_as(silence, id).await.map_err(|failure| match failure.message.as_str() {
+            "silence not found" => RequestRejection::Said(StatusCode::NOT_FOUND, failure.message),
+            _ => failure.into(),
+        })?;
     let mut out = String::from(r#"{"silenceID":"#);
     push_string(&mut out, &id);
     out.push('}');

@@ -1,13 +1,18 @@
 //! Merges the rules, alerts and targets of all regions and adds the region label. As with the nodes of a cluster, a region
 //! that does not respond causes a warning.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::response::Response;
-use model::Matcher;
+use model::scope::{GLOBAL, SCOPE_LABEL};
 use model::text::query_escape;
-use query::{MissingRegions, REGION_LABEL, Region};
+use model::{Failure, Matcher};
+use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
+use super::sources::{self, ListSource, buffered};
 use super::{for_frontend, success_lacking};
 use crate::error::ApiError;
 use crate::handlers::rules::{RuleFilter, unknown_token};
@@ -20,16 +25,17 @@ const PASSED_ON: [&str; 6] = ["type", "rule_name[]", "rule_group[]", "exclude_al
 /// What the regions said.
 struct Gathered {
     /// The `data` of each.
-    answers: Vec<(Region, Value)>,
+    answers: Vec<(ListSource, Value)>,
     warnings: Vec<String>,
     lacks: MissingRegions,
 }
 
 impl Gathered {
     /// Asks all regions for `/api/v1/{name}`; `None` where the request is about this cluster alone.
-    async fn of(state: &ApiState, params: &Params, name: &str) -> Result<Option<Self>, ApiError> {
+    async fn of(state: &Arc<ApiState>, params: &Params, name: &str) -> Result<Option<Self>, ApiError> {
         for_frontend(state, params)?;
-        let regions = state.federation.regions();
+        let mut regions = sources::all(state, params)?;
+        regions.retain(|region| region.is_selected(params));
         if regions.is_empty() || params.flag("own")? {
             return Ok(None);
         }
@@ -37,10 +43,27 @@ impl Gathered {
         let query: Vec<String> =
             passed.map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value))).collect();
         let (path, tenant) = (format!("/api/v1/{name}?{}", query.join("&")), params.tenant());
-        let bodies =
-            futures::future::join_all(regions.iter().map(|region| region.link.get(&tenant, &path))).await;
+        let get = |region: &ListSource| {
+            let (link, path, tenant) = (region.link.clone(), &path, &tenant);
+            async move {
+                match link {
+                    Some(link) => link.get(tenant, path).await,
+                    None => {
+                        let response = own(state, params.only(&PASSED_ON), name)
+                            .await
+                            .map_err(|error| Failure::internal(error.message))?;
+                        Ok(Some(buffered(response).await?.into_body()))
+                    }
+                }
+            }
+        };
+        let bodies = futures::future::join_all(regions.iter().map(get).collect::<Vec<_>>()).await;
         let mut all = Self { answers: Vec::new(), warnings: Vec::new(), lacks: MissingRegions::default() };
         for (region, body) in regions.into_iter().zip(bodies) {
+            // These very responses may have shown that this cluster is listed.
+            if region.link.is_none() && state.federation.listed_self().is_some() {
+                continue;
+            }
             let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
             let name = &region.name;
             match body.and_then(|body| {
@@ -77,13 +100,30 @@ impl Gathered {
     }
 }
 
+/// The list `name` of this cluster.
+async fn own(state: &Arc<ApiState>, params: Params, name: &str) -> Result<Response, ApiError> {
+    use crate::handlers::{rules, targets};
+    let state = State(Arc::clone(state));
+    match name {
+        "alerts" => Ok(rules::alerts(state, params).await),
+        "rules" => rules::rules(state, params).await,
+        "targets" => targets::targets(state, params).await,
+        _ => targets::scrape_pools(state, params).await,
+    }
+}
+
+/// Whether an alert, or a group of them, comes from a global rule and so belongs to no region.
+pub(super) fn is_global(item: &Value) -> bool {
+    item["labels"][SCOPE_LABEL] == GLOBAL
+}
+
 /// The list `key` of an object; empty where there is none.
-fn items<'v>(of: &'v mut Value, key: &str) -> &'v mut [Value] {
+pub(super) fn items<'v>(of: &'v mut Value, key: &str) -> &'v mut [Value] {
     of.get_mut(key).and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
 }
 
 /// Puts the region among the labels that `item` has at `key`.
-fn label(item: &mut Value, key: &str, region: &str) {
+pub(super) fn label(item: &mut Value, key: &str, region: &str) {
     let labels = item.as_object_mut().map(|item| item.entry(key).or_insert(Value::Null));
     if let Some(labels @ (Value::Null | Value::Object(_))) = labels {
         labels[REGION_LABEL] = region.into();
@@ -94,7 +134,15 @@ pub(crate) async fn alerts(State(state): SharedState, params: Params) -> Result<
     let Some(mut all) = Gathered::of(&state, &params, "alerts").await? else {
         return Ok(crate::handlers::rules::alerts(State(state), params).await);
     };
-    let alerts = all.list("alerts", |alert, region| label(alert, "labels", region));
+    let mut alerts = all.list("alerts", |alert, region| {
+        if !is_global(alert) {
+            label(alert, "labels", region);
+        }
+    });
+    // A global alert is listed once, as firing if it fires in any region.
+    alerts.sort_by_key(|alert| is_global(alert) && alert["state"] != "firing");
+    let mut seen = BTreeSet::new();
+    alerts.retain(|alert| !is_global(alert) || seen.insert(alert["labels"].to_string()));
     Ok(all.answer(&json!({"alerts": alerts})))
 }
 

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
-use engine::distribute::{Part, Partial, Plan, Pushdown, plan, run};
+use engine::distribute::{Part, Partial, Plan, Pushdown, plan_except, run};
 use engine::{EvalContext, EvalResult};
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
 
 use super::{FanOut, FanOutRequest, FanOutResponse, Group, joined};
 use crate::error::QueryError;
+use crate::federation::global_series::GlobalMetrics;
 use crate::scheduler::pool::Permit;
 use crate::stats::NetworkStats;
 
@@ -26,6 +27,7 @@ pub(super) struct Rounds<'r> {
     /// For the next work at the root.
     pub(super) place: Option<Permit>,
     pub(super) between: NetworkStats,
+    pub(super) global: GlobalMetrics,
 }
 
 impl Rounds<'_> {
@@ -68,7 +70,9 @@ impl Rounds<'_> {
     }
 
     fn plan(&self, push: Pushdown) -> Result<Plan, Failure> {
-        Ok(plan(self.expr, self.grid, self.context, push)?)
+        Ok(plan_except(self.expr, self.grid, self.context, push, &|matchers| {
+            self.global.are_selected_by(matchers)
+        })?)
     }
 
     fn question(&self, parts: &[Part]) -> FanOutRequest {

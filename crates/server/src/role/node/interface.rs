@@ -85,11 +85,7 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
         external_labels: from_config(configuration, external_labels),
         web: Arc::clone(&configuration.web),
         notifications: Arc::clone(&configuration.notifications),
-        reads: Arc::new(tokio::sync::Semaphore::new(match flags.read_concurrency {
-            // As upstream: no limit.
-            0 => tokio::sync::Semaphore::MAX_PERMITS,
-            most => most.min(tokio::sync::Semaphore::MAX_PERMITS),
-        })),
+        reads: crate::role::start::read_permits(flags),
         writes: WritePermits::default(),
         rejections: super::write_status::rejections(&replication),
         ha: Some(super::write_status::ha_pairs(&replication, &configuration.ingest)),

@@ -68,6 +68,11 @@ impl Configuration {
         })?;
         self.sending.apply(receivers).await?;
         self.regions.apply(&loaded.isobar.regions);
+        if !loaded.isobar.global_rule_files.is_empty() && self.regions.reader().listed_self().is_none() {
+            tracing::warn!(
+                "--region names none of isobar.federation.regions; global rules can read what they record only if this cluster is listed there"
+            );
+        }
         self.apply_jobs(&loaded).await?;
         self.scraping.join(&self.scraper);
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);

@@ -1,13 +1,67 @@
 //! Runs the queries of rules and aggregations on the query frontend.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use model::seam::BoxFuture;
 use model::{Failure, Matcher, TenantId, TimeRange};
-use query::{Frontend, Options, RawSelection, Value};
-use ruler::{LastSample, Sample, vector};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use query::{Federation, Frontend, MissingRegions, Options, RawSelection, Value};
+use ruler::{LastSample, RuleScope, Sample, vector};
 
-pub(super) struct RuleQueries(pub(super) Frontend);
+#[derive(Clone)]
+pub(super) struct RuleQueries {
+    frontend: Frontend,
+    federation: Arc<Federation>,
+    scope: RuleScope,
+    missing: Family<[(&'static str, String); 1], Counter>,
+}
+
+impl RuleQueries {
+    pub(super) fn new(frontend: &Frontend, federation: Arc<Federation>, registry: &mut Registry) -> Self {
+        let missing: Family<_, Counter> = Family::default();
+        registry.register(
+            "isobar_rule_missing_regions",
+            "Queries of global rules for which a region was not available",
+            missing.clone(),
+        );
+        Self {
+            frontend: frontend.for_rules(Arc::clone(&federation)).with_rule_priority(),
+            federation,
+            scope: RuleScope::Local,
+            missing,
+        }
+    }
+
+    async fn evaluate(&self, tenant: &TenantId, expr: &str, time: i64) -> Result<Vec<Sample>, Failure> {
+        // Always collected, to count every missing region by name.
+        let lacks = MissingRegions::new(true);
+        let options = Options { lacks: Some(lacks.clone()), ..Options::of(tenant.clone()) };
+        let outcome = self.frontend.instant(expr, time, &options).await;
+        let (missing, warnings) = (lacks.regions(), lacks.list().join("; "));
+        for region in &missing {
+            self.missing.get_or_create(&[("region", region.clone())]).inc();
+        }
+        if !missing.is_empty()
+            && (self.scope != RuleScope::Partial || missing.len() >= self.federation.regions().len())
+        {
+            return Err(Failure::unavailable(warnings, Duration::from_secs(5)));
+        }
+        if !warnings.is_empty() {
+            tracing::warn!(expr, warnings, "a global rule was evaluated with warnings");
+        }
+        vector(outcome?.value)
+    }
+}
 
 impl ruler::Queries for RuleQueries {
+    fn in_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
+        let frontend = self.frontend.for_global_rules(Arc::clone(&self.federation));
+        (scope != RuleScope::Local).then(|| Arc::new(Self { frontend, scope, ..self.clone() }) as _)
+    }
+
     fn instant<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -15,10 +69,7 @@ impl ruler::Queries for RuleQueries {
         time: i64,
         _rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
-        Box::pin(async move {
-            let outcome = self.0.instant(expr, time, &Options::of(tenant.clone())).await?;
-            vector(outcome.value)
-        })
+        Box::pin(self.evaluate(tenant, expr, time))
     }
 
     fn instants<'a>(
@@ -27,8 +78,15 @@ impl ruler::Queries for RuleQueries {
         exprs: Vec<&'a str>,
         time: i64,
     ) -> BoxFuture<'a, Vec<ruler::TimedQueryResult>> {
+        if self.scope != RuleScope::Local {
+            let timed = |expr| async move {
+                let began = tokio::time::Instant::now();
+                (self.evaluate(tenant, expr, time).await, began.elapsed())
+            };
+            return Box::pin(futures::future::join_all(exprs.into_iter().map(timed)));
+        }
         Box::pin(async move {
-            let answers = self.0.instants(&exprs, time, &Options::of(tenant.clone())).await;
+            let answers = self.frontend.instants(&exprs, time, &Options::of(tenant.clone())).await;
             let of = |value: Result<Value, query::QueryError>| vector(value?);
             answers.into_iter().map(|(value, took)| (of(value), took)).collect()
         })
@@ -47,7 +105,7 @@ impl ruler::Queries for RuleQueries {
                 each(at, series);
                 Ok(0)
             };
-            Ok(self.0.select("aggregation", wanted, &Options::of(tenant.clone()), (), visit).await?)
+            Ok(self.frontend.select("aggregation", wanted, &Options::of(tenant.clone()), (), visit).await?)
         })
     }
 
@@ -60,7 +118,7 @@ impl ruler::Queries for RuleQueries {
         Box::pin(async move {
             let options = Options::of(tenant.clone());
             let wanted = vec![RawSelection { matchers, range }];
-            let found = self.0.select(
+            let found = self.frontend.select(
                 "rules",
                 wanted,
                 &options,

@@ -1,0 +1,75 @@
+//! A standalone frontend: queries the regions of `isobar.federation`. It has no data directory and no peers.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use config::LoadedConfig;
+use config::flags::ServeFlags;
+use model::seam::{Clock, SystemClock};
+use prometheus_client::registry::Registry;
+use query::{Frontend, LocalCluster, Regions, Tenancy};
+
+use super::node::{Signals, path_of, query_config, settings};
+use super::standalone::{self, Components, Mode};
+use super::start;
+use super::storeless::NoStore;
+
+struct StandaloneFrontend {
+    frontend: Frontend,
+    regions: Regions,
+}
+
+impl Mode for StandaloneFrontend {
+    const STORE: NoStore = NoStore::Frontend;
+    const NAME: &str = "frontend";
+
+    async fn apply(
+        &self,
+        loaded: &mut LoadedConfig,
+        reload_web: impl FnOnce() -> Result<(), String> + Send,
+    ) -> Result<(), String> {
+        config::check_frontend(loaded)?;
+        reload_web()?;
+        let log = loaded.global.query_log.as_deref();
+        self.frontend.set_query_log(log).map_err(|error| format!("global.query_log_file: {error}"))?;
+        self.frontend.set_subquery_step(loaded.global.evaluation_interval);
+        self.regions.apply(&loaded.isobar.regions);
+        Ok(())
+    }
+}
+
+/// Runs the frontend until it is told to stop.
+pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+    let opened = start::open(&mut flags)?;
+    config::check_frontend(&opened.loaded).map_err(anyhow::Error::msg)?;
+    let settings = settings(&flags, &path_of(&flags.external_url), &opened.loaded)?;
+    let (signals, mut registry, store) =
+        (Signals::heed()?, Registry::default(), || Arc::new(NoStore::Frontend));
+    let queries = query::Config { active_file: None, ..query_config(&flags, opened.enabled) };
+    let frontend = Frontend::new(store(), queries, Arc::clone(&clock), &mut registry);
+    let local = LocalCluster { name: None, id: Arc::new(|| None) };
+    let tenancy = Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() };
+    let regions = Regions::new(store(), local, tenancy, frontend.config(), &clock, &mut registry);
+    // It gets no jobs, and so lists no targets of its own.
+    let scraper = Arc::new(scrape::Manager::new(
+        scrape::Options::default(),
+        store(),
+        Arc::clone(&clock),
+        &mut Registry::default(),
+    ));
+    let components = Components {
+        settings,
+        frontend: frontend.clone(),
+        federation: regions.reader(),
+        sink: store(),
+        scraper,
+        registry,
+        complete: Arc::default(),
+        clock,
+    };
+    standalone::serve(Arc::new(StandaloneFrontend { frontend, regions }), flags, opened, components, signals)
+        .await?;
+    tracing::info!("stopped");
+    Ok(())
+}
