@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Three nodes of an earlier version under load are upgraded to this one, node by node, rolled back, and upgraded
-# with the switch of the data format. At its end: how many
+# with the switch of the data format. A frontend of each version queries them as a region. At its end: how many
 # queries failed and how many samples were lost (none, or the exit code is 1).
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new binary
 set -euo pipefail
@@ -45,11 +45,22 @@ roll() { # roll WHAT BINARY FLAGS...
         node "$name" "${@:2}"
         ready "$name" "${web[$name]}"
         echo "node $name is $1 and ready"
+        for port in 9493 9494; do
+            "$new" query instant --server="http://127.0.0.1:$port" 'count by (__region__) (up)' | grep '__region__="eu"' >/dev/null
+        done
     done
 }
 
 for name in a b c; do node "$name" "$old"; done
 for name in a b c; do ready "$name" "${web[$name]}"; done
+echo "isobar: {federation: {regions: [{name: eu, endpoints: ['http://127.0.0.1:9492']}]}}" >"$folder/frontend.yml"
+"$new" --config.file="$folder/frontend.yml" --web.listen-address=127.0.0.1:9493 --role=query 2>"$folder/new.log" &
+pids[new]=$!
+"$old" --config.file="$folder/frontend.yml" --web.listen-address=127.0.0.1:9494 --storage.tsdb.path="$folder/old" \
+    --cluster.listen-address=127.0.0.1:0 2>"$folder/old.log" &
+pids[old]=$!
+ready new 9493
+ready old 9494
 "${LOAD_BIN:-$target/cluster-load}" 130 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
 pids[load]=$!
 roll "new with format 2" "$new" --storage.format=2

@@ -5,6 +5,8 @@
 mod alerting;
 #[path = "pages/browser.rs"]
 mod browser;
+#[path = "pages/regions.rs"]
+mod regions;
 
 use std::path::Path;
 use std::time::Duration;

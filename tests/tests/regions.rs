@@ -3,12 +3,18 @@
 
 #[path = "regions/foreign.rs"]
 mod foreign;
+#[path = "regions/global_rules.rs"]
+mod global_rules;
 #[path = "regions/links.rs"]
 mod links;
 #[path = "regions/mistakes.rs"]
 mod mistakes;
+#[path = "regions/pushdown.rs"]
+mod pushdown;
 #[path = "regions/shapes.rs"]
 mod shapes;
+#[path = "regions/standalone.rs"]
+mod standalone;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -122,6 +128,42 @@ fn listed(name: &str, address: &str, more: &str) -> String {
 /// A node below `folder` that answers for `regions`.
 fn frontend(folder: &Path, name: &str, regions: &[String]) -> Result<Node> {
     Node::start(&folder.join(name), &[&configure(folder, regions)?])
+}
+
+/// The same without a cluster.
+fn standalone_frontend(dir: &Path, regions: &[String], flags: &[&str]) -> Result<Node> {
+    Node::start(&dir.join("unused"), &[&["--role=query", &configure(dir, regions)?], flags].concat())
+}
+
+/// A request with JSON in both directions; `tenant` may be empty.
+fn call(node: &Node, tenant: &str, method: &str, path: &str, body: &Value) -> Result<(u16, Value)> {
+    let headers = [("Content-Type", "application/json"), ("X-Scope-OrgID", tenant)];
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let (status, response) = node.client().request(
+        method,
+        path,
+        &headers[..2 - usize::from(tenant.is_empty())],
+        body.as_bytes(),
+    )?;
+    Ok((status, serde_json::from_slice(&response).unwrap_or_default()))
+}
+
+fn silence_of(pairs: &[(&str, &str)]) -> Value {
+    let matchers: Value = pairs
+        .iter()
+        .map(|(name, value)| serde_json::json!({"name": name, "value": value, "isRegex": false}))
+        .collect();
+    serde_json::json!({"matchers": matchers, "startsAt": "2026-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z", "createdBy": "test", "comment": ""})
+}
+
+/// The value of a series on `/metrics`.
+fn metric(node: &Node, series: &str) -> Result<f64> {
+    let text = node.get("/metrics")?.1;
+    Ok(text
+        .lines()
+        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))
+        .with_context(|| format!("no {series}"))?
+        .parse()?)
 }
 
 /// The path of a query with its statistics.

@@ -1,0 +1,99 @@
+//! A frontend without a cluster, and the Alertmanager API over its regions.
+
+use anyhow::{Context as _, Result, ensure};
+use model::seam::{Clock as _, SystemClock};
+use serde_json::{Value, json};
+use tests::node::Node;
+
+use super::{
+    PATIENCE, REGIONS, alone, body, call, configure, listed, silence_of, standalone_frontend, write,
+};
+
+#[test]
+fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (region, samples) =
+        (alone(dir.path(), "eu")?, body(REGIONS[1], false, SystemClock::new().now_ms(), 1.0));
+    write(&region, &samples)?;
+    let frontend =
+        standalone_frontend(dir.path(), &[listed("eu", "127.0.0.1:1", "")], &["--web.enable-lifecycle"])?;
+    ensure!(frontend.get("/api/v1/query?query=mem")?.0 == 503);
+    for (regions, status) in [(vec![listed("eu", &region.address, "")], 200), (Vec::new(), 500)] {
+        configure(dir.path(), &regions)?;
+        ensure!(call(&frontend, "", "POST", "/-/reload", &Value::Null)?.0 == status);
+        ensure!(frontend.value("count(mem)", None)? == Some(20.0));
+    }
+    let error = write(&frontend, &samples).unwrap_err().to_string();
+    ensure!(error.starts_with("503") && error.contains("standalone frontend"), "{error}");
+    ensure!(frontend.stop()?.0.success() && !dir.path().join("unused").try_exists()?);
+    Ok(())
+}
+
+#[test]
+fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let start = |name: &str| -> Result<Node> {
+        let mut node =
+            Node::start(&dir.path().join(name), &["--config.file=/dev/null", "--tenancy.enabled"])?;
+        let alerts = json!([{"labels": {"alertname": "Down"}}]);
+        node.eventually(PATIENCE, "it accepts alerts", |node| {
+            Ok((call(node, "a", "POST", "/api/v2/alerts", &alerts)?.0 == 200).then_some(()))
+        })?;
+        Ok(node)
+    };
+    let (eu, us) = (start("eu")?, start("us")?);
+    let regions = [listed("eu", &eu.address, ""), listed("us", &us.address, "")];
+    let (plain, inner) = (
+        standalone_frontend(dir.path(), &regions, &[])?,
+        standalone_frontend(dir.path(), &regions, &["--tenancy.enabled"])?,
+    );
+    let outer = standalone_frontend(
+        dir.path(),
+        &[listed("west", &inner.address, "kind: federation")],
+        &["--tenancy.enabled"],
+    )?;
+    let list = |node: &Node, tenant: &str, path: &str| -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(call(node, tenant, "GET", &format!("/api/v2/{path}"), &Value::Null)?.1)?)
+    };
+    for (node, tenant, count) in [
+        (&inner, "a", 2),
+        (&inner, "", 2),
+        (&inner, "b", 0),
+        (&plain, "", 0),
+        (&outer, "", 2),
+        (&outer, "b", 0),
+    ] {
+        ensure!(list(node, tenant, "alerts")?.len() == count, "tenant {tenant:?}");
+    }
+    for node in [&inner, &outer] {
+        let post = |silence: &Value| call(node, "a", "POST", "/api/v2/silences", silence);
+        let unmuted = || -> Result<Value> {
+            Ok(list(node, "a", "alerts?silenced=false")?
+                .iter()
+                .map(|one| one["labels"]["__region__"].clone())
+                .collect())
+        };
+        ensure!(post(&silence_of(&[("alertname", "Down"), ("__region__", "nowhere")]))?.0 == 404);
+        post(&silence_of(&[("alertname", "Down"), ("__region__", "eu")]))?;
+        ensure!(unmuted()? == json!(["us"]));
+        let mut silence = list(node, "a", "silences?expired=false")?.remove(0);
+        silence["comment"] = "edited".into();
+        ensure!(post(&silence)?.1["silenceID"] == silence["id"] && unmuted()? == json!(["us"]));
+        silence["matchers"].as_array_mut().context("matchers")?.pop();
+        let (_, widened) = post(&silence)?;
+        ensure!(
+            unmuted()? == json!([]) && list(node, "a", "silences?expired=false")?.len() == 1,
+            "{widened}"
+        );
+        let path = format!("/api/v2/silence/{}", widened["silenceID"].as_str().context("an ID")?);
+        ensure!(call(node, "b", "DELETE", &path, &Value::Null)?.0 == 404);
+        ensure!(
+            call(node, "a", "DELETE", &path, &Value::Null)?.0 == 200 && unmuted()? == json!(["eu", "us"])
+        );
+    }
+    eu.kill()?;
+    let post = |pairs| call(&outer, "a", "POST", "/api/v2/silences", &silence_of(pairs));
+    ensure!(post(&[("alertname", "Down")])?.1["missingRegions"] == json!(["eu"]));
+    ensure!(post(&[("__region__", "eu")])?.0 == 503);
+    Ok(())
+}
