@@ -124,6 +124,14 @@ def install_one_node() -> None:
     wait_healthy(1)
 
 
+def standalone_frontend() -> None:
+    values = "deploy/helm/isobar/ci/standalone-frontend-values.yaml"
+    sh(f"helm install global deploy/helm/isobar --namespace global --create-namespace --values {values} --wait")
+    eventually("the frontend queries its region", lambda: query('up{__region__="eu"}', "global-isobar.global"))
+    sh("helm --namespace global test global")
+    assert not json.loads(sh("kubectl --namespace global get statefulsets,pvc --output json"))["items"]
+
+
 def one_to_three() -> None:
     before = processes()
     assert api("cluster/status")["settings"]["replication-factor"] == "1"

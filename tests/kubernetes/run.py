@@ -36,6 +36,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
         chart.kubectl_scale,
         chart.restart_from_zero,
     ],
+    "frontend": [chart.install_one_node, chart.standalone_frontend],
     "gitops": [chart.install_rendered, chart.repeated_apply],
     "ipv6": [chart.install_subchart, chart.all_workloads_on_ipv6],
     "kube-prometheus": [

@@ -52,7 +52,7 @@ def only(things, kind, name=None):
 
 
 def workloads(things):
-    return [only(things, "StatefulSet")] + [t for t in things if t["kind"] == "Deployment"]
+    return [t for kind in ("StatefulSet", "Deployment") for t in things if t["kind"] == kind]
 
 
 def pods(things):
@@ -107,11 +107,10 @@ def hold_against_schemas(things, version):
             raise AssertionError(f"{thing['kind']} for {version}: {error.message} at {list(error.path)}") from error
 
 
-def hold_together(things):
+def hold_together(things, is_standalone):
     """What no schema says: selectors find pods, references name what is there, and pods may do next to nothing."""
     for thing in things:
         assert ("namespace" in thing["metadata"]) != thing["kind"].startswith("Cluster"), thing["metadata"]
-    state = only(things, "StatefulSet")
     templates = [workload["spec"]["template"] for workload in workloads(things)]
 
     def finds(selector):
@@ -136,7 +135,15 @@ def hold_together(things):
         assert "replicas" not in scaled["spec"], "each upgrade would undo what the autoscaler did"
     words = [word for template in templates for word in template["spec"]["containers"][0]["args"]]
     roles = [role for word in words if word.startswith("--role=") for role in word.partition("=")[2].split(",")]
-    assert sorted(role for role in roles if role != "query") == ["alert", "rule", "scrape", "store"], roles
+    if is_standalone:
+        assert roles == ["query"] and not any(word.startswith("--cluster.") for word in words), words
+        assert "isobar-peers" not in str(things), "a standalone frontend has no peers"
+    else:
+        assert sorted(role for role in roles if role != "query") == ["alert", "rule", "scrape", "store"], roles
+        state = only(things, "StatefulSet")
+        peers = only(things, "Service", state["spec"]["serviceName"])["spec"]
+        assert peers["clusterIP"] == "None" and peers["publishNotReadyAddresses"], "nodes find each other only when ready"
+        assert "persistentVolumeClaimRetentionPolicy" not in state["spec"], "volumes are kept"
     test = only(things, "Pod")["metadata"]["labels"]
     assert not any(s.items() <= test.items() for s in selectors), "the test's pod gets the service's requests"
     for monitor in (t for t in things if t["kind"] == "ServiceMonitor"):
@@ -146,11 +153,8 @@ def hold_together(things):
     for boards in (t for t in things if t["kind"] == "ConfigMap" and "grafana_dashboard" in t["metadata"]["labels"]):
         titles = [json.loads(text)["title"] for text in boards["data"].values()]
         assert len(set(titles)) == len(titles) > 0, f"dashboards: {titles}"
-    peers = only(things, "Service", state["spec"]["serviceName"])["spec"]
-    assert peers["clusterIP"] == "None" and peers["publishNotReadyAddresses"], "nodes find each other only when ready"
     for spec in (template["spec"] for template in templates):
         assert spec["containers"][0]["securityContext"]["readOnlyRootFilesystem"] and spec["securityContext"]["runAsNonRoot"]
-    assert "persistentVolumeClaimRetentionPolicy" not in state["spec"], "volumes are kept"
     for pod in pods(things):
         assert config_of(pod) in pod["files"], f"{pod['name']} has no configuration"
         assert pod["probes"]["liveness"].endswith("/-/healthy"), "a node without a majority would be killed"
@@ -299,6 +303,7 @@ def check_upgrades(program):
         render(program, *there, restart)
         render(program, *there, "--set=replicas=3")
         refused(program, "cannot hold 3 replicas", *there, "--set=replicas=2")
+        refused(program, "would delete the storage nodes", *there, "--values", str(CHART / "ci/standalone-frontend-values.yaml"))
         refused(program, "cannot change", *there, "--set=persistence.size=1Ti")
         place({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data-isobar-6"}})
         refused(program, "data-isobar-6 is left from before", *there, "--set", "replicas=7")
@@ -328,8 +333,9 @@ def check(program, isobar):
         for version in VERSIONS:
             things = render(program, "--values", str(values), version=version)
             hold_against_schemas(things, version.rpartition(".")[0])
-            hold_together(things)
-            hold_alike(things, yaml.safe_load(values.read_text()) or {})
+            settings = yaml.safe_load(values.read_text()) or {}
+            hold_together(things, settings.get("standaloneFrontend"))
+            hold_alike(things, settings)
         hold_against_program(things, isobar)
         print(f"{values.name}: {len(things)} objects, right for Kubernetes {', '.join(VERSIONS)}")
     everything = [f"--set={name}=true" for name in ("grafanaDashboards.enabled", "rules.prometheusRule")]
@@ -340,6 +346,7 @@ def check(program, isobar):
     refused(program, "retention", "--set", "retention.time=soon")
     backed_up = str(render(program, "--set=backup.objstoreSecret=bucket,backup.keep=0"))
     assert all(text in backed_up for text in ("/etc/isobar/backup/objstore.yml", "keep: 0", "'secretName': 'bucket'")), "backups"
+    refused(program, "needs `regions`", "--set", "standaloneFrontend=true")
     refused(program, "backup", "--set", "backup.interval=daily")
     refused(program, "the chart sets --node.name itself", "--set", "extraArgs={--node.name=a}")
     refused(program, "put TLS and passwords in front", "--set", "extraArgs={--web.config.file=web.yml}")

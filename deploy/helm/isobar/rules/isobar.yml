@@ -192,6 +192,13 @@ groups:
     annotations:
       summary: Rule evaluations of {{ $labels.rule_group }} are failing
       runbook_url: docs/operate/runbooks.md#isobarrulesfail
+  - alert: IsobarGlobalRulesMissRegion
+    expr: sum by (region, exported_region) (increase(isobar_rule_missing_regions_total{job="isobar"}[5m])) > 0
+    for: 6m
+    labels: {severity: page}
+    annotations:
+      summary: Global rules cannot read region {{ or $labels.exported_region $labels.region }}
+      runbook_url: docs/operate/runbooks.md#isobarglobalrulesmissregion
   - alert: IsobarRulesLate
     expr: sum by (rule_group) (increase(prometheus_rule_group_iterations_missed_total{job="isobar"}[10m])) > 0
     for: 10m

@@ -94,3 +94,15 @@ tests:
       exp_annotations:
         summary: a:9090 is near its memory limit and rejects new series
         runbook_url: docs/operate/runbooks.md#isobarmemorylimitreached
+- interval: 1m
+  input_series:
+  - {series: 'isobar_rule_missing_regions_total{job="isobar", region="us"}', values: 0+4x20}
+  - {series: 'isobar_rule_missing_regions_total{job="isobar", region="ap"}', values: 0x7 3x12}
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: IsobarGlobalRulesMissRegion
+    exp_alerts:
+    - exp_labels: {region: us, severity: page}
+      exp_annotations:
+        summary: Global rules cannot read region us
+        runbook_url: docs/operate/runbooks.md#isobarglobalrulesmissregion

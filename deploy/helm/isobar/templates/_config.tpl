@@ -40,9 +40,13 @@
 {{- end }}
 {{- /* Frontends neither scrape nor evaluate, and have no access to the Kubernetes API. */}}
 {{- $frontend := omit (deepCopy $config) "scrape_configs" "scrape_config_files" "rule_files" "alerting" }}
-{{- with $frontend.isobar }}{{ $_ := unset . "prometheus_operator" }}{{ end }}
+{{- with $frontend.isobar }}{{ $_ := unset . "prometheus_operator" }}{{ with .federation }}{{ $_ := unset . "rule_files" }}{{ end }}{{ end }}
+{{- if .Values.standaloneFrontend }}{{ $config = deepCopy .Values.config }}{{ $own = dict }}{{ end }}
 {{- with .Values.regions }}
-{{- $_ := merge (ternary $frontend $config $.Values.frontends.enabled) (dict "isobar" (dict "federation" (dict "regions" .))) }}
+{{- $_ := merge $frontend (dict "isobar" (dict "federation" (dict "regions" .))) }}
+{{- if or $.Values.standaloneFrontend (not $.Values.frontends.enabled) (dig "isobar" "federation" "rule_files" false $config) }}
+{{- $_ := merge $config (dict "isobar" (dict "federation" (dict "regions" .))) }}
+{{- end }}
 {{- end }}
 {{- with .Values.backup }}
 {{- if .objstoreSecret }}

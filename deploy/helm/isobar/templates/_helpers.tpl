@@ -18,9 +18,14 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- define "isobar.workloads" -}}
 {{- $on := dict }}
 {{- range $component, $own := dict "scrape" .Values.scrapers "query" .Values.frontends "alert" .Values.alerting }}
-{{- if $own.enabled }}{{ $_ := set $on $component $own }}{{ end }}
+{{- if or $own.enabled (and $.Values.standaloneFrontend (eq $component "query")) }}{{ $_ := set $on $component $own }}{{ end }}
 {{- end }}
 {{- toYaml $on }}
+{{- end }}
+
+{{/* All components, separated by commas. The first is behind the main Service. */}}
+{{- define "isobar.components" -}}
+{{- if .Values.standaloneFrontend }}query{{ else }}{{ prepend (include "isobar.workloads" . | fromYaml | keys | sortAlpha) "store" | join "," }}{{ end }}
 {{- end }}
 
 {{/* The selector labels of a component: (list $ component). */}}
@@ -99,6 +104,15 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- if eq $flag "--web.config.file" }}
 {{- fail "extraArgs: with --web.config.file the probes would be rejected; put TLS and passwords in front, at the ingress" }}
+{{- end }}
+{{- end }}
+{{- if .Values.standaloneFrontend }}
+{{- if not (or .Values.regions (dig "isobar" "federation" "regions" false .Values.config)) }}{{ fail "standaloneFrontend needs `regions`" }}{{ end }}
+{{- if or .Values.scrapers.enabled .Values.alerting.enabled .Values.operatorObjects.enabled (.Values.backup).objstoreSecret }}
+{{- fail "standaloneFrontend: scrapers, alerting, operatorObjects and backup need storage nodes" }}
+{{- end }}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace (include "isobar.fullname" .) }}
+{{- fail "standaloneFrontend would delete the storage nodes of this release; install it as another release" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.ingress.enabled (not .Values.ingress.host) }}

@@ -33,7 +33,7 @@ spec:
     args:
     - serve
     - --role={{ include "isobar.roles" (list . $component) }}
-    - --config.file=/etc/isobar/config/{{ ternary "frontend" "prometheus" (eq $component "query") }}.yml
+    - --config.file=/etc/isobar/config/{{ ternary "frontend" "prometheus" (and (eq $component "query") (not .Values.standaloneFrontend)) }}.yml
     - --config.auto-reload
     - --storage.tsdb.path=/var/lib/isobar/data
     - --web.listen-address=:9090
@@ -43,6 +43,7 @@ spec:
     {{- with .Values.region }}
     - {{ printf "--region=%s" . | quote }}
     {{- end }}
+    {{- if not .Values.standaloneFrontend }}
     - --node.name=$(POD_NAME)
     - --node.zone=$(ZONE)
     - --cluster.name={{ .Values.cluster.name }}
@@ -62,6 +63,7 @@ spec:
     - --cluster.tls.ca-file=/etc/isobar/peers/ca.crt
     {{- else }}
     - --cluster.insecure
+    {{- end }}
     {{- end }}
     {{- range .Values.extraArgs }}
     - {{ . | quote }}
@@ -114,7 +116,9 @@ spec:
     volumeMounts:
     - {name: data, mountPath: /var/lib/isobar}
     - {name: config, mountPath: /etc/isobar/config, readOnly: true}
+    {{- if not .Values.standaloneFrontend }}
     - {name: peers, mountPath: /etc/isobar/peers, readOnly: true}
+    {{- end }}
     {{- if .Values.filesSecret }}
     - {name: secrets, mountPath: /etc/isobar/secrets, readOnly: true}
     {{- end }}
@@ -128,6 +132,7 @@ spec:
   {{- end }}
   - name: config
     configMap: {name: {{ $name }}}
+  {{- if not .Values.standaloneFrontend }}
   - name: peers
     projected:
       defaultMode: 0440
@@ -140,6 +145,7 @@ spec:
           name: {{ $tls.existingSecret | default (printf "%s-peers%s" $name (ternary "" "-tls" (empty $tls.issuerRef))) }}
           items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}, {key: ca.crt, path: ca.crt}]
       {{- end }}
+  {{- end }}
   {{- with .Values.filesSecret }}
   - name: secrets
     secret: {secretName: {{ . }}, defaultMode: 0440}

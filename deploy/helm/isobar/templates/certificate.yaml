@@ -1,5 +1,5 @@
 {{- $tls := .Values.cluster.tls }}
-{{- if and $tls.enabled $tls.issuerRef }}
+{{- if and $tls.enabled $tls.issuerRef (not .Values.standaloneFrontend) }}
 {{- $name := printf "%s-peers-tls" (include "isobar.fullname" .) }}
 apiVersion: cert-manager.io/v1
 kind: Certificate

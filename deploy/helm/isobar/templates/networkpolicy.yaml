@@ -1,5 +1,5 @@
 {{- if .Values.networkPolicy.enabled }}
-{{- $components := prepend (include "isobar.workloads" . | fromYaml | keys | sortAlpha) "store" }}
+{{- $components := include "isobar.components" . | splitList "," }}
 {{- $own := list }}
 {{- range append $components "hook" }}
 {{- $own = append $own (dict "podSelector" (dict "matchLabels" (include "isobar.selectorOf" (list $ .) | fromYaml))) }}

@@ -1,5 +1,5 @@
 {{- if .Values.podDisruptionBudget.enabled }}
-{{- range $component := prepend (include "isobar.workloads" . | fromYaml | keys | sortAlpha) "store" }}
+{{- range $component := include "isobar.components" . | splitList "," }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -19,6 +19,7 @@ automountServiceAccountToken: false
 {{- $_ := set $grants "targets" (.Values.discoveryNamespaces | default $all) }}
 {{- end }}
 {{- if $objects.enabled }}{{ $_ := set $grants "objects" ($objects.namespaces | default $all) }}{{ end }}
+{{- if .Values.standaloneFrontend }}{{ $grants = dict }}{{ end }}
 {{- $permissions := include "isobar.permissions" . | fromYaml }}
 {{- $roles := dict }}
 {{- range $purpose, $namespaces := $grants }}

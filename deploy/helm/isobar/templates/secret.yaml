@@ -1,6 +1,6 @@
 {{- $tls := .Values.cluster.tls }}
 {{- $ownTls := and $tls.enabled (not $tls.existingSecret) (not $tls.issuerRef) }}
-{{- if or (not .Values.cluster.existingSecret) $ownTls }}
+{{- if and (not .Values.standaloneFrontend) (or (not .Values.cluster.existingSecret) $ownTls) }}
 {{- $name := printf "%s-peers" (include "isobar.fullname" .) }}
 {{- $existing := lookup "v1" "Secret" .Release.Namespace $name }}
 {{- if dig "metadata" "annotations" "meta.helm.sh/release-name" "" $existing }}

@@ -5,7 +5,10 @@ metadata:
   name: {{ $name }}
   namespace: {{ $.Release.Namespace | quote }}
   labels:
+    {{- /* The ServiceMonitor finds frontends by their own Service. */}}
+    {{- if not .Values.standaloneFrontend }}
     app.kubernetes.io/component: http
+    {{- end }}
     {{- include "isobar.labels" . | nindent 4 }}
   {{- with .Values.service.annotations }}
   annotations:
@@ -14,9 +17,10 @@ metadata:
 spec:
   type: {{ .Values.service.type }}
   selector:
-    {{- include "isobar.selector" . | nindent 4 }}
+    {{- include "isobar.selectorOf" (list . (include "isobar.components" . | splitList "," | first)) | nindent 4 }}
   ports:
   - {name: http, port: {{ .Values.service.port }}, targetPort: http}
+{{- if not .Values.standaloneFrontend }}
 ---
 # Lets nodes find each other, even before they are ready.
 apiVersion: v1
@@ -50,6 +54,7 @@ spec:
     {{- include "isobar.selector" . | nindent 4 }}
   ports:
   - {name: peers, port: 9095, targetPort: peers}
+{{- end }}
 {{- range .Values.service.aliases }}
 ---
 apiVersion: v1
@@ -61,7 +66,7 @@ metadata:
     {{- include "isobar.labels" $ | nindent 4 }}
 spec:
   selector:
-    {{- include "isobar.selectorOf" (list $ (ternary "query" "store" $.Values.frontends.enabled)) | nindent 4 }}
+    {{- include "isobar.selectorOf" (list $ (ternary "query" "store" (contains "query" (include "isobar.components" $)))) | nindent 4 }}
   ports:
   - {name: http, port: {{ $.Values.service.port }}, targetPort: http}
 {{- end }}

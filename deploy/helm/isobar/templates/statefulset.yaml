@@ -1,4 +1,5 @@
 {{- include "isobar.check" . }}
+{{- if not .Values.standaloneFrontend }}
 {{- $name := include "isobar.fullname" . }}
 {{- $pod := include "isobar.pod" (list . "store" .Values.storage) }}
 {{- $volume := printf "size=%s,storageClass=%s" .Values.persistence.size .Values.persistence.storageClass }}
@@ -35,3 +36,4 @@ spec:
       storageClassName: {{ . }}
       {{- end }}
       resources: {requests: {storage: {{ .Values.persistence.size }}}}
+{{- end }}

@@ -1,0 +1,3 @@
+standaloneFrontend: true
+regions:
+- {name: eu, endpoints: ['http://isobar.monitoring:9090']}
