@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|ha|import|history|cardinality|all]   (default: all)
+# The macro runs, with the binary as released. Usage: scripts/bench.sh [peers|cluster|rules|scrape|regions|stores|ha|import|history|cardinality|all]   (default: all)
 #   peers    Isobar beside Debian's prometheus and victoria-metrics (PROM_BIN, VM_BIN choose others); results in benchmark.json
 #   cluster  one node, and three with one and three replicas; catching up and growing; results in benchmark-cluster.json
 #   rules    10,000 rules, then 10,000 alerts, beside Debian's prometheus; results in benchmark-rules.json (RULES=N)
 #   scrape   1,000 targets by stores and agents of all three; results in benchmark-scrape.json (TARGETS=N)
 #   regions  three regions behind a frontend: bytes and times; results in benchmark-regions.json
+#   stores   two Prometheus servers behind a frontend, with and without push-down; results in benchmark-stores.json
 #   ha       remote write with and without the deduplication of HA pairs; results in benchmark-ha.json
 #   import   isobar tsdb import beside remote write, with a block of Prometheus 3; results in benchmark-import.json
 #   history  a month, 400 days and 10 million series (16 GB of memory) beside victoria-metrics; results in benchmark-history.json
@@ -16,7 +17,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 what=${1:-all}
-case $what in peers | cluster | rules | scrape | regions | ha | import | history | cardinality | all) ;; *) sed -n '2,14p' "$0" >&2; exit 2 ;; esac
+case $what in peers | cluster | rules | scrape | regions | stores | ha | import | history | cardinality | all) ;; *) sed -n '2,15p' "$0" >&2; exit 2 ;; esac
 target=${CARGO_TARGET_DIR:-target}/release
 cargo build --release --locked --quiet -p isobar
 cargo build --release --locked --quiet -p benches --bins
@@ -39,6 +40,9 @@ if [ "$what" = scrape ] || [ "$what" = all ]; then
 fi
 if [ "$what" = regions ] || [ "$what" = all ]; then
     "$target/federation" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-20}"
+fi
+if [ "$what" = stores ] || [ "$what" = all ]; then
+    "$target/store-pushdown" --isobar "$target/isobar" --prometheus "$(scripts/prometheus3.sh prometheus)" "${size[@]}" --steps "${STEPS:-20}"
 fi
 if [ "$what" = ha ] || [ "$what" = all ]; then
     "$target/ha-cost" --isobar "$target/isobar" "${size[@]}" --steps "${STEPS:-40}"
