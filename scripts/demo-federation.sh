@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The demo of regions: three on loopback, each of which scrapes itself, and a frontend that queries all of them. One is killed (-9) and
-# started again. Ends by itself; the exit code is 1 when a response is wrong.
+# Three regions and a standalone frontend on loopback. eu and us evaluate a global alert; eu, which notifies, is killed (-9), us takes
+# over, and the alert is silenced from the frontend. Ends by itself; the exit code is 1 when a step fails.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -10,44 +10,72 @@ trap 'exit 1' INT TERM
 
 declare -A web=([frontend]=9390 [ap]=9391 [eu]=9392 [us]=9393)
 frontend=http://127.0.0.1:${web[frontend]}
-node() { # node NAME: in the background, its log in a file
-    "$isobar" --config.file="$folder/$1.yml" --storage.tsdb.path="$folder/$1" --region="$1" \
-        --cluster.listen-address=127.0.0.1:0 --web.listen-address="127.0.0.1:${web[$1]}" >>"$folder/$1.log" 2>&1 &
+start() { # start NAME FLAGS...: in the background, its log in a file
+    "$isobar" --config.file="$folder/$1.yml" --web.listen-address="127.0.0.1:${web[$1]}" "${@:2}" >>"$folder/$1.log" 2>&1 &
     pids[$1]=$!
     ready "$1" "${web[$1]}"
     echo "started $1 (http://127.0.0.1:${web[$1]})"
 }
+region() { start "$1" --storage.tsdb.path="$folder/$1" --region="$1" --cluster.listen-address=127.0.0.1:0; }
 show() { # show TITLE COMMAND...
     printf '\n# %s\n' "$1"
     "${@:2}" 2>&1 | sed 's/^/    /'
 }
-ask() { show "$1" "$isobar" query instant "$frontend" "$1"; }
-status() { show "isobar federation status, or $frontend/regions" "$isobar" federation status --server="$frontend"; }
+query() { show "$1" "$isobar" query instant --server="$frontend" "$1"; }
+notifications() { grep 'sent by' "$folder/slack.log"; }
+await_notification() { # await_notification REGION
+    for _ in $(seq 1 60); do
+        grep -q "sent by $1" "$folder/slack.log" && break
+        sleep 1
+    done
+    grep -q "sent by $1" "$folder/slack.log" || { echo "no notification from $1 within a minute"; exit 1; }
+    show "notifications so far" notifications
+}
 
-printf 'isobar:\n  federation:\n    regions:\n' >"$folder/frontend.yml"
-for region in ap eu us; do
-    address=127.0.0.1:${web[$region]}
-    echo "scrape_configs: [{job_name: isobar, scrape_interval: 1s, static_configs: [{targets: ['$address']}]}]" >"$folder/$region.yml"
-    echo "    - {name: $region, endpoints: ['http://$address']}" >>"$folder/frontend.yml"
-    node "$region"
+"${RECEIVERS_BIN:-$(dirname "$isobar")/example-receivers}" 9394 0 >"$folder/slack.log" &
+pids[slack]=$!
+echo "groups: [{name: shop, rules: [{record: failed_orders, expr: vector(4)}]}]" >"$folder/local.yml"
+echo "groups: [{name: global, rules: [{alert: OrdersFail, expr: sum(failed_orders) > 10}]}]" >"$folder/global.yml"
+regions=$(for name in ap eu us; do printf "{name: %s, endpoints: ['http://127.0.0.1:%s']}, " "$name" "${web[$name]}"; done)
+echo "isobar: {federation: {regions: [$regions]}}" >"$folder/frontend.yml"
+for name in ap eu us; do
+    cat >"$folder/$name-alertmanager.yml" <<EOF
+route: {receiver: on-call, group_by: [alertname], group_wait: 1s, group_interval: 2s, repeat_interval: 10s}
+receivers:
+- name: on-call
+  slack_configs: [{api_url: 'http://127.0.0.1:9394/services/a/b/c', channel: '#on-call', text: sent by $name}]
+EOF
+    cat >"$folder/$name.yml" <<EOF
+global: {evaluation_interval: 1s, scrape_interval: 1s}
+scrape_configs: [{job_name: isobar, static_configs: [{targets: ['127.0.0.1:${web[$name]}']}]}]
+rule_files: [local.yml]
+isobar:
+  alertmanager_file: $name-alertmanager.yml
+EOF
+    [ "$name" = ap ] || echo "  federation: {regions: [$regions], rule_files: [global.yml]}" >>"$folder/$name.yml"
+    region "$name"
 done
-node frontend
-sleep 10
+start frontend --role=query
 
-ask 'sum by (__region__) (rate(process_cpu_seconds_total[1m]))'
-ask 'topk(1, process_resident_memory_bytes)'
-ask 'sum by (job) (process_open_fds * on (instance) group_left () up)'
-status
+show "the global rule, in eu and us" cat "$folder/global.yml"
+await_notification eu
+query 'failed_orders'
+query 'sum(failed_orders)'
+sleep 3
+if grep -q "sent by us" "$folder/slack.log"; then echo "both regions notified"; exit 1; fi
 
-printf '\nkill -9 of region us\n'
-kill -9 "${pids[us]}"
-wait "${pids[us]}" 2>/dev/null || true
-if ask 'count(up)'; then exit 1; fi
-show 'the same with partial_response=true' curl -fsS -w '\n' "$frontend/api/v1/query?query=count(up)&partial_response=true"
-ask 'count(up{__region__!="us"})'
-status
+printf '\nkill -9 of region eu\n'
+kill -9 "${pids[eu]}"
+wait "${pids[eu]}" 2>/dev/null || true
+if query 'sum(failed_orders)'; then exit 1; fi
+show "isobar federation status, or $frontend/regions" "$isobar" federation status --server="$frontend"
+await_notification us
 
+show "a silence from the frontend" "$isobar" alert silence add --server="$frontend" --author=demo --comment=demo alertname=OrdersFail
+before=$(notifications)
 echo
-node us
-sleep 2
-ask 'count(up)'
+region eu
+sleep 20
+[ "$(notifications)" = "$before" ] || { echo "the silence had no effect"; exit 1; }
+echo "no notification in two repeat intervals, from us or from the restarted eu"
+query 'sum(failed_orders)'
