@@ -118,6 +118,10 @@ fn series_that_two_regions_record_count_once() -> Result<()> {
             Ok(strict_alert(node)?["state"] == "firing")
         })?;
     }
+    // The alert does not prove it: it also fires on what the other region has recorded.
+    wait(&mut eu, "both regions have recorded the series", |_| {
+        Ok(frontend.api(&asking("sum(global:errors)"))?["stats"]["isobar"]["movedSeries"] == 2)
+    })?;
     wait(&mut eu, "all outputs are complete", |_| {
         Ok(frontend.value("sum(region:errors) + sum(global:errors)", None)? == Some(12.0))
     })?;
