@@ -133,9 +133,33 @@ fn was_closed(error: &legacy::Error) -> bool {
     kept && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
 }
 
+/// Messages of libraries, and their meaning for an operator.
+const WORDING: [(&str, &str); 8] = [
+    ("tcp connect error", "failed to connect"),
+    ("Connection refused", "Connection refused (nothing listens on that port)"),
+    ("failed to lookup address information: ", ""),
+    ("dns error", "failed to resolve the host name"),
+    (
+        "received corrupt message of type InvalidContentType",
+        "the server does not use TLS on this port; use http instead of https",
+    ),
+    (
+        "invalid HTTP version parsed",
+        "the response is not HTTP; check the port, and whether it requires https",
+    ),
+    (
+        "connection closed before message completed",
+        "the server closed the connection without a complete response",
+    ),
+    ("UnknownIssuer", "signed by an unknown authority; set ca_file in tls_config"),
+];
+
 /// The causes of an error, and what an operator can do about some of them.
 fn reason(error: &legacy::Error) -> String {
-    let text = crate::common::chain(error);
+    // The outermost error names only a stage inside the library.
+    let text = crate::common::chain(error.source().unwrap_or(error));
+    let text = text.split(" (os error ").next().unwrap_or_default();
+    let text = WORDING.iter().fold(text.to_owned(), |text, (library, own)| text.replace(library, own));
     let hint = match tls_cause(error) {
         Some(rustls::Error::AlertReceived(
             AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,

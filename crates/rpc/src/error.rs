@@ -16,7 +16,7 @@ pub enum PeerError {
     #[error("no address is known for node {0}")]
     UnknownNode(NodeId),
     /// The peer could not be reached, or the connection broke.
-    #[error("peer {peer} cannot be reached: {reason}")]
+    #[error("peer {peer} cannot be reached: {}", .reason.split(" (os error ").next().unwrap_or_default())]
     Unreachable {
         /// Node and address.
         peer: String,
