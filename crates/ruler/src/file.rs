@@ -31,7 +31,7 @@ pub struct GroupSpec {
     pub labels: BTreeMap<String, String>,
     /// Its rules, in order.
     pub rules: Vec<RuleSpec>,
-    place: FilePosition,
+    pub(crate) place: FilePosition,
 }
 
 /// A rule as written: either `record` or `alert` is set.
@@ -51,7 +51,7 @@ pub struct RuleSpec {
     pub labels: BTreeMap<String, String>,
     /// Annotations: templates.
     pub annotations: BTreeMap<String, String>,
-    places: Places,
+    pub(crate) places: Places,
 }
 
 /// Line and column.
@@ -59,7 +59,7 @@ type FilePosition = (u64, u64);
 
 /// Where the parts of a rule stand; what is not there, where the rule does.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Places {
+pub(crate) struct Places {
     rule: FilePosition,
     record: FilePosition,
     alert: FilePosition,

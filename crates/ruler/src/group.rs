@@ -79,6 +79,8 @@ pub(crate) struct Shared {
     pub(crate) places: FairSemaphore,
     /// The same for global groups, which may wait for an unreachable region.
     pub(crate) global_places: FairSemaphore,
+    /// Backfills of SLOs run one query at a time.
+    pub(crate) backfill: tokio::sync::Mutex<()>,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -105,7 +107,7 @@ pub(crate) struct RunningGroup {
     pub(crate) group: Group,
     pub(crate) shared: Arc<Shared>,
     /// For its expressions. Its own series are always read from this cluster.
-    queries: Arc<dyn Queries>,
+    pub(crate) queries: Arc<dyn Queries>,
     /// One for each rule, so that those of a batch do not wait for each other.
     pub(crate) rules: Vec<Mutex<(RuleState, EvaluationReport)>>,
     /// The rest of the group's state, when it was last evaluated, and how long that took.
@@ -342,6 +344,7 @@ impl RunningGroup {
             }
         }
         self.strike().await;
+        self.forget_backfill().await;
         self.delete_kept_alerts().await;
         let state = self.state();
         let mut series: BTreeSet<Labels> = state.orphans;

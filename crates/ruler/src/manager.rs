@@ -82,6 +82,7 @@ impl Manager {
             roster: watch::channel(Roster::default()).0,
             metrics: Metrics::new(registry),
             around: RwLock::default(),
+            backfill: tokio::sync::Mutex::default(),
             shutdown: CancellationToken::new(),
         };
         let shared = Arc::new(shared);

@@ -35,6 +35,7 @@ pub(crate) struct Metrics {
     pub(crate) duration: Histogram,
     pub(crate) retries: Counter,
     pub(crate) renewed: Counter,
+    pub(crate) backfill_failures: Counter,
 }
 
 impl Metrics {
@@ -55,7 +56,13 @@ impl Metrics {
             duration: Histogram::new([0.01, 0.1, 1.0, 10.0]),
             retries: Counter::default(),
             renewed: Counter::default(),
+            backfill_failures: Counter::default(),
         };
+        registry.register(
+            "isobar_slo_backfill_failures",
+            "Failed attempts to backfill a time range of an SLO",
+            metrics.backfill_failures.clone(),
+        );
         let counters = [
             ("prometheus_rule_evaluations", "The total number of rule evaluations", &metrics.evaluations),
             (

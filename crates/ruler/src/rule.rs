@@ -47,6 +47,8 @@ pub struct Group {
     pub(crate) batches: Vec<Batch>,
     /// Evaluated in place of the rules.
     pub(crate) aggregation: Option<Arc<crate::Aggregation>>,
+    /// The id of the SLO that it was expanded from.
+    pub(crate) slo: Option<String>,
 }
 
 /// A rule.
@@ -192,6 +194,7 @@ impl Group {
                 batches: order::batches(&rules),
                 rules: rules.into(),
                 aggregation: None,
+                slo: None,
             })
         };
         rules.groups.iter().map(group).collect()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::seam::{BoxFuture, SeriesData};
-use model::{Failure, Matcher, TenantId, TimeRange};
+use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use tokio::sync::watch;
 
 use crate::assignment::Peer;
@@ -46,6 +46,16 @@ pub trait Queries: Send + Sync {
     ) -> BoxFuture<'a, Vec<TimedQueryResult>> {
         let one = move |expr| async move { (self.instant(tenant, expr, time, "").await, Duration::ZERO) };
         Box::pin(join_all(exprs.into_iter().map(one)))
+    }
+
+    /// The result of a range query at low priority, never a partial one.
+    fn range<'a>(
+        &'a self,
+        _: &'a TenantId,
+        _: &'a str,
+        _: StepGrid,
+    ) -> BoxFuture<'a, Result<Vec<engine::Series>, Failure>> {
+        Box::pin(std::future::ready(Err(Failure::internal("this source evaluates no range queries"))))
     }
 
     /// Visits the raw samples in the range, selector by selector.

@@ -64,6 +64,7 @@ impl RunningGroup {
             tokio::select! {
                 () = self.evaluate_slots(start) => {}
                 never = self.renew_alerts() => match never {},
+                never = self.backfill_slo() => match never {},
             }
             if !self.stop.is_cancelled() {
                 self.is_here.store(false, Ordering::Relaxed);
