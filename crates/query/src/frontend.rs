@@ -1,5 +1,6 @@
 //! The entry point, with one method per kind of request: parse, admit, snapshot, evaluate.
 
+mod analyze;
 mod lookups;
 
 use std::sync::Arc;
@@ -95,6 +96,8 @@ pub struct Frontend {
     local_to: Option<Arc<Federation>>,
     priority: Priority,
     is_for_global_rules: bool,
+    /// Set to measure one shard.
+    only_shard: Option<ShardId>,
     /// What `reader` reads, if that is another server.
     pub(crate) store: Option<Arc<Store>>,
 }
@@ -170,6 +173,7 @@ impl Frontend {
             local_to: None,
             priority: Priority::Low,
             is_for_global_rules: false,
+            only_shard: None,
             store: None,
         }
     }
@@ -538,7 +542,8 @@ impl Frontend {
         tenant: &TenantId,
         needs: &[SelectorNeeds<'_>],
     ) -> (Vec<Group>, bool) {
-        let shards = candidates::shards(reader, tenant, needs);
+        let mut shards = candidates::shards(reader, tenant, needs);
+        shards.retain(|shard| self.only_shard.is_none_or(|only| only == *shard));
         let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
         (reader.placement(&shards), overlapping)
     }
