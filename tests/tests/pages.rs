@@ -5,6 +5,10 @@
 mod alerting;
 #[path = "pages/browser.rs"]
 mod browser;
+#[path = "pages/dashboards.rs"]
+mod dashboards;
+#[path = "pages/diagnosis.rs"]
+mod diagnosis;
 #[path = "pages/regions.rs"]
 mod regions;
 
@@ -288,7 +292,7 @@ fn opens_links(browser: &mut Browser, base: &str) -> Result<()> {
     let found = browser.js(&read(two))?;
     let end = 1_767_323_045_000_i64;
     let wanted = json!({"expr": "demo_requests_total", "tab": "graph", "end": end, "range": 1_800_000, "density": "medium",
-        "step": 20_000, "mode": "stacked", "yMin": null, "exemplars": false, "tree": false, "live": false});
+        "step": 20_000, "mode": "stacked", "yMin": null, "exemplars": false, "tree": false, "live": false, "instant": false});
     ensure!(found[0][0] == wanted && found[0][1]["expr"] == "up" && found[1] == json!([]), "{found}");
     let ours = found[2].as_str().context("a link")?;
     for part in
@@ -298,7 +302,7 @@ fn opens_links(browser: &mut Browser, base: &str) -> Result<()> {
     }
     let found = browser.js(&read(three))?;
     let wanted = json!({"expr": "up", "tab": "graph", "end": end, "range": 1_209_600_000, "density": "medium",
-        "step": 3_600_000, "mode": "lines", "yMin": 0, "exemplars": true, "tree": false, "live": false});
+        "step": 3_600_000, "mode": "lines", "yMin": 0, "exemplars": true, "tree": false, "live": false, "instant": false});
     ensure!(found[0] == json!([wanted]), "{found}");
     // Both panels are there, in a zone that is not UTC, too; a third is added, and the address has it.
     browser.open(&format!("{base}/graph?{two}"))?;
@@ -474,7 +478,7 @@ fn shows_the_configuration(browser: &mut Browser, base: &str) -> Result<()> {
 /// Every page that the navigation names is there, fits a small window, and can be left by keys.
 fn fits_small_windows(browser: &mut Browser, base: &str) -> Result<()> {
     browser.open(&format!("{base}/graph?g0.expr=demo_hostile&g0.tab=0"))?;
-    let links = browser.until("[...document.querySelectorAll('nav a')].map((link) => link.href)")?;
+    let links = browser.until("[...document.querySelectorAll('nav .menu a')].map((link) => link.href)")?;
     let links = links.as_array().context("links")?;
     ensure!(links.len() >= 10);
     browser.size(400, 800)?;

@@ -222,6 +222,11 @@ impl Alerting {
             .await
     }
 
+    /// The routing tree.
+    pub fn route(&self) -> crate::Route {
+        self.with_config(|config| config.route.clone())
+    }
+
     /// The configuration with secrets masked.
     pub fn config_text(&self) -> String {
         self.with_config(|config| config.shown.clone())

@@ -31,10 +31,12 @@ pub use formats::otlp::{
 };
 pub use handlers::alertmanager::forward::{answer_of, question};
 pub use handlers::alertmanager::forwarded::ForwardedRequestHandler;
+pub use handlers::dashboards::{DashboardFile, DashboardSummary, UiSource};
 pub use handlers::ha::{HaPeers, export_ha_pairs};
 pub use handlers::management::own_metrics;
 pub use handlers::rejections::Rejections;
-pub use handlers::rejections::list::{NodeResponse, RejectionPeers};
+pub use handlers::rejections::list::{NodeResponse, PeerLists};
+pub use handlers::top_queries::RecentQueries;
 pub use metrics::ApiMetrics;
 pub use router::{endpoints, router};
 pub use state::{

@@ -11,6 +11,7 @@ use model::{TenantId, TimeRange, number, time};
 use query::Origin;
 
 use crate::error::ApiError;
+use crate::handlers::top_queries::Client;
 use crate::http::access::{AuditedParams, Caller, NodeWide};
 use crate::http::body::read_limited;
 use crate::http::form::{Form, decode_form, decode_parts};
@@ -34,6 +35,7 @@ pub(crate) struct Params {
     pub(crate) alerting_tenant: Option<TenantId>,
     /// Where it came from, for the query log.
     pub(crate) origin: Option<Origin>,
+    pub(crate) client: Client,
     /// The value of [`START_TIMESTAMPS_HEADER`].
     start_timestamps: Option<String>,
 }
@@ -177,8 +179,14 @@ impl FromRequest<Arc<ApiState>> for Params {
             .get(START_TIMESTAMPS_HEADER)
             .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         let alerting_tenant = tenant.clone().filter(|_| !is_operator(&parts, state));
-        let mut params =
-            Self { pairs: Vec::new(), tenant, alerting_tenant, origin: Some(origin), start_timestamps };
+        let mut params = Self {
+            pairs: Vec::new(),
+            tenant,
+            alerting_tenant,
+            client: Client::of(&parts, &origin.client),
+            origin: Some(origin),
+            start_timestamps,
+        };
         let settings = &state.settings;
         let read = async || read_limited(body, settings.max_form_bytes, settings.body_timeout).await;
         let has_body = matches!(parts.method, http::Method::POST | http::Method::PUT | http::Method::PATCH);

@@ -25,9 +25,9 @@ use crate::http::raw_urls::query_string;
 use crate::http::{guard, layers};
 use crate::state::{ApiState, Settings};
 use parameters::{
-    BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPRESSION, ID, INSTANT, JOURNAL, LIMIT, METADATA, MOVE,
-    NAMES, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RELABEL, RULES, SEARCH, SEARCH_VALUES, SELECT,
-    SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER, VALUES,
+    BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, ID, INSTANT, JOURNAL, LIMIT, METADATA,
+    MOVE, NAMES, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RELABEL, ROUTES, RULES, SEARCH,
+    SEARCH_VALUES, SELECT, SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER, VALUES,
 };
 
 /// The whole HTTP interface over `state`.
@@ -112,7 +112,7 @@ where
 fn gated() -> RouteTable {
     let table = cardinality::paths(queries(RouteTable::under("")));
     let table = import::paths(writes(table));
-    let table = states(table);
+    let table = ui::paths(states(table));
     let table = rules_and_alerts(table);
     backup::paths(admins(table))
 }
@@ -147,9 +147,9 @@ fn queries(table: RouteTable) -> RouteTable {
         .add(
             "/api/v1/query_explain",
             READ,
-            RANGE,
+            EXPLAIN,
             ResponseMedia::Json,
-            "The execution plan of a range query",
+            "The execution plan of a query, and its cost by step, shard and region",
             both(explain::query_explain),
         )
         .add(
@@ -516,6 +516,14 @@ fn rules_and_alerts(table: RouteTable) -> RouteTable {
 fn alerting_rows(table: RouteTable) -> RouteTable {
     table
         .about(AccessScope::Changes)
+        .add(
+            "/api/v1/routes",
+            GET,
+            ROUTES,
+            ResponseMedia::Json,
+            "The routing tree, and the routes that match labels",
+            at_holder(MethodFilter::GET, get(alertmanager::routes::routes)),
+        )
         .add(
             "/api/v1/notification_log",
             GET,

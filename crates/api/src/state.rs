@@ -89,6 +89,12 @@ pub struct ApiState {
     pub writes: WritePermits,
     /// Write requests that were rejected.
     pub rejections: Arc<crate::Rejections>,
+    /// Queries that clients sent.
+    pub recent_queries: Arc<crate::RecentQueries>,
+    /// The disk use and ingestion rate of the nodes; `None` in a process that belongs to no cluster.
+    pub usage: Option<Arc<dyn crate::PeerLists>>,
+    /// Dashboards and settings of the web UI.
+    pub ui: Option<Arc<dyn crate::UiSource>>,
     /// The HA pairs of the cluster; `None` in a process that belongs to none.
     pub ha: Option<Arc<dyn crate::HaPeers>>,
     /// How OTLP is translated, as now configured.
@@ -197,6 +203,8 @@ pub struct RuntimeInfo {
     pub hostname: String,
     /// Whether the last (re)load of the configuration went well.
     pub reload_success: bool,
+    /// Why it did not.
+    pub reload_error: String,
     /// When the configuration was last loaded well, ms.
     pub last_config_ms: i64,
     /// Damaged records found and put aside.

@@ -2,6 +2,7 @@
 
 import { el } from "./base.js";
 import { pageOf } from "./link.js";
+import { safeUrl } from "./markdown.js";
 import { counted } from "./parts.js";
 import { formatDuration, formatTime, partsOf } from "./time.js";
 
@@ -36,7 +37,8 @@ export const alertCount = (count) => counted(count, "alert");
 /** What an alert says: its summary, else its description. */
 export const summaryOf = ({ annotations }) => annotations.summary ?? annotations.title ?? annotations.message ?? annotations.description ?? "";
 
-const link = (url, text) => (/^https?:\/\//i.test(url ?? "") ? el("a", { href: url, rel: "noreferrer" }, text) : null);
+const link = (url, text) => safeUrl(url) && el("a", { href: safeUrl(url), rel: "noreferrer" }, text);
+const LINK_TITLES = new Map([["runbook", "Runbook"], ["dashboard", "Dashboard"]]);
 
 const RANGES = [1, 2, 6, 12, 24, 48, 168, 672].map((hours) => hours * 36e5);
 
@@ -53,11 +55,12 @@ function graphLink(url, since) {
  * `since`, the alert is of a rule of this server.
  */
 export function aboutNodes({ annotations, generatorURL }, summary, since) {
-  const { description, runbook_url: runbook, dashboard_url: dashboard, runbook: other, dashboard: board } = annotations;
+  const others = Object.entries(annotations).filter(([, text]) => text && text !== summary);
+  const isLink = ([, text]) => safeUrl(text) && !/\s/.test(text.trim());
   const expression = (since && graphLink(generatorURL, since)) || link(generatorURL, "Expression");
-  const links = [link(runbook ?? other, "Runbook"), link(dashboard ?? board, "Dashboard"), expression].filter(Boolean);
+  const links = [...others.filter(isLink).map(([name, url]) => link(url, LINK_TITLES.get(name.replace(/_url$/, "")) ?? name)), expression].filter(Boolean);
   return [
-    description && description !== summary ? el("div", { class: "soft text" }, description) : null,
+    others.filter((one) => !isLink(one)).map(([name, text]) => el("div", { class: "soft text" }, name === "description" ? text : `${name}: ${text}`)),
     links.length ? el("div", { class: "links" }, links) : null,
   ];
 }

@@ -3,8 +3,10 @@
 import { aboutNodes, moment, roughly, summaryOf, weight } from "./alert.js";
 import { quorumIsLost } from "./banner.js";
 import { alertmanager, api, el, note, regions } from "./base.js";
+import { externalAlertmanagers, externalNote } from "./external.js";
+import { pageOf } from "./link.js";
 import { live } from "./live.js";
-import { matchersOf } from "./matchers.js";
+import { alertTest, filterOf, matchersOf, parseMatchers } from "./matchers.js";
 import { cell, pill, some, table } from "./parts.js";
 import { inRegions, setAddress } from "./region_filter.js";
 import { badges, formatNumber, numberOf } from "./series.js";
@@ -41,12 +43,13 @@ function sorted(groups) {
 }
 
 /** Alerts of rules as the other API has them, in groups by name: for when nobody is told. */
-function byName(alerts) {
+function byName(alerts, ruleGroups) {
+  const links = new Map(ruleGroups.flatMap(({ rules }) => rules).flatMap((rule) => (rule.alerts ?? []).map(({ labels }) => [keyOf(labels), new URL(pageOf(rule.query), location).href])));
   const groups = Map.groupBy(alerts, ({ labels }) => labels.alertname);
   return [...groups].map(([alertname, those]) => ({
     labels: { alertname },
     receiver: { name: "" },
-    alerts: those.map((alert) => ({ ...alert, startsAt: alert.activeAt, fingerprint: JSON.stringify(alert.labels), status: { state: "active" } })),
+    alerts: those.map((alert) => ({ ...alert, generatorURL: links.get(keyOf(alert.labels)), startsAt: alert.activeAt, fingerprint: JSON.stringify(alert.labels), status: { state: "active" } })),
   }));
 }
 
@@ -66,17 +69,22 @@ function lastTold(journal) {
 }
 
 async function load(filters) {
-  const [rules, receivers, journal] = await Promise.all([api("alerts", inRegions()), alertmanager("receivers"), api("notification_log", { ...inRegions(), limit: JOURNAL })]);
+  const [rules, receivers, journal, external] = await Promise.all([
+    api("alerts", inRegions()), alertmanager("receivers"), api("notification_log", { ...inRegions(), limit: JOURNAL }), externalAlertmanagers(),
+  ]);
   const alerts = rules.data.alerts;
+  const selected = alerts.filter(alertTest(filters.filter.join(",")));
   const tells = receivers.length > 0 || regions.names.length > 0;
   const groups = tells ? await alertmanager("alerts/groups", { params: { ...inRegions(), ...filters } }) : [];
   // Other stores have no Alertmanager API.
   const grouped = new Set(groups.map(({ labels }) => labels.__region__));
-  const addsRules = !tells || (regions.names.length > 0 && !Object.values(filters).flat().length);
-  if (addsRules) groups.push(...byName(alerts.filter(({ state, labels }) => state === "firing" && !grouped.has(labels.__region__))));
+  const addsRules = !tells || (regions.names.length > 0 && !filters.receiver.length);
+  const ungrouped = selected.filter(({ state, labels }) => addsRules && state === "firing" && !grouped.has(labels.__region__));
+  if (ungrouped.length) groups.push(...byName(ungrouped, (await api("rules", { ...inRegions(), type: "alert" })).data.groups));
   return {
     groups: sorted(groups),
-    pending: alerts.filter(({ state }) => state === "pending"),
+    external,
+    pending: selected.filter(({ state }) => state === "pending"),
     ofRules: Map.groupBy(alerts, ({ labels }) => labels.alertname),
     tells,
     told: lastTold(journal.data),
@@ -164,8 +172,10 @@ function pendingCard(alerts, ofRules) {
 export async function alertsPage(main) {
   const address = new URLSearchParams(location.search);
   const filters = Object.fromEntries(OF_API.map((name) => [name, address.getAll(name)]));
+  // Alertmanager's links have one filter in braces; its API takes one matcher per parameter.
+  filters.filter = filters.filter.flatMap((text) => parseMatchers(text)?.map(filterOf) ?? text);
   const narrowed = OF_API.flatMap((name) => filters[name].map((value) => `${name} ${value}`));
-  const search = el("input", { class: "wide", type: "search", placeholder: "Search: name, label, summary", "aria-label": "Search", oninput: () => apply() });
+  const search = el("input", { class: "wide", type: "search", placeholder: "Search: words, or severity=critical", "aria-label": "Search", oninput: () => apply() });
   const muted = el("input", { type: "checkbox", onchange: () => apply() });
   search.value = address.get("search") ?? "";
   muted.checked = ["silenced", "inhibited", "muted"].some((name) => address.get(name) === "true");
@@ -179,12 +189,8 @@ export async function alertsPage(main) {
   const title = document.title;
 
   const draw = (known) => {
-    const { groups, pending, tells, ofRules } = known;
-    const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
-    const fits = (alert) => {
-      const text = [summaryOf(alert), ...Object.entries(alert.labels).map(([name, value]) => `${name}="${value}"`)].join("\n").toLowerCase();
-      return words.every((word) => text.includes(word));
-    };
+    const { groups, pending, tells, ofRules, external } = known;
+    const fits = alertTest(search.value);
     const distinct = (wanted) => new Set(groups.flatMap(({ alerts }) => alerts.filter(wanted).map(({ fingerprint }) => fingerprint))).size;
     const [firing, held] = [distinct((alert) => !isMuted(alert)), distinct(isMuted)];
     document.title = firing ? `(${firing}) ${title}` : title;
@@ -196,10 +202,11 @@ export async function alertsPage(main) {
       return [groupCard({ ...group, alerts }, known, doing)];
     });
     const soon = pending.filter(fits).slice(0, MAX_ROWS);
-    const nothing = firing ? "No alerts match." : quorumIsLost() ? "Unknown: rules are not evaluated without a quorum."
+    const nothing = firing || narrowed.length ? "No alerts match." : quorumIsLost() ? "Unknown: rules are not evaluated without a quorum."
       : regions.missing().length ? "No alerts are firing in the regions that responded." : "No alerts are firing.";
     return [
-      tells ? null : note("warn", "No notifications are sent: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), "."),
+      externalNote(external),
+      tells || external.length ? null : note("warn", "No notifications are sent by Isobar itself: the configuration has no ", el("code", {}, "isobar: {alertmanager_file: …}"), ". This node knows no external Alertmanager either."),
       el("p", { class: "figures-line" }, pill(firing ? "bad" : quorumIsLost() || regions.missing().length ? "warn" : "good", `${firing.toLocaleString()} firing`), " ", pill("", `${held.toLocaleString()} muted`), " ", pill(pending.length ? "warn" : "", `${pending.length.toLocaleString()} pending`)),
       ...(cards.length ? cards : [el("div", { class: "card empty" }, nothing)]),
       room > 0 ? null : note("info", "Not all groups are shown: search for the others."),

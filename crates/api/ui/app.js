@@ -6,38 +6,72 @@ import { followBanners } from "./banner.js";
 import { $, changed, el, errorNote, isDark, store, theme } from "./base.js";
 import { cardinalityPage } from "./cardinality.js";
 import { clusterPage } from "./cluster.js";
+import { dashboardsPage } from "./dashboards.js";
 import { haPage } from "./ha.js";
+import { manualPage } from "./manual.js";
+import { metricsPage } from "./metrics_browser.js";
 import { notificationsPage } from "./notifications.js";
 import { configPage, flagsPage, statusPage, storagePage } from "./pages.js";
-import { loading } from "./parts.js";
+import { loading, menu } from "./parts.js";
 import { graphPage } from "./query.js";
 import { overRegions } from "./region_filter.js";
 import { regionsPage } from "./regions.js";
 import { rejectionsPage } from "./rejections.js";
+import { routingPage } from "./routing.js";
 import { rulesPage } from "./rules.js";
+import { servicesPage } from "./services.js";
 import { silencesPage } from "./silences.js";
+import { slosPage } from "./slos.js";
 import { discoveryPage, targetsPage } from "./targets.js";
 import { isUtc, setUtc } from "./time.js";
+import { topQueriesPage } from "./top_queries.js";
 
-/** All pages, in the order of the navigation: last part of the address, title, what draws it. The server has the same paths (ui.rs). */
-const PAGES = [
-  ["graph", "Query", graphPage],
-  ["cluster", "Cluster", clusterPage],
-  ["regions", "Regions", regionsPage],
-  ["alerts", "Alerts", overRegions(alertsPage)],
-  ["silences", "Silences", overRegions(silencesPage)],
-  ["notifications", "Notifications", overRegions(notificationsPage)],
-  ["rules", "Rules", overRegions(rulesPage)],
-  ["targets", "Targets", overRegions(targetsPage)],
-  ["service-discovery", "Discovery", discoveryPage],
-  ["tsdb-status", "Storage", storagePage],
-  ["cardinality", "Cardinality", cardinalityPage],
-  ["rejections", "Rejections", rejectionsPage],
-  ["ha-pairs", "HA pairs", haPage],
-  ["config", "Configuration", configPage],
-  ["flags", "Flags", flagsPage],
-  ["status", "Status", statusPage],
-];
+/** The pages by task: path, title, what draws it, and its documentation. The server has the same paths (ui.rs). */
+const PAGES = {
+  Monitor: [
+    ["dashboards", "Dashboards", dashboardsPage, "operate/dashboards.md"],
+    ["services", "Services", servicesPage, "operate/services.md"],
+    ["slos", "SLOs", slosPage, "operate/slos.md"],
+  ],
+  Explore: [
+    ["graph", "Query", graphPage, "operate/web-ui.md#queries"],
+    ["metrics-browser", "Metrics", metricsPage, "operate/services.md#metrics-browser"],
+    ["cardinality", "Cardinality", cardinalityPage, "operate/cardinality.md"],
+    ["top-queries", "Top queries", topQueriesPage, "operate/web-ui.md#slow-queries"],
+  ],
+  Alerting: [
+    ["alerts", "Alerts", overRegions(alertsPage), "operate/web-ui.md#find-an-alert"],
+    ["silences", "Silences", overRegions(silencesPage), "operate/web-ui.md#silence-an-alert"],
+    ["notifications", "Notifications", overRegions(notificationsPage), "reference/alerting.md"],
+    ["rules", "Rules", overRegions(rulesPage), "reference/rules.md"],
+    ["routing", "Routing", routingPage, "reference/alerting.md"],
+  ],
+  Ingestion: [
+    ["targets", "Targets", overRegions(targetsPage), "operate/troubleshooting.md"],
+    ["service-discovery", "Discovery", discoveryPage, "reference/configuration.md"],
+    ["rejections", "Rejections", rejectionsPage, "reference/remote-write.md#rejections"],
+    ["ha-pairs", "HA pairs", haPage, "operate/ha-pairs.md"],
+  ],
+  System: [
+    ["cluster", "Cluster", clusterPage, "operate/high-availability.md"],
+    ["regions", "Regions", regionsPage, "operate/regions.md"],
+    ["tsdb-status", "Storage", storagePage, "operate/storage.md"],
+    ["config", "Configuration", configPage, "reference/configuration.md"],
+    ["flags", "Flags", flagsPage, "reference/flags.md"],
+    ["status", "Status", statusPage, "operate/troubleshooting.md"],
+    ["manual", "Manual", manualPage, "README.md"],
+  ],
+};
+
+/** A menu for each task, and beside them the pages of the current one. */
+function navigation(here) {
+  const links = (pages, current) => pages.map(([path, title]) => el("a", { href: path, "aria-current": path === current && "page" }, title));
+  const isCurrent = (pages) => pages.some(([path]) => path === here);
+  return [
+    el("div", { class: "tasks" }, Object.entries(PAGES).map(([task, pages]) => menu(isCurrent(pages) ? el("b", {}, task) : task, links(pages)))),
+    el("div", { class: "siblings" }, links(Object.values(PAGES).find(isCurrent), here)),
+  ];
+}
 
 function buttons() {
   theme(store.get("dark", matchMedia("(prefers-color-scheme: dark)").matches));
@@ -70,10 +104,11 @@ async function start() {
   if (page) return location.replace(page);
   buttons();
   const here = location.pathname.split("/").at(-1);
-  document.querySelector("nav").append(...PAGES.map(([path, title]) => el("a", { href: path, "aria-current": path === here ? "page" : undefined }, title)));
+  document.querySelector("nav").append(...navigation(here));
   // Where the window is small, the navigation scrolls.
   document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
-  const [, title, draw] = PAGES.find(([path]) => path === here);
+  const [, title, draw, help] = Object.values(PAGES).flat().find(([path]) => path === here);
+  $("help").href = `manual?page=${help}`;
   document.querySelector("h1").append(title);
   document.title = here === "graph" ? "Isobar" : `${title} – Isobar`;
   followBanners();

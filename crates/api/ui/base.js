@@ -15,6 +15,8 @@ export function el(tag, attributes = {}, ...children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("on")) node.addEventListener(name.slice(2), value);
     else if (name === "class") node.className = value;
+    // The content security policy forbids the attribute.
+    else if (name === "style") Object.entries(value).forEach(([key, text]) => (key.startsWith("--") ? node.style.setProperty(key, text ?? "") : (node.style[key] = text ?? "")));
     else if (value === true) node.setAttribute(name, "");
     else if (value !== false && value !== undefined && value !== null) node.setAttribute(name, name === "title" ? visible(value) : value);
   }
@@ -69,9 +71,9 @@ async function request(url, how, again = !how.method) {
 
 const addressOf = (path, form) => path + (form.size ? "?" + form : "");
 
-function ask(path, params, { signal, post, method }) {
+function ask(path, params, { signal, post, method, headers }) {
   const form = formOf(params);
-  if (post) return request("api/v1/" + path, { signal, method: "POST", body: form }, true);
+  if (post) return request("api/v1/" + path, { signal, headers, method: "POST", body: form }, true);
   return request(addressOf("api/v1/" + path, form), { signal, method });
 }
 
@@ -170,6 +172,9 @@ const listeners = { theme: new Map(), zone: new Map() };
 
 /** Has `redraw` called when the `theme` or the `zone` of times changes, for as long as `node` is in the page. */
 export const when = (what, node, redraw) => listeners[what].set(node, redraw);
+
+// A dashboard that refreshes for days must not keep every chart that it has drawn.
+setInterval(() => Object.values(listeners).forEach((all) => all.forEach((_, node) => node.isConnected || all.delete(node))), 30e3);
 
 /** Tells that the theme or the zone has changed. */
 export function changed(what) {

@@ -4,6 +4,7 @@ import { api, el } from "./base.js";
 import { live } from "./live.js";
 import { cell, code, number, pairs, pill, size, table } from "./parts.js";
 import { formatDuration, formatTime, zoneName } from "./time.js";
+import { usageCard } from "./usage.js";
 
 const AGAIN_MS = 2000;
 
@@ -48,7 +49,7 @@ function underWay(moves) {
 
 const KINDS = { leader: "lead", follower: "good", learner: "info", "catching up": "warn", failed: "bad", quarantined: "bad", unknown: "" };
 
-function draw(cluster) {
+function draw(cluster, usage) {
   const [, reason] = /^nothing: (.*)/.exec(cluster.waitsFor) ?? [];
   if (reason) return el("div", { class: "card empty" }, `There are no nodes or shards: ${reason}.`);
   const names = new Map(cluster.members.map((node) => [node.node, node.name]));
@@ -78,6 +79,7 @@ function draw(cluster) {
     el("div", { class: "card" },
       el("h2", {}, `Cluster ${cluster.name}: ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}, ${shards.length} shards`, " ", notes.length ? null : pill("good", "healthy")),
       table(["Node", "State", "Meta group", "#Replicas", "#Leaders", "Zone", "Peer address"], nodeRows)),
+    usage,
     cluster.moves.length ? underWay(cluster.moves) : null,
     el("div", { class: "card shards" }, el("h2", {}, "Shard replicas by node"), table(["Shard", ...storing.map((node) => node.name)], shardRows)),
     el("div", { class: "card" }, el("h2", {}, `Cluster settings, version ${cluster.settingsVersion}`), pairs(cluster.settings)),
@@ -86,4 +88,9 @@ function draw(cluster) {
   ].filter(Boolean);
 }
 
-export const clusterPage = (main) => live(main, AGAIN_MS, async () => (await api("cluster/status")).data, draw).first;
+export function clusterPage(main) {
+  // Apart, because it waits for unreachable nodes.
+  const usage = el("div");
+  live(usage, 5 * AGAIN_MS, usageCard, (card) => card);
+  return live(main, AGAIN_MS, async () => (await api("cluster/status")).data, (cluster) => draw(cluster, usage)).first;
+}

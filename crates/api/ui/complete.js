@@ -57,7 +57,7 @@ async function names(path, place, params, { signal, start, end }) {
 
 const callOf = (name) => {
   const [call, help] = FUNCTION_HELP.get(name) ?? [];
-  return { text: name, insert: name + "(", side: "function", help: help && `${call}: ${help}`, rank: -0.5 };
+  return { text: name, insert: name + "(", side: "function", help: help && `${call}: ${help}` };
 };
 
 const keywordOf = (name) => {
@@ -79,7 +79,8 @@ async function expressions(place, how) {
     };
   });
   const words = place.joins ? ["on", "ignoring", "bool"].map(keywordOf) : [];
-  const calls = (await functions()).map(callOf);
+  // Before anything is typed, metrics come first.
+  const calls = (await functions()).map((name) => ({ ...callOf(name), rank: place.word ? -0.5 : 0.5 }));
   return [...metrics, ...[...calls, ...words].filter(({ text }) => !place.word || rank(text, place.word) < 2)];
 }
 
@@ -114,9 +115,10 @@ async function values(place, how) {
 }
 
 const units = async ({ word }) => ["m", "s", "h", "d", "w", "ms", "y"].map((unit) => ({ text: word + unit, insert: word + unit, side: "duration" }));
+const durations = async () => ["1m", "5m", "15m", "1h", "6h", "1d", "7d"].map((text, at) => ({ text, insert: text, side: "duration", rank: at / 10 }));
 const operators = async () => [...KEYWORDS].filter((name) => name !== "bool").map(keywordOf);
 
-const SOURCES = { expression: expressions, operator: operators, label: labels, value: values, unit: units };
+const SOURCES = { expression: expressions, operator: operators, label: labels, value: values, unit: units, duration: durations };
 
 /** What fits a place (of `placeOf`), best first; `how` has `signal`, and `start` and `end` in ms. */
 export async function suggestions(place, how) {

@@ -51,7 +51,8 @@ export function controls(options, change, asBuckets) {
     return el("label", {}, box, text);
   };
   const live = options.end === null ? check("refresh", options.live, (on) => ({ live: on })) : null;
-  if (options.tab !== "graph") return [el("div", { class: "controls" }, time, live), said];
+  const instant = options.tab === "explain" && check("instant query", options.instant, (on) => ({ instant: on }));
+  if (options.tab === "table" || (instant && options.instant)) return [el("div", { class: "controls" }, time, instant || live), said];
 
   const range = field("Range", formatDuration(options.range), (text) => {
     const length = parseDuration(text);
@@ -83,8 +84,10 @@ export function controls(options, change, asBuckets) {
       button("Longer range", "+", () => change({ range: longer }), { disabled: !longer }))),
     time,
     named("Resolution", choice, step),
-    draw,
-    check("from 0", options.yMin === 0, (on) => ({ yMin: on ? 0 : null })),
-    check("exemplars", options.exemplars, (on) => ({ exemplars: on })),
-    live), said];
+    instant || [
+      draw,
+      check("from 0", options.yMin === 0, (on) => ({ yMin: on ? 0 : null })),
+      check("exemplars", options.exemplars, (on) => ({ exemplars: on })),
+      live,
+    ]), said];
 }

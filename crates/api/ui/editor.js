@@ -6,7 +6,8 @@
 import { el, store } from "./base.js";
 import { FAR, suggestions } from "./complete.js";
 import { dropDown } from "./drop.js";
-import { placeOf } from "./promql.js";
+import { FUNCTION_HELP } from "./functions.js";
+import { callAt, placeOf } from "./promql.js";
 import { inked } from "./series.js";
 
 const WAIT_MS = 120;
@@ -15,8 +16,14 @@ const KEPT = 50;
 /** Remembers an expression that was run. */
 export const remember = (query) => store.set("history", [query, ...store.get("history", []).filter((text) => text !== query)].slice(0, KEPT));
 
+function signatureOf({ name, argument } = {}) {
+  const [call = "", help] = FUNCTION_HELP.get(name) ?? [];
+  const parameters = /\((.*)\)/.exec(call)?.[1].split(", ").map((text, at) => [at > 0 && ", ", at === argument ? el("b", {}, text) : text]);
+  return parameters ? el("span", {}, el("code", {}, name, "(", parameters, ")"), `: ${help}`) : "";
+}
+
 /**
- * The field, with `text` in it: {node, text, focus, close, showHistory}. `run` is called for Enter; `range` gives the
+ * The field, with `text` in it: {node, signature, text, focus, close, showHistory}. `run` is called for Enter; `range` gives the
  * time that names are looked for in: [start, end], ms.
  */
 export function editor(text, { run, range }) {
@@ -74,7 +81,7 @@ export function editor(text, { run, range }) {
     const caret = area.selectionStart;
     const before = area.value;
     const place = placeOf(before, caret);
-    const inside = place.kind === "label" || place.kind === "value";
+    const inside = ["label", "value", "duration"].includes(place.kind);
     if (place.kind === "nothing" || (!place.word && !inside && !wanted)) return;
     asked = new AbortController();
     const { signal } = asked;
@@ -108,6 +115,8 @@ export function editor(text, { run, range }) {
       complete(true);
     }
   });
+  const signature = el("p", { class: "hint clip signature" });
+  for (const name of ["input", "keyup", "click"]) area.addEventListener(name, () => signature.replaceChildren(signatureOf(callAt(area.value, area.selectionStart))));
   area.addEventListener("blur", stop);
   area.addEventListener("scroll", () => (ink.scrollTop = area.scrollTop));
   let width = 0;
@@ -118,6 +127,7 @@ export function editor(text, { run, range }) {
 
   return {
     node,
+    signature,
     get text() {
       return area.value;
     },

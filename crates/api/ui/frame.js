@@ -16,7 +16,7 @@ export function niceStep(span, wanted) {
 
 /**
  * A drawing from `start` to `end` (ms). `inside` is what is drawn: `marks(height)` gives the lines of its y axis as [[share of
- * the height, text]], `paint(c, area)` draws, `hover(c, area, pointer)` draws what is under the pointer and tells of it as
+ * the height, text]], an optional `rightMarks()` those of a second axis, `paint(c, area)` draws, `hover(c, area, pointer)` draws what is under the pointer and tells of it as
  * {time, rows}, or null. `zoom(from, to)` is called when a range is chosen.
  *
  * Gives {node, paint, over, dim}: `paint` draws all anew, `over` only what lies above, `dim` makes what lies below pale.
@@ -24,7 +24,8 @@ export function niceStep(span, wanted) {
 export function frame({ label, start, end, zoom, inside }) {
   const [plot, above] = [el("canvas"), el("canvas")];
   const tip = el("div", { class: "tip", hidden: true });
-  const node = el("div", { class: "chart", role: "img", tabindex: 0, "aria-label": `${label}. Use the arrow keys to read values.` }, plot, above, tip);
+  const cursor = el("div", { class: "cursor", hidden: true });
+  const node = el("div", { class: "chart", role: "img", tabindex: 0, "aria-label": `${label}. Use the arrow keys to read values.` }, plot, above, cursor, tip);
   let area = null;
   let pointer = null;
   let drag = null;
@@ -54,8 +55,9 @@ export function frame({ label, start, end, zoom, inside }) {
   function axes(c) {
     const [width, height] = [node.clientWidth, node.clientHeight];
     const marks = inside.marks(height - 38);
-    const left = Math.max(36, ...marks.map(([, text]) => c.measureText(text).width + 16));
-    const [right, top, bottom] = [width - 14, 10, height - 28];
+    const rightMarks = inside.rightMarks?.() ?? [];
+    const margin = (least, some) => Math.max(least, ...some.map(([, text]) => c.measureText(text).width + 12));
+    const [left, right, top, bottom] = [margin(36, marks), width - margin(14, rightMarks), 10, height - 28];
     const style = getComputedStyle(node);
     area = {
       left, right, top, bottom,
@@ -79,9 +81,11 @@ export function frame({ label, start, end, zoom, inside }) {
       line(left, y, right, y);
       c.fillText(text, left - 8, y);
     }
+    c.textAlign = "left";
+    for (const [share, text] of rightMarks) c.fillText(text, right + 8, area.y(share));
     c.textAlign = "center";
     c.textBaseline = "top";
-    for (const [time, text] of timeTicks(start, end, Math.max(2, (right - left) / 110))) {
+    for (const [time, text] of timeTicks(start, end, Math.max(2, (right - left) / (end - start > 864e5 ? 110 : 80)))) {
       const x = Math.round(area.x(time)) + 0.5;
       line(x, top, x, bottom);
       const half = c.measureText(text).width / 2;
@@ -101,6 +105,7 @@ export function frame({ label, start, end, zoom, inside }) {
       }
       return found;
     });
+    if (told || !tip.hidden) node.closest(".dashboard")?.querySelectorAll(".chart").forEach((chart) => chart.dispatchEvent(new CustomEvent("cursor", { detail: told?.time })));
     tip.hidden = !told;
     if (!told) return;
     tip.replaceChildren(el("div", { class: "soft" }, `${formatTime(told.time)} ${zoneName()}`), ...told.rows);
@@ -137,6 +142,11 @@ export function frame({ label, start, end, zoom, inside }) {
   };
   const listen = (names) => Object.entries(names).forEach(([name, listener]) => node.addEventListener(name, listener));
   listen({
+    /** The charts of a dashboard share the time under the pointer. */
+    cursor({ detail: time }) {
+      cursor.hidden = !(area && time >= start && time <= end);
+      cursor.style.left = `${area?.x(time)}px`;
+    },
     pointermove(event) {
       pointer = at(event);
       overSoon();

@@ -68,17 +68,17 @@ function axisOf(columns) {
 }
 
 /** Marks that are far enough apart; powers of ten come first. */
-function marksOf({ share, ticks }, height) {
+function marksOf({ share, ticks }, height, format) {
   const weight = (value) => (value === 0 ? 0 : Number.isInteger(Math.log10(Math.abs(value))) ? 1 : 2);
   const marks = [];
   for (const value of ticks.toSorted((a, b) => weight(a) - weight(b) || a - b)) {
-    if (marks.every(([other]) => Math.abs(other - share(value)) * height >= 24)) marks.push([share(value), formatNumber(value)]);
+    if (marks.every(([other]) => Math.abs(other - share(value)) * height >= 24)) marks.push([share(value), format(value)]);
   }
   return marks;
 }
 
-function heatMap({ label, columns, start, end, gap, zoom }) {
-  const most = Math.max(...columns.flatMap(({ buckets }) => buckets.map(({ count }) => (Number.isFinite(count) ? count : 0))), 0) || 1;
+function heatMap({ label, columns, start, end, gap, zoom, format = formatNumber }) {
+  const most = columns.flatMap(({ buckets }) => buckets).reduce((largest, { count }) => (Number.isFinite(count) ? Math.max(largest, count) : largest), 0) || 1;
   const axis = axisOf(columns);
   const cell = (area, time, { low, high }) => {
     // Whole pixels leave no seams.
@@ -87,7 +87,7 @@ function heatMap({ label, columns, start, end, gap, zoom }) {
     return [left, top, Math.max(1, right - left), Math.max(1, bottom - top)];
   };
   const inside = {
-    marks: (height) => marksOf(axis, height),
+    marks: (height) => marksOf(axis, height, format),
     paint(c, area) {
       c.fillStyle = area.color("heat");
       for (const { time, buckets } of columns) {
@@ -122,12 +122,14 @@ function heatMap({ label, columns, start, end, gap, zoom }) {
   return frame({ label, start, end, zoom, inside }).node;
 }
 
+export const nativeHeatMap = (histograms, view) => heatMap({ ...view, label: "Heat map of a histogram", columns: columnsOf(histograms) });
+
 /** Heat maps of native histograms ([{metric, histograms}]), each below its series. */
 export function heatMaps(series, view) {
   const { common, own } = shared(series.map(({ metric }) => metric));
   return [commonNote(common), ...series.map(({ histograms }, at) => el("figure", {},
     el("figcaption", { class: "mono" }, seriesNodes(own[at])),
-    heatMap({ ...view, label: "Heat map of a histogram", columns: columnsOf(histograms) })))];
+    nativeHeatMap(histograms, view)))];
 }
 
 /** A heat map of the buckets of a classic histogram ([{metric, points}]). */

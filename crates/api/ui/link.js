@@ -7,7 +7,7 @@ export const DENSITIES = { low: 100, medium: 250, high: 750 };
 export const MODES = ["lines", "stacked", "heatmap"];
 
 /** What a new panel is like. Times are ms; `end` null is now; `step` null is chosen by `density`; `live` is not in the address. */
-export const newPanel = () => ({ expr: "", tab: "table", end: null, range: 36e5, density: "medium", step: null, mode: "lines", yMin: null, exemplars: false, tree: false, live: false });
+export const newPanel = () => ({ expr: "", tab: "table", end: null, range: 36e5, density: "medium", step: null, mode: "lines", yMin: null, exemplars: false, instant: false, tree: false, live: false });
 
 /** The address of an expression, as a table unless `more` says otherwise. */
 export const pageOf = (expr, more = {}) => `graph${toLink([{ ...newPanel(), expr, ...more }])}`;
@@ -25,7 +25,9 @@ export function fromLink(search) {
     const wrong = (name, what) => problems.push(`The URL has g${at}.${name}=${get(name)}, which is not ${what}; it is ignored.`);
     const panel = { ...newPanel(), expr: get("expr") };
     if (get("tab") === "0" || get("tab") === "graph") panel.tab = "graph";
+    else if (get("tab") === "explain") panel.tab = "explain";
     else if (get("tab") && !["1", "table"].includes(get("tab"))) wrong("tab", "a tab of this page");
+    panel.instant = get("instant") === "1";
     panel.tree = get("show_tree") === "1";
     panel.exemplars = get("show_exemplars") === "1";
     if (get("stacked") === "1") panel.mode = "stacked";
@@ -65,9 +67,10 @@ export function toLink(panels) {
   panels.forEach((panel, at) => {
     const add = (name, value) => params.append(`g${at}.${name}`, value);
     add("expr", panel.expr);
+    if (panel.tab === "explain" && panel.instant) add("instant", 1);
     if (panel.tree) add("show_tree", 1);
     // Prometheus 2 knows only the numbers, 3 knows both.
-    add("tab", panel.tab === "graph" ? 0 : 1);
+    add("tab", { graph: 0, table: 1 }[panel.tab] ?? panel.tab);
     if (panel.end !== null) {
       add("end_input", formatTime(panel.end, true));
       add("moment_input", formatTime(panel.end, true));

@@ -44,3 +44,27 @@ export function parseMatchers(text) {
   }
   return found;
 }
+
+/** A test of labels for `matchers`; null if one has an invalid regular expression. */
+function labelTest(matchers) {
+  try {
+    const tests = matchers.map(({ name, value, isRegex, isEqual }) => {
+      const regex = isRegex && new RegExp(`^(?:${value.replace(/^\(\?i\)/, "")})$`, value.startsWith("(?i)") ? "is" : "s");
+      return (labels) => (regex ? regex.test(labels[name] ?? "") : (labels[name] ?? "") === value) === isEqual;
+    });
+    return (labels) => tests.every((test) => test(labels));
+  } catch {
+    return null;
+  }
+}
+
+/** A test of an alert for the text of a search: matchers, words, or both. */
+export function alertTest(search) {
+  const terms = parseMatchers(search) ? [search] : search.match(/(?:\{[^}]*\}|"[^"]*"|\S)+/g);
+  const tests = terms.map((term) => {
+    const test = parseMatchers(term) && labelTest(parseMatchers(term));
+    const textOf = ({ labels, annotations }) => [...Object.values(annotations), ...matchersOf(labels).map(filterOf)].join("\n").toLowerCase();
+    return (alert) => (test ? test(alert.labels) : textOf(alert).includes(term.toLowerCase()));
+  });
+  return (alert) => tests.every((test) => test(alert));
+}

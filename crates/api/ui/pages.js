@@ -7,6 +7,7 @@ import { live } from "./live.js";
 import { card, code, copyButton, empty, filter, list, number, pairs, table } from "./parts.js";
 import { labelName, quoted, selectorOf } from "./series.js";
 import { ago, formatTime, zoneName } from "./time.js";
+import { usageCard } from "./usage.js";
 
 const AGAIN_MS = 5e3;
 
@@ -25,10 +26,10 @@ function matcherOf(pair) {
 }
 
 export async function storagePage(main) {
-  const { data, warnings = [] } = await api("status/tsdb", { limit: 20 });
+  const [{ data, warnings = [] }, usage] = await Promise.all([api("status/tsdb", { limit: 20 }), usageCard()]);
   const head = data.headStats;
   const time = (ms) => (Math.abs(ms) > 8.64e15 ? "" : formatTime(ms));
-  const draw = () => main.replaceChildren(...warnings.map((text) => note("warn", text)), el("div", { class: "two" },
+  const draw = () => main.replaceChildren(...warnings.map((text) => note("warn", text)), usage, el("div", { class: "two" },
     card("Storage head", pairs({ series: head.numSeries.toLocaleString(), "label pairs": head.numLabelPairs.toLocaleString(), "chunks in memory": head.chunkCount.toLocaleString(), "oldest sample": time(head.minTime), "newest sample": time(head.maxTime) })),
     counts("Series by metric", data.seriesCountByMetricName, (name) => `sort_desc(count by (job, instance) (${selectorOf(name)}))`),
     counts("Values by label", data.labelValueCountByLabelName, ofLabel),

@@ -4,6 +4,7 @@ import { api, el, errorNote, note, when } from "./base.js";
 import { chart } from "./chart.js";
 import { controls } from "./controls.js";
 import { editor, remember } from "./editor.js";
+import { explanation } from "./explain.js";
 import { areBuckets, classicHeatMap, heatMaps } from "./heat.js";
 import { stepOf } from "./link.js";
 import { numberOf } from "./series.js";
@@ -14,6 +15,7 @@ import { whyEmpty } from "./why.js";
 const AGAIN_MS = 5e3;
 const MAX_LINES = 1000;
 const MAX_HEAT = 6;
+const TABS = ["table", "graph", "explain"];
 const CANCEL = "Cancel";
 
 /** Lines for floats, heat maps for histograms. `view`: {start, end, gap, zoom, kept}. */
@@ -59,18 +61,20 @@ export function panel(options, page) {
   const history = el("button", { type: "button", title: "Query history", onclick: () => field.showHistory() }, "History");
   const format = el("button", { type: "button", title: "Format the expression", onclick: () => layOut() }, "Format");
   const figures = el("span", { class: "figures", role: "status" });
-  const tab = (name, text) => el("button", { type: "button", role: "tab", onclick: () => change({ tab: name }), onkeydown(event) {
+  // "Explain" takes the kind of query from the tab before it.
+  const select = (name) => name !== options.tab && change({ tab: name, instant: options.tab === "table" });
+  const tab = (name, text) => el("button", { type: "button", role: "tab", onclick: () => select(name), onkeydown(event) {
     if (!["ArrowLeft", "ArrowRight"].includes(event.key)) return;
-    const other = name === "table" ? "graph" : "table";
-    change({ tab: other });
+    const other = TABS.at((TABS.indexOf(name) + (event.key === "ArrowLeft" ? -1 : 1)) % TABS.length);
+    select(other);
     tabs[other].focus();
   } }, text);
-  const tabs = { table: tab("table", "Table"), graph: tab("graph", "Graph") };
+  const tabs = { table: tab("table", "Table"), graph: tab("graph", "Graph"), explain: tab("explain", "Explain") };
   const above = el("div", {});
   const output = el("div", { class: "output" });
   const node = el("section", { class: "card panel", "aria-label": "Query" },
-    el("div", { class: "query" }, field.node, history, format, execute),
-    el("div", { class: "tabs" }, el("span", { role: "tablist" }, tabs.table, tabs.graph), figures,
+    el("div", { class: "query" }, field.node, history, format, execute), field.signature,
+    el("div", { class: "tabs" }, el("span", { role: "tablist" }, Object.values(tabs)), figures,
       el("button", { type: "button", class: "small", title: "Duplicate this query below", onclick: () => page.copy(self, field.text) }, "Duplicate"),
       el("button", { type: "button", class: "small", title: "Remove this query from the page", onclick: () => page.remove(self) }, "Remove")),
     above, output);
@@ -112,6 +116,11 @@ export function panel(options, page) {
     const end = options.end ?? Math.floor(Date.now() / step) * step;
     const start = end - options.range;
     const range = { query, start: start / 1000, end: end / 1000, step: step / 1000, stats: "true" };
+    if (options.tab === "explain") {
+      const times = options.instant ? { query, time: (options.end ?? Date.now()) / 1000 } : range;
+      const answer = await api("query_explain", { ...times, analyze: true }, { signal, post: true });
+      return [answer, () => explanation(answer.data)];
+    }
     const [answer, exemplars] = await Promise.all([
       api("query_range", range, { signal, post: true }),
       options.exemplars ? exemplarsOf(query, start, end, signal) : [],
@@ -135,7 +144,7 @@ export function panel(options, page) {
   /** Asks the same once more after a while, unless somebody writes or nobody looks. */
   function again(took) {
     clearTimeout(timer);
-    if (!options.live || options.end !== null) return;
+    if (!options.live || options.tab === "explain" || options.end !== null) return;
     timer = setTimeout(() => {
       if (!node.isConnected) return;
       if (document.hidden || running || field.text.trim() !== options.expr) again(took);
@@ -182,11 +191,11 @@ export function panel(options, page) {
     try {
       const [answer, show] = await ask(query, signal);
       const { resultType, result, stats } = answer.data;
-      const words = [`${Math.round(performance.now() - begun)} ms`, `${resultType === "scalar" || resultType === "string" ? 1 : result.length.toLocaleString()} series`];
+      const words = [`${Math.round(performance.now() - begun)} ms`, `${resultType === "scalar" || resultType === "string" ? 1 : result?.length.toLocaleString()} series`];
       if (options.tab === "graph") words.push(`step ${formatDuration(stepOf(options))}`);
       if (stats) words.push(`${stats.samples.totalQueryableSamples.toLocaleString()} samples`);
-      figures.textContent = words.join(" · ");
-      isEmpty = result.length === 0;
+      figures.textContent = result ? words.join(" · ") : "";
+      isEmpty = result?.length === 0;
       drawn = () => [...(answer.warnings ?? []).map((text) => note("warn", text)), ...(answer.infos ?? []).map((text) => note("info", text)), show()];
       remember(query);
     } catch (error) {

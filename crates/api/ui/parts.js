@@ -45,13 +45,28 @@ export function pairs(object) {
 }
 
 /** A field that hides the rows of `tables` that do not contain its text. */
-export function filter(tables) {
-  const input = el("input", { class: "wide", type: "search", placeholder: "Search", "aria-label": "Search", oninput: () => {
-    const wanted = input.value.toLowerCase();
-    for (const one of tables) for (const row of one.querySelectorAll("tbody tr")) row.hidden = !row.textContent.toLowerCase().includes(wanted);
-  } });
+export function filter(tables, value = "") {
+  const apply = () => {
+    const words = input.value.toLowerCase().split(/\s+/);
+    for (const one of tables) for (const row of one.querySelectorAll("tbody tr")) row.hidden = !words.every((word) => row.textContent.toLowerCase().includes(word));
+  };
+  const input = el("input", { class: "wide", type: "search", value, placeholder: "Search", "aria-label": "Search", oninput: apply });
+  apply();
   return el("div", { class: "controls" }, input);
 }
+
+/** A button that opens `children` below it, inside the window. */
+export function menu(title, ...children) {
+  const box = el("div", {}, children);
+  return el("details", { class: "menu", ontoggle({ target }) {
+    box.style.left = `${Math.min(0, document.body.clientWidth - 8 - target.getBoundingClientRect().left - box.offsetWidth)}px`;
+    if (target.open && matchMedia("(hover: hover)").matches) box.querySelector("input[type=search]")?.focus();
+  } }, el("summary", {}, title), box);
+}
+
+const closeMenus = (except) => document.querySelectorAll(".menu[open]").forEach((one) => (one.open = one.contains(except)));
+addEventListener("click", ({ target }) => closeMenus(target));
+addEventListener("keydown", ({ key }) => key === "Escape" && closeMenus(null));
 
 const MOST = 1000;
 

@@ -114,11 +114,24 @@ function matcherAt(words, open, caret) {
   return { before, selector: metric || others.length ? `${metric}{${others.join(",")}}` : "" };
 }
 
+/** The innermost call around the caret: {name, argument}, the latter counted from 0. */
+export function callAt(text, caret) {
+  const [words, open] = [meant(wordsOf(text.slice(0, caret))), []];
+  words.forEach(({ text: word }, at) => {
+    // The parenthesis of `sum by (job) (` belongs to the name before the grouping.
+    const before = words[words[at - 1]?.text === ")" ? partner(words, at - 1, -1) - 2 : at - 1];
+    if (Object.hasOwn(PAIRS, word)) open.push({ name: word === "(" && before?.kind === "function" && before.text, argument: 0 });
+    else if (Object.values(PAIRS).includes(word)) open.pop();
+    else if (word === "," && open.length) open.at(-1).argument++;
+  });
+  return open.findLast(({ name }) => name);
+}
+
 const unquote = (text) => text.slice(1, text.length > 1 && text.at(-1) === text[0] ? -1 : undefined);
 
 /**
  * What may stand at the caret: {kind, word, from, to, …}, to be put between `from` and `to`. Kinds: `expression` (metrics,
- * functions), `operator` (what joins expressions), `label` (with `selectors` that have it), `value` (of `label`), `unit`, and
+ * functions), `operator` (what joins expressions), `label` (with `selectors` that have it), `value` (of `label`), `unit`, `duration`, and
  * `nothing`.
  */
 export function placeOf(text, caret) {
@@ -163,6 +176,7 @@ export function placeOf(text, caret) {
   }
   if (place.quote) return nothing;
   if (typed?.kind === "number" || bracket === "[") {
+    if (!typed && ["[", ":"].includes(last.text)) return { ...place, kind: "duration" };
     return /^\d+$/.test(typed?.text) && (bracket === "[" || last?.text === "offset") ? { ...place, kind: "unit" } : nothing;
   }
   const opens = last?.text === ")" ? partner(words, words.indexOf(last), -1) : -1;

@@ -1,6 +1,7 @@
 // The page at `graph`: one or more panels, as the address has them.
 
 import { api, clock, el, note } from "./base.js";
+import { exported } from "./dashboard/build.js";
 import { fromLink, newPanel, toLink } from "./link.js";
 import { panel } from "./panel.js";
 import { formatDuration } from "./time.js";
@@ -46,7 +47,13 @@ export async function graphPage(main) {
     one.run();
     one.focus();
   } }, "Add query");
-  main.replaceChildren(notes, box, more, below);
+  const save = el("button", { type: "button", onclick: () => {
+    const queries = panels.map(({ options }) => options).filter(({ expr }) => expr);
+    if (!queries.length) return notes.replaceChildren(note("info", "Run a query first."));
+    const href = URL.createObjectURL(new Blob([JSON.stringify(exported(queries, "Exported queries"), null, 2)], { type: "application/json" }));
+    el("a", { href, download: "dashboard.json" }).click();
+  } }, "Export as dashboard");
+  main.replaceChildren(notes, box, more, " ", save, below);
   for (const options of wanted.length ? wanted : [newPanel()]) add(options);
   addEventListener("popstate", () => graphPage(main), { once: true });
   panels[0].focus();

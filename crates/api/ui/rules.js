@@ -1,6 +1,6 @@
 // The page at `rules`: what is evaluated, how that goes, and what it gave last.
 
-import { roughly } from "./alert.js";
+import { aboutNodes, roughly } from "./alert.js";
 import { api, el, errorNote, note } from "./base.js";
 import { pageOf } from "./link.js";
 import { live } from "./live.js";
@@ -77,6 +77,7 @@ function rowsOf(rule, values) {
       rule.keepFiringFor ? el("span", { class: "soft" }, `, keeps firing for ${seconds(rule.keepFiringFor)}`) : null,
       el("div", { class: "mono" }, linkTo(rule.query, inked(rule.query))),
       summary ? el("div", { class: "soft" }, summary) : null,
+      aboutNodes({ annotations: rule.annotations ?? {} }, summary),
       Object.keys(rule.labels ?? {}).length ? badges(rule.labels) : null),
     cell(stateOf(rule)),
     el("td", { class: "num" }, rule.type === "recording" ? recordedNode(rule.name, queried(rule), values) : alertsNode(rule)),

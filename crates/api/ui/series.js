@@ -33,8 +33,11 @@ const PLAIN_METRIC = /^[a-zA-Z_:][a-zA-Z0-9_:]*$/;
 /** A label's name as it stands in a selector. */
 export const labelName = (name) => (PLAIN.test(name) ? name : quoted(name));
 
-/** The selector of a metric's series. */
-export const selectorOf = (metric) => (PLAIN_METRIC.test(metric) ? metric : `{${quoted(metric)}}`);
+/** The selector of a metric's series, with further matchers. */
+export function selectorOf(metric, ...matchers) {
+  if (!PLAIN_METRIC.test(metric)) return `{${[quoted(metric), ...matchers].join(", ")}}`;
+  return matchers.length ? `${metric}{${matchers.join(", ")}}` : metric;
+}
 
 /** An expression in colours, letter by letter as it is. */
 export const inked = (text) => wordsOf(text).map(({ kind, text: word }) => {

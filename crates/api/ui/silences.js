@@ -1,7 +1,8 @@
 // The page at `silences`: what is muted now, later, and was lately.
 
 import { alertCount, hoursText, moment, roughly } from "./alert.js";
-import { alertmanager, el, errorNote, note } from "./base.js";
+import { alertmanager, el, errorNote, note, regions } from "./base.js";
+import { externalAlertmanagers, externalNote } from "./external.js";
 import { live } from "./live.js";
 import { matcherBadges, matcherText, parseMatchers } from "./matchers.js";
 import { card, cell, empty, table } from "./parts.js";
@@ -14,10 +15,11 @@ const MAX_OVER = 100;
 const lengthOf = ({ startsAt, endsAt }) => Math.max(6e4, Math.round((Date.parse(endsAt) - Date.parse(startsAt)) / 6e4) * 6e4);
 
 async function load() {
-  const [silences, alerts] = await Promise.all(["silences", "alerts"].map((path) => alertmanager(path, { params: inRegions() })));
+  const lists = ["silences", "alerts"].map((path) => alertmanager(path, { params: inRegions() }));
+  const [silences, alerts, receivers, external] = await Promise.all([...lists, alertmanager("receivers"), externalAlertmanagers()]);
   const mutes = new Map();
   for (const { status } of alerts) for (const id of status.silencedBy) mutes.set(id, (mutes.get(id) ?? 0) + 1);
-  return { silences, mutes };
+  return { silences, mutes, external, receivers, hasEffect: !external.length || receivers.length > 0 || regions.names.length > 0 };
 }
 
 export async function silencesPage(main) {
@@ -53,14 +55,16 @@ export async function silencesPage(main) {
       cell(el("b", {}, when[0]), el("div", { class: "soft" }, when[1])),
       el("td", { class: "what" }, matcherBadges(silence.matchers), silence.timeIntervals ? el("div", { class: "soft" }, `only ${hoursText(silence.timeIntervals)}`) : null, silence.comment ? el("div", {}, silence.comment) : null),
       cell(silence.createdBy),
-      state === "active" ? cell(alertCount(mutes.get(silence.id) ?? 0)) : null,
+      state === "active" ? cell(mutes ? alertCount(mutes.get(silence.id) ?? 0) : "no effect") : null,
       el("td", { class: "buttons" }, state === "expired"
         ? button(silence, "Recreate", () => open({ ...shown, length: lengthOf(silence) }))
         : [button(silence, "Edit", () => open({ ...shown, silence, start: begins, length: state === "active" ? Math.max(6e4, ends - Date.now()) : lengthOf(silence) })), button(silence, "Expire", () => end(silence))]),
     ].filter(Boolean);
   };
 
-  const draw = ({ silences, mutes }) => {
+  const create = el("button", { type: "button", onclick: () => open({}) }, "New silence");
+  const draw = ({ silences, mutes, external, receivers, hasEffect }) => {
+    create.disabled = !hasEffect;
     const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
     const fitting = silences.filter(({ id, matchers, createdBy, comment }) => {
       const text = [id, createdBy, comment, ...matchers.map(matcherText)].join("\n").toLowerCase();
@@ -69,21 +73,23 @@ export async function silencesPage(main) {
     const part = (title, state, order, heads) => {
       const some = fitting.filter(({ status }) => status.state === state).sort(order);
       const shown = some.slice(0, state === "expired" ? MAX_OVER : undefined);
-      if (!some.length) return state === "active" ? card(title, empty("Nothing is silenced.")) : null;
-      return card(`${title} (${some.length})`, table(heads, shown.map(rowOf(mutes))));
+      if (!some.length) return state === "active" ? card(title, empty(words.length ? "No active silences match." : hasEffect ? "Nothing is silenced." : "See the external Alertmanager.")) : null;
+      return card(`${title} (${some.length})`, table(heads, shown.map(rowOf(hasEffect && mutes))));
     };
     return [
+      // A frontend does not know the external Alertmanagers of the nodes that evaluate rules.
+      externalNote(external, "warn") ?? (!receivers.length && note("warn", "No receivers are configured. These silences have no effect on an external Alertmanager.")),
       part("Active", "active", (a, b) => Date.parse(a.endsAt) - Date.parse(b.endsAt), ["Time", "Matchers", "Creator", "Mutes", ""]),
       part("Pending", "pending", (a, b) => Date.parse(a.startsAt) - Date.parse(b.startsAt), ["Time", "Matchers", "Creator", ""]),
       part("Expired", "expired", (a, b) => Date.parse(b.endsAt) - Date.parse(a.endsAt), ["Time", "Matchers", "Creator", ""]),
     ].filter(Boolean);
   };
 
-  main.replaceChildren(said, el("div", { class: "controls" }, search, el("button", { type: "button", onclick: () => open({}) }, "New silence")), box);
+  main.replaceChildren(said, el("div", { class: "controls" }, search, create), box);
   const page = live(box, AGAIN_MS, load, draw);
   await page.first;
   // Links in messages: `silences?new=1&filter={…}`.
-  if (!address.has("new")) return;
+  if (!address.has("new") || create.disabled) return;
   history.replaceState(null, "", location.pathname);
   const matchers = parseMatchers(address.get("filter") ?? "");
   if (matchers === null) said.replaceChildren(note("warn", `The URL has invalid matchers: ${address.get("filter")}`));

@@ -1,11 +1,12 @@
 // The pages of targets: what is scraped and how that goes, and what discovery found.
 
 import { api, el, note } from "./base.js";
+import { pageOf } from "./link.js";
 import { live } from "./live.js";
-import { card, cell, number, pill, some, table } from "./parts.js";
+import { card, cell, counted, number, pill, some, table } from "./parts.js";
 import { inRegions, setAddress } from "./region_filter.js";
 import { stepsButton } from "./relabel.js";
-import { badges, seriesNodes } from "./series.js";
+import { badges, labelName, quoted, selectorOf, seriesNodes } from "./series.js";
 import { ago } from "./time.js";
 
 const AGAIN_MS = 10e3;
@@ -66,21 +67,28 @@ function choices(withHealth, show) {
   };
 }
 
+/** The setting behind an error that has Prometheus's wording. */
+function limitOf({ lastError, scrapeTimeout }) {
+  if (lastError.endsWith("context deadline exceeded")) return ` (no complete response within the scrape_timeout of ${scrapeTimeout})`;
+  return lastError === "sample limit exceeded" && " (the target exposes more samples than the job's sample_limit)";
+}
+
 /** The rows of a target; `shared` says that there are several nodes, so that it matters which one scrapes it. */
 function targetRows(target, shared) {
   const health = { up: ["good", "up"], down: ["bad", "down"] }[target.health] ?? ["", "not scraped yet"];
   const { job, ...labels } = target.labels;
   const url = /^https?:\/\//i.test(target.globalUrl) ? el("a", { href: target.globalUrl, rel: "noreferrer", "data-key": keyOf(target) }, target.scrapeUrl) : target.scrapeUrl;
+  const up = selectorOf("up", ...Object.entries(target.labels).map(([name, value]) => `${labelName(name)}=${quoted(value)}`));
   const row = [
     el("td", { class: "mono what" }, url),
-    cell(pill(...health), target.lastWarning ? pill("warn", "lost samples") : null),
+    cell(el("a", { href: pageOf(up, { tab: "graph" }), title: "Graph of up" }, pill(...health)), target.lastWarning ? pill("warn", "lost samples") : null),
     ...(shared ? [el("td", { title: target.nodeReason }, target.node ?? "")] : []),
     el("td", { class: "what" }, badges(job === target.scrapePool ? labels : target.labels)),
     number(ago(target.lastScrape)),
     number(`${(target.lastScrapeDuration * 1000).toFixed(1)} ms`),
     number(target.scrapeInterval),
   ];
-  const said = [target.lastError && note("bad", target.lastError), target.lastWarning && note("warn", target.lastWarning)].filter(Boolean);
+  const said = [target.lastError && note("bad", target.lastError, limitOf(target)), target.lastWarning && note("warn", target.lastWarning)].filter(Boolean);
   return said.length ? [row, [el("td", { class: "said", colspan: 6 + shared }, said)]] : [row];
 }
 
@@ -112,7 +120,7 @@ function summaryOf(all, jobs) {
     [count((target) => target.health === "unknown"), "", "not scraped yet"],
     [count((target) => target.health === "up"), "good", "up"],
   ];
-  return el("p", {}, `${jobs.toLocaleString()} jobs, ${all.length.toLocaleString()} targets `,
+  return el("p", {}, `${counted(jobs, "job")}, ${counted(all.length, "target")} `,
     states.map(([n, kind, what]) => (n ? [pill(kind, `${n.toLocaleString()} ${what}`), " "] : null)));
 }
 

@@ -4,6 +4,7 @@
 
 mod families;
 mod metrics;
+mod slos;
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -17,6 +18,7 @@ const USAGE: &str = "\
 isobar check config [--syntax-only] FILE...   check configuration files and the files they refer to
 isobar check metrics [--extended]             lint the metrics on standard input
 isobar check rules [FILE...]                  check rule files
+isobar check slos [--print-rules] FILE...     check SLO files
 isobar check web-config FILE...               check web configuration files, including certificates and keys
 ";
 
@@ -73,6 +75,7 @@ pub fn run(args: Vec<String>) -> ExitCode {
         Some("config") => {}
         Some("metrics") => return metrics::run(args.collect()),
         Some("rules") => return crate::rules::check(args.collect()),
+        Some("slos") => return slos::run(args.collect()),
         Some("web-config") => return check_web(args.collect()),
         Some(help) if crate::is_help(help) => {
             print!("{USAGE}");
@@ -175,6 +178,14 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
         let dir = path.parent().unwrap_or(Path::new(""));
         let is_optional = |file: &Path| options.allow_missing_external_files && !is_below(file, dir);
         rule_files = check_named_files(&loaded, is_optional, &mut checked);
+        if let Err(error) = loaded.load_slos(&mut Vec::new(), parser) {
+            checked.fail(&error);
+        }
+        for file in loaded.isobar.ui.dashboard_files() {
+            if let Err(error) = file.summary() {
+                checked.say(&format!("  WARNING: dashboard {}: {error}", file.source));
+            }
+        }
         let (problems, warnings) = config::check_targets(&loaded);
         for warning in warnings {
             checked.say(&format!("  WARNING: {warning}"));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http_client::{Secret, redact_url};
-use model::seam::HaConfig;
+
 use query::{RegionConfig, StoreKind, StorePushdown};
 use ruler::RuleScope;
 
@@ -15,10 +15,10 @@ use crate::section::Section;
 /// Of a region that names no timeout, or zero.
 const TIMEOUT_MS: i64 = 30_000;
 
-/// The regions, and the patterns of global rule files.
-pub(crate) fn read(block: &mut Section<'_>, ha: &HaConfig) -> (Vec<RegionConfig>, Vec<(String, RuleScope)>) {
+/// Reads the regions, and the patterns of global rule and SLO files.
+pub(crate) fn read(block: &mut Section<'_>, found: &mut crate::Isobar) {
     let mut all: Vec<RegionConfig> = Vec::new();
-    let Some(mut federation) = block.section("federation") else { return Default::default() };
+    let Some(mut federation) = block.section("federation") else { return };
     let region_label = federation.text_or("region_label", query::REGION_LABEL);
     if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
         // Stored series may have any other name.
@@ -79,17 +79,21 @@ pub(crate) fn read(block: &mut Section<'_>, ha: &HaConfig) -> (Vec<RegionConfig>
             label,
             hedge_after,
             digest_max_age,
-            ha: ha.clone(),
+            ha: found.ha.clone(),
         });
         region.finish()
     });
-    let files = rule_files(&mut federation);
-    if all.is_empty() && !files.is_empty() {
-        federation.problem("rule_files", "global rules require isobar.federation.regions");
+    for (key, patterns) in [("rule_files", &mut found.global_rule_files), ("slo_files", &mut found.slo_files)]
+    {
+        let files = global_files(&mut federation, key);
+        if all.is_empty() && !files.is_empty() {
+            federation.problem(key, "global rules require isobar.federation.regions");
+        }
+        patterns.extend(files);
     }
     let out = federation.finish();
     block.put("federation", out);
-    (all, files)
+    found.regions = all;
 }
 
 fn pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
@@ -104,14 +108,12 @@ fn pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
 }
 
 /// Each entry is a pattern, or a mapping with `path` and `partial_response`.
-pub(crate) fn rule_files(federation: &mut Section<'_>) -> Vec<(String, RuleScope)> {
+pub(crate) fn global_files(federation: &mut Section<'_>, key: &str) -> Vec<(String, RuleScope)> {
     let (mut files, mut shown) = (Vec::new(), Vec::new());
-    for (at, item) in federation.items("rule_files").into_iter().enumerate() {
+    for (at, item) in federation.items(key).into_iter().enumerate() {
         let mut entry = match item.text() {
-            Some(_) => federation.empty_section("rule_files"),
-            None => {
-                Section::new(federation.reader, item, format!("{}[{at}]", federation.path_of("rule_files")))
-            }
+            Some(_) => federation.empty_section(key),
+            None => Section::new(federation.reader, item, format!("{}[{at}]", federation.path_of(key))),
         };
         let path = entry.text_or("path", item.text().unwrap_or_default());
         if path.is_empty() || path.find('*').is_some_and(|star| path[star..].contains('/')) {
@@ -123,7 +125,7 @@ pub(crate) fn rule_files(federation: &mut Section<'_>) -> Vec<(String, RuleScope
         shown.push(entry.finish());
     }
     if !shown.is_empty() {
-        federation.put("rule_files", EffectiveValue::List(shown));
+        federation.put(key, EffectiveValue::List(shown));
     }
     files
 }
@@ -143,6 +145,7 @@ pub fn check_frontend(loaded: &crate::LoadedConfig) -> Result<(), String> {
         ("alerting", loaded.alerting != Default::default()),
         ("remote_write", !loaded.remote_write.is_empty()),
         ("isobar.federation.rule_files", !isobar.global_rule_files.is_empty()),
+        ("slo_files", !isobar.slo_files.is_empty()),
         ("isobar.alertmanager_file", isobar.alertmanager_file.is_some()),
         ("isobar.stream_aggregation", !isobar.aggregations.is_empty()),
         ("isobar.prometheus_operator", isobar.operator.is_some()),

@@ -36,6 +36,10 @@ pub struct Isobar {
     pub regions: Vec<RegionConfig>,
     /// The patterns of rule files that are evaluated over them.
     pub global_rule_files: Vec<(String, ruler::RuleScope)>,
+    /// The patterns of local and global SLO files.
+    pub slo_files: Vec<(String, ruler::RuleScope)>,
+    /// Dashboards and services.
+    pub ui: crate::UiConfig,
     /// Objects that add jobs, rules and routes.
     pub operator: Option<OperatorConfig>,
     /// The first rule that matches a series sets its retention.
@@ -123,7 +127,10 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     found.backup = crate::backup::schedule(&mut block);
     found.ha = ha(&mut block);
     query(&mut block, &mut found);
-    (found.regions, found.global_rule_files) = crate::federation::read(&mut block, &found.ha);
+    let slo_files = crate::file_patterns(&mut block, "slo_files", "SLO").into_iter();
+    found.slo_files = slo_files.map(|pattern| (pattern, ruler::RuleScope::Local)).collect();
+    crate::federation::read(&mut block, &mut found);
+    found.ui = crate::ui::read(&mut block);
     found.operator = crate::operator::operator(&mut block);
     found.alertmanager_file = block.file("alertmanager_file", "alertmanager configuration");
     found.alerting = crate::alerting::alerting(&mut block);

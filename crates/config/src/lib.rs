@@ -27,7 +27,9 @@ mod rule_files;
 mod scrape_job;
 mod sd_configs;
 mod section;
+mod slo_files;
 mod sources;
+mod ui;
 mod watch;
 mod web;
 
@@ -51,6 +53,7 @@ use ruler::notifier::AlertingSection;
 pub use scrape_job::Global;
 pub use section::Problem;
 pub use sources::ConfigSources;
+pub use ui::{DashboardConfigMaps, UiConfig};
 pub use watch::{fingerprint, reload_on_change};
 pub use web::{load_web, web_files};
 
@@ -126,6 +129,8 @@ pub struct LoadedConfig {
     pub files: Vec<(&'static str, PathBuf)>,
     /// The files that it was loaded from. Rule files and `alertmanager.yml` are read through these too.
     pub sources: ConfigSources,
+    /// The groups of SLOs from Kubernetes objects, by id.
+    slo_objects: BTreeMap<String, ruler::Group>,
     effective: EffectiveValue,
     /// `effective` as YAML, rendered on first use.
     yaml: OnceLock<String>,
@@ -290,7 +295,8 @@ fn load_main(
     let alerting = outgoing::outgoing(&mut top, global.name_scheme());
     let remote_write = remote_write::remote_write(&mut top, &global);
     let otlp = engine::otlp(&mut top, global.name_scheme());
-    let isobar = isobar::isobar(&mut top);
+    let mut isobar = isobar::isobar(&mut top);
+    isobar.ui.scrape_interval = global.scrape_interval;
     let out = top.finish();
     let warnings = reader.warnings();
     let unsupported = reader.all_unsupported().iter().map(|what| format!("{file}:{what}")).collect();
@@ -312,6 +318,7 @@ fn load_main(
         global,
         rule_files,
         rule_texts: Vec::new(),
+        slo_objects: BTreeMap::new(),
         alerting_parts: Vec::new(),
         alerting,
         remote_write,
@@ -408,6 +415,7 @@ pub fn check_agent(loaded: &LoadedConfig) -> Result<(), String> {
         ("alerting", loaded.alerting != AlertingSection::default()),
         ("rule_files", !loaded.rule_files.is_empty()),
         ("remote_read", reads),
+        ("isobar.slo_files", !loaded.isobar.slo_files.is_empty()),
         ("isobar.federation", !loaded.isobar.regions.is_empty()),
     ];
     if let Some((key, _)) = has.iter().find(|(_, has)| *has) {

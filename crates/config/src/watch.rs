@@ -63,9 +63,12 @@ pub fn fingerprint(path: &Path) -> Result<u64, String> {
         patterns.push(file);
     }
     if let Some(mut federation) = top.section("isobar").and_then(|mut block| block.section("federation")) {
-        patterns.extend(
-            crate::federation::rule_files(&mut federation).into_iter().map(|(pattern, _)| pattern.into()),
-        );
+        let files =
+            ["rule_files", "slo_files"].map(|key| crate::federation::global_files(&mut federation, key));
+        patterns.extend(files.into_iter().flatten().map(|(pattern, _)| pattern.into()));
+    }
+    if let Some(mut block) = top.section("isobar") {
+        patterns.extend(block.raw_texts("slo_files").iter().map(|name| reader.join(name)));
     }
     for pattern in patterns {
         for file in discovery::glob::glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())? {

@@ -93,6 +93,11 @@ impl Rules {
 }
 
 impl Ingest {
+    /// The samples stored through this node since it started.
+    pub fn stored_samples(&self) -> u64 {
+        self.metrics.stored_samples()
+    }
+
     /// A router with an empty cache. `map` may be replaced at any time by whoever shares it; batches follow the one
     /// that they meet, and a newer one when a shard tells them to.
     pub fn new(

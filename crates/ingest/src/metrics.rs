@@ -80,6 +80,10 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
+    pub(crate) fn stored_samples(&self) -> u64 {
+        self.floats.get() + self.histograms.get()
+    }
+
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let samples = Family::<KindLabels, Counter>::default();
         let rejected = Family::<ReasonLabels, Counter>::default();

@@ -35,6 +35,8 @@ pub enum Kind {
     PrometheusRule,
     /// Routes and receivers for the alerts of a namespace.
     AlertmanagerConfig,
+    /// Sloth's SLOs.
+    PrometheusServiceLevel,
 }
 
 /// An object, as much of it as matters.
@@ -57,19 +59,22 @@ pub enum ConvertedObject {
     Jobs(String),
     /// A file for `rule_files`.
     Rules(String),
+    /// A file for `isobar.slo_files`.
+    Slos(String),
     /// Parts for the file of an alertmanager: `route`, `receivers`, `inhibit_rules`, `time_intervals`.
     Alerting(String),
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::ServiceMonitor,
         Self::PodMonitor,
         Self::Probe,
         Self::ScrapeConfig,
         Self::PrometheusRule,
         Self::AlertmanagerConfig,
+        Self::PrometheusServiceLevel,
     ];
 
     /// Its name in Kubernetes.
@@ -81,6 +86,7 @@ impl Kind {
             Self::ScrapeConfig => "ScrapeConfig",
             Self::PrometheusRule => "PrometheusRule",
             Self::AlertmanagerConfig => "AlertmanagerConfig",
+            Self::PrometheusServiceLevel => "PrometheusServiceLevel",
         }
     }
 
@@ -94,6 +100,7 @@ impl Kind {
             Self::ScrapeConfig => (alpha, "scrapeconfigs"),
             Self::PrometheusRule => (stable, "prometheusrules"),
             Self::AlertmanagerConfig => (alpha, "alertmanagerconfigs"),
+            Self::PrometheusServiceLevel => ("sloth.slok.dev/v1", "prometheusservicelevels"),
         }
     }
 }
@@ -119,6 +126,9 @@ impl Object {
             Kind::Probe => jobs(vec![jobs::probe(self, &with)?]),
             Kind::ScrapeConfig => jobs(vec![jobs::scrape_config(self, &with)?]),
             Kind::PrometheusRule => ConvertedObject::Rules(rules(&self.spec).to_string()),
+            Kind::PrometheusServiceLevel => {
+                ConvertedObject::Slos(json!({"kind": self.kind.as_str(), "spec": self.spec}).to_string())
+            }
             Kind::AlertmanagerConfig => ConvertedObject::Alerting(alerting::parts(self, &with)?.to_string()),
         })
     }

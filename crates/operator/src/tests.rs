@@ -20,7 +20,10 @@ fn secrets() -> Secrets {
 
 fn made(kind: Kind, spec: Value) -> Value {
     let text = match object(kind, spec).make(&secrets(), true, None).unwrap() {
-        ConvertedObject::Jobs(text) | ConvertedObject::Rules(text) | ConvertedObject::Alerting(text) => text,
+        ConvertedObject::Jobs(text)
+        | ConvertedObject::Rules(text)
+        | ConvertedObject::Slos(text)
+        | ConvertedObject::Alerting(text) => text,
     };
     serde_json::from_str(&text).unwrap()
 }

@@ -6,6 +6,7 @@ pub(crate) mod forward;
 pub(crate) mod forwarded;
 pub(crate) mod go_json;
 pub(crate) mod post_alerts;
+pub(crate) mod routes;
 pub(crate) mod silences;
 pub(crate) mod tenant_config;
 

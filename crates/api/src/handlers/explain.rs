@@ -1,5 +1,5 @@
 //! `query_explain`: returns the plan of a query without running it. Takes the parameters of `query_range`, or without
-//! `start` and `end` those of `query`.
+//! `start` and `end` those of `query`. With `analyze=true` it also runs the query piece by piece.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -20,6 +20,10 @@ pub(crate) async fn query_explain(State(state): SharedState, params: Params) -> 
     };
     let options = options(&params)?;
     let text = params.get("query");
-    let explained = state.frontend.explain(text, start, end, step_ns / 1_000_000, &options).await?;
+    let mut explained = state.frontend.explain(text, start, end, step_ns / 1_000_000, &options).await?;
+    if params.flag("analyze")? {
+        let analysis = state.frontend.analyze(text, (start, end, step_ns / 1_000_000), &options);
+        explained["analysis"] = Box::pin(analysis).await?;
+    }
     Ok(success(|out| out.push_str(&explained.to_string())))
 }

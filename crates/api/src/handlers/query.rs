@@ -12,6 +12,7 @@ use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, Value};
 
 use super::region::{for_frontend, success_lacking, with_missing};
+use super::top_queries::QueryTimer;
 use crate::encode::chunked::{ListEncoder, ResultEncoder};
 use crate::encode::{push_labels, push_list, push_string, push_time, push_unsigned, push_value};
 use crate::error::{ApiError, ErrorKind};
@@ -30,7 +31,9 @@ pub(crate) async fn query(State(state): SharedState, params: Params) -> Result<R
     let time_ms = params.time_or("time", state.clock.now_ms())?;
     let options = options(&params)?;
     let text = params.get("query");
+    let timer = QueryTimer::start(&state, &params, 0);
     let outcome = state.frontend.instant(text, time_ms, &options).await?;
+    timer.succeeded(outcome.stats.samples);
     Ok(answer(outcome, text, limit, params.get("stats"), &lacks(&options)))
 }
 
@@ -55,7 +58,9 @@ pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Re
     }
     let options = options(&params)?;
     let text = params.get("query");
+    let timer = QueryTimer::start(&state, &params, end.saturating_sub(start));
     let outcome = state.frontend.range(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
+    timer.succeeded(outcome.stats.samples);
     Ok(answer(outcome, text, limit, params.get("stats"), &lacks(&options)))
 }
 

@@ -25,7 +25,7 @@ use crate::http::listen::ClientAddress;
 use crate::metrics::ProtocolLabel;
 use crate::params::tenant;
 use crate::state::ApiState;
-use list::RejectionPeers;
+use list::PeerLists;
 
 /// Entries that a node keeps.
 const MAX_ENTRIES: usize = 500;
@@ -101,7 +101,7 @@ pub struct Rejections {
     entries: Mutex<HashMap<Cause, Entry>>,
     /// Bounds the log over all senders.
     lines: Bucket,
-    peers: Option<Arc<dyn RejectionPeers>>,
+    peers: Option<Arc<dyn PeerLists>>,
 }
 
 impl Default for Rejections {
@@ -113,7 +113,7 @@ impl Default for Rejections {
 
 impl Rejections {
     /// For a node whose list also shows those of its `peers`.
-    pub fn with_peers(peers: Arc<dyn RejectionPeers>) -> Self {
+    pub fn with_peers(peers: Arc<dyn PeerLists>) -> Self {
         Self { peers: Some(peers), ..Self::default() }
     }
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::response::Response;
 use model::seam::NamedCount;
 use model::text::without_passwords;
@@ -10,7 +10,9 @@ use model::time;
 
 use crate::encode::{push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
+use crate::http::access::Caller;
 use crate::http::body::{success, success_with};
+use crate::http::web::Role;
 use crate::params::Params;
 use crate::state::SharedState;
 
@@ -132,4 +134,21 @@ pub(crate) async fn tsdb(State(state): SharedState, params: Params) -> Result<Re
         push_counts(out, "seriesCountByLabelValuePair", &status.series_by_pair);
         out.push('}');
     }))
+}
+
+/// The disk use and ingestion rate of each node.
+pub(crate) async fn usage(State(state): SharedState) -> Response {
+    let nodes = match &state.usage {
+        Some(peers) => peers.collect().await,
+        None => Vec::new(),
+    };
+    let (nodes, warnings) = super::rejections::list::decoded::<serde_json::Value>(nodes, "usage figures");
+    success_with(&warnings, |out| out.push_str(&serde_json::Value::from_iter(nodes).to_string()))
+}
+
+/// Why the last reload failed. The error can quote the file, so it takes the role that may reload.
+pub(crate) async fn reload_error(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+    request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require(Role::Admin))?;
+    let error = (state.runtime)().reload_error;
+    Ok(success(|out| push_object(out, &[("error", &without_passwords(&error))])))
 }

@@ -10,6 +10,11 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use http::{HeaderMap, StatusCode, header};
 
+use super::{dashboards, status, top_queries};
+use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional};
+use crate::http::access::AccessScope;
+
+use crate::params::Params;
 use crate::state::ApiState;
 
 const PAGE: &str = include_str!("../../ui/index.html");
@@ -18,7 +23,13 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// The pages: path, and what it is. `app.js` has the same paths, with what draws them.
-pub(crate) const PAGES: [(&str, &str); 16] = [
+pub(crate) const PAGES: [(&str, &str); 23] = [
+    ("/dashboards", "Web UI: dashboards"),
+    ("/services", "Web UI: golden signals"),
+    ("/slos", "Web UI: SLOs"),
+    ("/metrics-browser", "Web UI: metrics of a job"),
+    ("/top-queries", "Web UI: slow and frequent queries"),
+    ("/routing", "Web UI: routing tree"),
     ("/graph", "Web UI: queries"),
     ("/cluster", "Web UI: nodes, shards and replicas"),
     ("/regions", "Web UI: regions"),
@@ -35,6 +46,7 @@ pub(crate) const PAGES: [(&str, &str); 16] = [
     ("/config", "Web UI: configuration"),
     ("/flags", "Web UI: flags"),
     ("/status", "Web UI: runtime information"),
+    ("/manual", "Web UI: documentation"),
 ];
 
 /// A script of the document: path, media type, text.
@@ -45,9 +57,10 @@ macro_rules! script {
 }
 
 /// The files of the document: path, media type, text.
-const FILES: [(&str, &str, &str); 40] = [
+const FILES: &[(&str, &str, &str)] = &[
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
     ("/favicon.svg", IMAGE, ICON),
+    ("/ui/dashboard.css", "text/css; charset=utf-8", include_str!("../../ui/dashboard.css")),
     script!("alert.js"),
     script!("alerts.js"),
     script!("app.js"),
@@ -58,32 +71,64 @@ const FILES: [(&str, &str, &str); 40] = [
     script!("cluster.js"),
     script!("complete.js"),
     script!("controls.js"),
+    script!("dashboard/axes.js"),
+    script!("dashboard/build.js"),
+    script!("dashboard/colors.js"),
+    script!("dashboard/fields.js"),
+    script!("dashboard/heatmap.js"),
+    script!("dashboard/interpolate.js"),
+    script!("dashboard/layout.js"),
+    script!("dashboard/legacy.js"),
+    script!("dashboard/panel.js"),
+    script!("dashboard/queries.js"),
+    script!("dashboard/range.js"),
+    script!("dashboard/reduce.js"),
+    script!("dashboard/stat.js"),
+    script!("dashboard/table.js"),
+    script!("dashboard/timeseries.js"),
+    script!("dashboard/toolbar.js"),
+    script!("dashboard/transform.js"),
+    script!("dashboard/units.js"),
+    script!("dashboard/variables.js"),
+    script!("dashboard/view.js"),
+    script!("dashboards.js"),
     script!("drop.js"),
     script!("editor.js"),
+    script!("explain.js"),
+    script!("external.js"),
     script!("frame.js"),
     script!("functions.js"),
+    script!("ha.js"),
     script!("heat.js"),
     script!("link.js"),
     script!("live.js"),
     script!("load.js"),
+    script!("manual.js"),
+    script!("markdown.js"),
     script!("matchers.js"),
+    script!("metrics_browser.js"),
     script!("notifications.js"),
     script!("pages.js"),
     script!("panel.js"),
     script!("parts.js"),
     script!("promql.js"),
     script!("query.js"),
-    script!("regions.js"),
     script!("region_filter.js"),
-    script!("ha.js"),
+    script!("regions.js"),
     script!("rejections.js"),
     script!("relabel.js"),
+    script!("routing.js"),
     script!("rules.js"),
     script!("series.js"),
+    script!("services.js"),
+    script!("signals.js"),
     script!("silence.js"),
     script!("silences.js"),
+    script!("slos.js"),
     script!("targets.js"),
     script!("time.js"),
+    script!("top_queries.js"),
+    script!("usage.js"),
     script!("values.js"),
     script!("why.js"),
 ];
@@ -100,9 +145,61 @@ static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
 
+/// The endpoints that exist for the pages.
+pub(crate) fn paths(table: RouteTable) -> RouteTable {
+    const UID: &[Parameter] = &[optional("uid", "isobar-overview")];
+    const MANUAL: &[Parameter] = &[optional("page", "README.md")];
+    const TENANTS: &[Parameter] = &[optional("all_tenants", "true")];
+    let json = ResponseMedia::Json;
+    table
+        .about(AccessScope::Answers)
+        .add(
+            "/api/v1/dashboards",
+            GET,
+            UID,
+            json,
+            "The list of dashboards, or one of them",
+            get(dashboards::get),
+        )
+        .add("/api/v1/manual", GET, MANUAL, json, "A page of the documentation, as Markdown", get(manual))
+        .add("/api/v1/status/ui", GET, &[], json, "Settings of the web UI", get(dashboards::settings))
+        .add(
+            "/api/v1/status/top_queries",
+            GET,
+            TENANTS,
+            json,
+            "The slowest and most frequent recent queries",
+            get(top_queries::list),
+        )
+        .about(AccessScope::Node)
+        .add(
+            "/api/v1/status/usage",
+            GET,
+            &[],
+            json,
+            "Disk use and ingestion rate of each node",
+            get(status::usage),
+        )
+        .add(
+            "/api/v1/status/reload",
+            GET,
+            &[],
+            json,
+            "The error of the last reload",
+            get(status::reload_error),
+        )
+        .about(AccessScope::Changes)
+}
+
+/// Null if there is no such page.
+async fn manual(State(state): State<Arc<ApiState>>, params: Params) -> Response {
+    let text = state.ui.as_ref().and_then(|ui| ui.manual(params.get("page")));
+    crate::http::body::success(|out| out.push_str(&serde_json::json!(text).to_string()))
+}
+
 /// The files that the pages are made of.
 pub(crate) fn files() -> Router<Arc<ApiState>> {
-    FILES.into_iter().chain([("/favicon.ico", IMAGE, ICON)]).fold(
+    FILES.iter().copied().chain([("/favicon.ico", IMAGE, ICON)]).fold(
         Router::new(),
         |router, (path, media, text)| {
             let mut hasher = DefaultHasher::new();

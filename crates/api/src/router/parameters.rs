@@ -12,6 +12,16 @@ pub(super) const INSTANT: &[Parameter] = &[
     optional("max_staleness", "30s"),
     optional("partial_response", "true"),
 ];
+pub(super) const EXPLAIN: &[Parameter] = &[
+    required("query", "up"),
+    optional("start", "1699999000"),
+    optional("end", "1700000000"),
+    optional("step", "15s"),
+    optional("timeout", "30s"),
+    optional("lookback_delta", "5m"),
+    optional("max_staleness", "30s"),
+    optional("analyze", "true"),
+];
 pub(super) const RANGE: &[Parameter] = &[
     required("query", "up"),
     required("start", "1699999000"),
@@ -96,6 +106,7 @@ pub(super) const TARGETS_METADATA: &[Parameter] =
     &[optional("match_target", "{job=\"x\"}"), optional("metric", "up"), optional("limit", "10")];
 pub(super) const RELABEL: &[Parameter] = &[required("scrapePool", "x"), required("labels", "{\"a\":\"b\"}")];
 pub(super) const POOL: &[Parameter] = &[required("scrapePool", "x")];
+pub(super) const ROUTES: &[Parameter] = &[optional("label[]", "severity=critical")];
 pub(super) const RULES: &[Parameter] = &[
     optional("type", "alert"),
     optional("rule_name[]", "x"),

@@ -478,6 +478,9 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         writes: WritePermits::default(),
         rejections: Arc::default(),
         ha: None,
+        recent_queries: Arc::default(),
+        usage: None,
+        ui: None,
         otlp: Arc::new(Arc::default),
         runtime: Arc::new(|| RuntimeInfo {
             start_ms: NOW,

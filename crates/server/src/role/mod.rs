@@ -19,6 +19,7 @@ mod standalone;
 mod start;
 mod statefulset;
 mod storeless;
+mod ui;
 mod web;
 
 use cli::{PROMETHEUS_VERSION, VERSION};

@@ -41,11 +41,12 @@ use super::statefulset::StatefulSet;
 
 mod backups;
 mod interface;
+mod peer_lists;
 mod reload;
 pub(super) mod retention;
 mod statistics;
 mod stop;
-mod write_status;
+mod usage;
 
 /// The configuration in force, and how another takes its place.
 struct Configuration {

@@ -95,6 +95,7 @@ impl Operator {
                     loaded.rule_texts.push((title.clone(), text));
                     Ok(())
                 }
+                ConvertedObject::Slos(text) => loaded.add_slos(&title, &text, &self.options),
                 ConvertedObject::Alerting(text) => {
                     let file = loaded.isobar.alertmanager_file.as_deref();
                     config::alertmanager::read_from(&loaded.sources, file, std::slice::from_ref(&text))?;

@@ -46,16 +46,24 @@ pub(super) fn start_again() -> std::io::Error {
 #[derive(Debug, Default)]
 pub(super) struct ReloadState {
     successful: AtomicBool,
+    error: parking_lot::Mutex<String>,
     last_success_ms: AtomicI64,
 }
 
 impl ReloadState {
     /// Notes an outcome.
-    pub(super) fn set(&self, successful: bool, now_ms: i64) {
+    pub(super) fn set(&self, outcome: &Result<(), String>, now_ms: i64) {
+        let successful = outcome.is_ok();
+        *self.error.lock() = outcome.clone().err().unwrap_or_default();
         self.successful.store(successful, Ordering::Relaxed);
         if successful {
             self.last_success_ms.store(now_ms, Ordering::Relaxed);
         }
+    }
+
+    /// Why the last load failed; empty if it did not.
+    pub(super) fn error(&self) -> String {
+        self.error.lock().clone()
     }
 
     /// Whether the last load went well, and when one last did, ms.

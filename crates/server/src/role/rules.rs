@@ -274,12 +274,13 @@ impl Rules {
 
     /// Reads the files that a configuration names. Fails with everything that is wrong with them. Blocks.
     pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
-        let (files, mut groups) = loaded.load_rules(&self.options)?;
+        let (mut files, mut groups) = loaded.load_rules(&self.options)?;
         let (global, defaults) = (&loaded.global, loaded.rule_defaults());
         for (title, text) in &loaded.rule_texts {
             let more = ruler::load_text(title, text, defaults, &self.options);
             groups.extend(more.map_err(|errors| errors.join("; "))?);
         }
+        files.extend(loaded.load_slos(&mut groups, &self.options)?);
         for warning in groups.iter().flat_map(Group::region_warnings) {
             tracing::warn!("{warning}");
         }

@@ -67,7 +67,7 @@ impl<M: Mode> Standalone<M> {
     /// Loads the file again: everything or nothing.
     async fn reload(&self) -> Result<(), String> {
         let outcome = self.apply().await;
-        self.state.set(outcome.is_ok(), self.clock.now_ms());
+        self.state.set(&outcome, self.clock.now_ms());
         self.notifications.set(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
@@ -179,6 +179,9 @@ pub(super) async fn serve<M: Mode>(
         writes: WritePermits::default(),
         rejections: Arc::default(),
         ha: None,
+        recent_queries: Arc::default(),
+        usage: None,
+        ui: Some(super::ui::source(from(&running, |loaded| loaded.isobar.ui.clone()))),
         otlp: {
             let typed = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
@@ -191,7 +194,12 @@ pub(super) async fn serve<M: Mode>(
             let (running, process) = (Arc::clone(&running), process_info(start_ms));
             Arc::new(move || {
                 let (reload_success, last_config_ms) = running.state.get();
-                RuntimeInfo { reload_success, last_config_ms, ..process.clone() }
+                RuntimeInfo {
+                    reload_success,
+                    reload_error: running.state.error(),
+                    last_config_ms,
+                    ..process.clone()
+                }
             })
         },
         readiness: Arc::clone(&readiness),

@@ -55,7 +55,7 @@ pub(crate) fn covers(state: &ApiState, request: &Request) -> bool {
     let is_local = is_set("own")
         || matches!(
             (request.method(), resource(request)),
-            (&Method::POST, "alerts") | (_, "region/alerting")
+            (&Method::POST, "alerts") | (_, "region/alerting" | "routes")
         );
     is_requested && !is_local && !state.federation.regions().is_empty()
 }

@@ -22,9 +22,25 @@ const MAX_SHOWN: usize = 500;
 pub type NodeResponse = (String, Result<Vec<u8>, Failure>);
 
 /// The nodes of a cluster.
-pub trait RejectionPeers: Send + Sync {
-    /// The rejections of every node, this one too.
+pub trait PeerLists: Send + Sync {
+    /// The list of every node, this one too.
     fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+}
+
+/// The responses by node, and a warning for each node that gave none.
+pub(crate) fn decoded<T: serde::de::DeserializeOwned>(
+    nodes: Vec<NodeResponse>,
+    what: &str,
+) -> (Vec<(String, T)>, Vec<String>) {
+    let (mut all, mut warnings) = (Vec::new(), Vec::new());
+    for (node, response) in nodes {
+        let decode = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
+        match response.map_err(|error| error.to_string()).and_then(decode) {
+            Ok(list) => all.push((node, list)),
+            Err(reason) => warnings.push(format!("the {what} of node {node} are missing: {reason}")),
+        }
+    }
+    (all, warnings)
 }
 
 impl Rejections {
@@ -69,14 +85,9 @@ pub(crate) async fn list(State(state): SharedState, request: Request) -> Result<
         Some(peers) => peers.collect().await,
         None => vec![(String::new(), state.rejections.export(&*state.storage))],
     };
-    let (mut all, mut warnings) = (Vec::new(), Vec::new());
-    for (node, exported) in &nodes {
-        let decode = |bytes: &Vec<u8>| serde_json::from_slice::<Vec<Entry>>(bytes).map_err(|e| e.to_string());
-        match exported.as_ref().map_err(Failure::to_string).and_then(decode) {
-            Ok(entries) => all.extend(entries.into_iter().map(|entry| (node, entry))),
-            Err(reason) => warnings.push(format!("the rejections of node {node} are missing: {reason}")),
-        }
-    }
+    let (lists, mut warnings) = decoded::<Vec<Entry>>(nodes, "rejections");
+    let mut all: Vec<_> =
+        lists.iter().flat_map(|(node, entries)| entries.iter().map(move |entry| (node, entry))).collect();
     if let Some(tenants) = tenants {
         all.retain(|(_, entry)| tenants.iter().any(|tenant| tenant.as_str() == entry.cause.tenant));
     }

@@ -60,6 +60,8 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
     let InterfaceParts { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
     let (flags, replication) = (&configuration.flags, Arc::clone(&configuration.replication));
     let (typed, delta_mode) = (settings.type_and_unit_labels, settings.delta_mode);
+    let data_dir = configuration.roles.store.then(|| flags.data_dir.clone());
+    let usage = super::usage::Usage::start(data_dir, Arc::downgrade(&configuration.ingest));
     ApiState {
         frontend: configuration.frontend.over(configuration.regions.reader()),
         own: configuration.frontend.clone(),
@@ -87,8 +89,11 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
         notifications: Arc::clone(&configuration.notifications),
         reads: crate::role::start::read_permits(flags),
         writes: WritePermits::default(),
-        rejections: super::write_status::rejections(&replication),
-        ha: Some(super::write_status::ha_pairs(&replication, &configuration.ingest)),
+        rejections: super::peer_lists::rejections(&replication),
+        ha: Some(super::peer_lists::ha_pairs(&replication, &configuration.ingest)),
+        recent_queries: super::peer_lists::recent_queries(&replication, Arc::clone(&configuration.clock)),
+        usage: Some(super::peer_lists::usage(&replication, usage)),
+        ui: Some(crate::role::ui::source(from_config(configuration, |loaded| loaded.isobar.ui.clone()))),
         otlp: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             from_config(configuration, move |loaded| {
@@ -135,6 +140,14 @@ fn runtime_info(
         let retention = configuration.replication.retention_words();
         let retention_floor =
             Some(configuration.replication.horizon().floor).filter(|floor| *floor > i64::MIN);
-        RuntimeInfo { reload_success, last_config_ms, retention, retention_floor, ..process.clone() }
+        let reload_error = configuration.state.error();
+        RuntimeInfo {
+            reload_success,
+            reload_error,
+            last_config_ms,
+            retention,
+            retention_floor,
+            ..process.clone()
+        }
     })
 }

@@ -17,7 +17,7 @@ impl Configuration {
         // Without the error, which can quote the file: the status is visible to all tenants.
         let note = "the configuration files of this node are invalid and not in effect: see its log, or run isobar check config";
         self.replication.set_note("configuration", outcome.is_err().then_some(note));
-        self.state.set(outcome.is_ok(), self.clock.now_ms());
+        self.state.set(&outcome, self.clock.now_ms());
         self.notifications.set(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
@@ -68,7 +68,10 @@ impl Configuration {
         })?;
         self.sending.apply(receivers).await?;
         self.regions.apply(&loaded.isobar.regions);
-        if !loaded.isobar.global_rule_files.is_empty() && self.regions.reader().listed_self().is_none() {
+        let mut files = loaded.isobar.global_rule_files.iter().chain(&loaded.isobar.slo_files);
+        if files.any(|(_, scope)| *scope != ruler::RuleScope::Local)
+            && self.regions.reader().listed_self().is_none()
+        {
             tracing::warn!(
                 "--region names none of isobar.federation.regions; global rules can read what they record only if this cluster is listed there"
             );

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::seam::BoxFuture;
-use model::{Failure, Matcher, TenantId, TimeRange};
+use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -14,6 +14,8 @@ use ruler::{LastSample, RuleScope, Sample, vector};
 #[derive(Clone)]
 pub(super) struct RuleQueries {
     frontend: Frontend,
+    /// The same data at the priority of ad-hoc queries.
+    background: Frontend,
     federation: Arc<Federation>,
     scope: RuleScope,
     missing: Family<[(&'static str, String); 1], Counter>,
@@ -29,6 +31,7 @@ impl RuleQueries {
         );
         Self {
             frontend: frontend.for_rules(Arc::clone(&federation)).with_rule_priority(),
+            background: frontend.for_rules(Arc::clone(&federation)),
             federation,
             scope: RuleScope::Local,
             missing,
@@ -59,7 +62,9 @@ impl RuleQueries {
 impl ruler::Queries for RuleQueries {
     fn in_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
         let frontend = self.frontend.for_global_rules(Arc::clone(&self.federation));
-        (scope != RuleScope::Local).then(|| Arc::new(Self { frontend, scope, ..self.clone() }) as _)
+        let background = self.background.over(Arc::clone(&self.federation) as _);
+        (scope != RuleScope::Local)
+            .then(|| Arc::new(Self { frontend, background, scope, ..self.clone() }) as _)
     }
 
     fn instant<'a>(
@@ -89,6 +94,25 @@ impl ruler::Queries for RuleQueries {
             let answers = self.frontend.instants(&exprs, time, &Options::of(tenant.clone())).await;
             let of = |value: Result<Value, query::QueryError>| vector(value?);
             answers.into_iter().map(|(value, took)| (of(value), took)).collect()
+        })
+    }
+
+    fn range<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        expr: &'a str,
+        grid: StepGrid,
+    ) -> BoxFuture<'a, Result<Vec<query::Series>, Failure>> {
+        Box::pin(async move {
+            match self
+                .background
+                .range(expr, grid.start, grid.end(), grid.step, &Options::of(tenant.clone()))
+                .await?
+                .value
+            {
+                Value::Matrix(series) => Ok(series),
+                _ => Err(Failure::internal("a range query returned no matrix")),
+            }
         })
     }
 

@@ -1,0 +1,76 @@
+// The panels that reduce each series to one value: stat, gauge and bar gauge.
+
+import { el } from "../base.js";
+import { regexOf } from "./fields.js";
+import { reduce } from "./reduce.js";
+
+const MAX_VALUES = 200;
+
+function svg(tag, attributes, ...children) {
+  const node = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  Object.entries(attributes).forEach((pair) => node.setAttribute(...pair));
+  node.append(...children);
+  return node;
+}
+
+/** [{field, name, value, text, color}]. The single value of a single query has no name unless the dashboard gives it one. */
+function valuesOf(frames, { reduceOptions = {}, prefix = "", postfix = "", showPercentChange }, { results, warn, ignore }) {
+  const { calcs: [calculation = "lastNotNull"] = [], fields, values: eachRow, limit = 25 } = reduceOptions;
+  const isChosen = (field) => (fields ? [field.name, field.originalName ?? ""].some((name) => name === fields || regexOf(fields).test(name)) : field.type === "number");
+  const all = frames.flatMap((frame) => frame.filter(isChosen).flatMap((field) => {
+    const rowName = (row) => frame.filter(({ type }) => type === "string").map(({ values }) => values[row]).join(" ") || field.name;
+    return eachRow ? field.values.map((value, row) => ({ field, name: rowName(row), value })) : { field, name: field.name, value: reduce(field.values, calculation) };
+  }));
+  const most = eachRow ? limit : MAX_VALUES;
+  if (all.length > most) warn(`Only ${most} of ${all.length.toLocaleString()} values are shown.`);
+  if (showPercentChange) ignore("the percent change");
+  return all.slice(0, most).map((one) => {
+    const { text, color } = one.field.display(one.value);
+    return { ...one, isNamed: all.length > 1 || results.length > 1 || Boolean(one.field.config.displayName), text: text ? prefix + text + postfix : "No data", color };
+  });
+}
+
+function sparkline(values, color = "var(--accent)") {
+  const finite = values.filter(Number.isFinite);
+  if (finite.length < 2) return null;
+  const [low, high] = [reduce(finite, "min"), reduce(finite, "max")];
+  const points = finite.map((value, at) => `${(at / (finite.length - 1)) * 100},${95 - 90 * ((value - low) / (high - low) || 0)}`).join(" ");
+  return svg("svg", { class: "spark", viewBox: "0 0 100 100", preserveAspectRatio: "none" }, svg("polygon", { points: `0,100 ${points} 100,100`, fill: color }), svg("polyline", { points, stroke: color }));
+}
+
+const nameNode = (name) => el("bdi", { class: "name", title: name }, name);
+
+export function stat(frames, { options = {} }, context) {
+  const { colorMode = "value", graphMode = "area", textMode = "auto" } = options;
+  return el("div", { class: "tiles" }, valuesOf(frames, options, context).map(({ field, name, isNamed, text, color }) => {
+    const shown = { name: name || text, none: "" }[textMode] ?? text;
+    const isFilled = colorMode.startsWith("background") && color && color !== "transparent";
+    return el("div", { class: isFilled ? "tile filled" : "tile", style: { "--color": colorMode === "none" ? null : color, "--letters": Math.max(5, shown.length) } },
+      graphMode !== "none" && field.labels && sparkline(field.values, isFilled ? "white" : colorMode === "none" ? undefined : color),
+      (textMode === "value_and_name" || (textMode === "auto" && isNamed)) && nameNode(name), el("b", { class: "value" }, shown));
+  }));
+}
+
+/** A part of an arc of 240 degrees. */
+function arc(radius, width, from, to, stroke = "var(--soft)") {
+  const [x, y] = [radius * Math.cos(Math.PI / 6), radius / 2];
+  return svg("path", { d: `M${-x} ${y}A${radius} ${radius} 0 1 1 ${x} ${y}`, fill: "none", stroke, pathLength: 1, "stroke-width": width, "stroke-dasharray": `0 ${from} ${to - from} 2` });
+}
+
+export function gauge(frames, { options = {} }, context) {
+  return el("div", { class: "tiles" }, valuesOf(frames, options, context).map(({ field: { share, thresholds }, name, isNamed, value, text, color }) => {
+    const markers = thresholds.map((step, at) => arc(48, 2, share(step.value), share(thresholds[at + 1]?.value ?? Infinity), step.color));
+    return el("div", { class: "tile" },
+      svg("svg", { class: "gauge", viewBox: "-50 -50 100 77" }, ...(options.showThresholdMarkers === false ? [] : markers), arc(40, 10, 0, 1, "var(--grid)"), arc(40, 10, 0, share(value), color),
+        svg("text", { class: "value", y: 7, "font-size": Math.min(17, 88 / text.length) }, text)),
+      isNamed && nameNode(name));
+  }));
+}
+
+export const bar = (share, color) => el("span", { class: "meter" }, el("i", { style: { width: `${share * 100}%`, backgroundColor: color } }));
+
+/** Always horizontal, which leaves room for names. */
+export function barGauge(frames, { options = {} }, context) {
+  return el("div", { class: "meters" }, valuesOf(frames, options, context).map(({ field, name, isNamed, value, text, color }) =>
+    [nameNode(isNamed ? name : ""), bar(field.share(value), color), el("b", { class: "value" }, text)]));
+}

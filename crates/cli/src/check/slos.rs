@@ -1,0 +1,67 @@
+//! `isobar check slos`: validates SLO files, and prints the rules that they expand to.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Parser;
+use promql::ParseOptions;
+use ruler::{GroupSpec, RuleScope};
+
+/// Check SLO files in Sloth's format
+#[derive(Parser, Debug)]
+#[command(name = "isobar check slos", disable_version_flag = true)]
+struct Options {
+    /// The SLO files.
+    #[arg(required = true)]
+    files: Vec<PathBuf>,
+    /// Print their rules as one rule file.
+    #[arg(long)]
+    print_rules: bool,
+    /// Feature names as for the server.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    enable_feature: Vec<String>,
+}
+
+#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+pub(super) fn run(args: Vec<String>) -> ExitCode {
+    let options: Options = match crate::parse("isobar check slos", args, 2) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
+    let (enabled, warnings) = config::features::enable(&options.enable_feature);
+    warnings.iter().for_each(|warning| eprintln!("isobar: {warning}"));
+    let (mut defined_in, mut rules, mut is_valid) = (BTreeMap::new(), String::new(), true);
+    for file in &options.files {
+        match expand(file, &mut defined_in, &enabled.parser) {
+            Ok(groups) if options.print_rules => rules.extend(groups.iter().map(|group| group.to_yaml(0))),
+            Ok(groups) => println!(
+                "{} SUCCESS: {} SLO{}",
+                file.display(),
+                groups.len(),
+                if groups.len() == 1 { "" } else { "s" }
+            ),
+            Err(errors) => {
+                is_valid = false;
+                errors.iter().for_each(|error| eprintln!("{} FAILED: {error}", file.display()));
+            }
+        }
+    }
+    if is_valid && options.print_rules {
+        print!("groups:\n{rules}");
+    }
+    if is_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn expand<'p>(
+    file: &'p Path,
+    defined_in: &mut BTreeMap<String, &'p Path>,
+    parser: &ParseOptions,
+) -> Result<Vec<GroupSpec>, Vec<String>> {
+    let slos = ruler::parse_slos(&config::read(file).map_err(|error| vec![error])?, parser)?;
+    let groups = slos.iter().map(|slo| match defined_in.insert(slo.id(), file) {
+        Some(other) => Err(format!("the SLO {} is also defined in {}", slo.id(), other.display())),
+        None => slo.rules(RuleScope::Local, parser),
+    });
+    groups.collect::<Result<_, _>>().map_err(|error| vec![error])
+}

@@ -1,0 +1,102 @@
+//! Provides the web UI with its settings and dashboards. Dashboards are read on request: a broken one never blocks a reload.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{DashboardFile, UiSource};
+use config::{DashboardConfigMaps, UiConfig};
+use discovery::kubernetes::ApiClient;
+use http_client::api::{ApiError, escape};
+use model::Failure;
+use model::seam::BoxFuture;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// How long a list of ConfigMaps is reused.
+const MAX_AGE: Duration = Duration::from_secs(15);
+
+/// Paths and texts, from `build.rs`. They are in this crate because no other must be rebuilt when they change.
+const MANUAL: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/manual.rs"));
+
+struct Ui {
+    config: Arc<dyn Fn() -> UiConfig + Send + Sync>,
+    listed: Mutex<Option<(Instant, Vec<DashboardFile>)>>,
+}
+
+pub(super) fn source(config: Arc<dyn Fn() -> UiConfig + Send + Sync>) -> Arc<dyn UiSource> {
+    Arc::new(Ui { config, listed: Mutex::default() })
+}
+
+impl UiSource for Ui {
+    fn settings(&self) -> Value {
+        json!((self.config)())
+    }
+
+    fn manual(&self, page: &str) -> Option<&'static str> {
+        MANUAL.iter().find(|(path, _)| *path == page).map(|(_, text)| *text)
+    }
+
+    fn dashboards(&self) -> BoxFuture<'_, Result<Vec<DashboardFile>, Failure>> {
+        Box::pin(async move {
+            let mut config = (self.config)();
+            let config_maps = config.config_maps.take();
+            let files = tokio::task::spawn_blocking(move || config.dashboard_files()).await;
+            let mut files = files.map_err(|error| Failure::internal(error.to_string()))?;
+            if let Some(config) = config_maps {
+                files.extend(self.of_config_maps(&config).await);
+            }
+            Ok(files)
+        })
+    }
+}
+
+impl Ui {
+    async fn of_config_maps(&self, config: &DashboardConfigMaps) -> Vec<DashboardFile> {
+        let mut listed = self.listed.lock().await;
+        if let Some((_, files)) = listed.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE) {
+            return files.clone();
+        }
+        let mut files = Vec::new();
+        for namespace in
+            if config.namespaces.is_empty() { vec![String::new()] } else { config.namespaces.clone() }
+        {
+            match list(config, &namespace).await {
+                Ok(found) => files.extend(found),
+                Err(error) => {
+                    // Dashboards are needed most while the API server is down.
+                    tracing::warn!(%error, "failed to list the ConfigMaps with dashboards; keeping the last known ones");
+                    let prefix =
+                        if namespace.is_empty() { String::new() } else { format!("ConfigMap {namespace}/") };
+                    let known = listed.iter().flat_map(|(_, files)| files);
+                    files.extend(
+                        known.filter(|file| file.text.is_ok() && file.source.starts_with(&prefix)).cloned(),
+                    );
+                    files.push(DashboardFile { source: "ConfigMaps".into(), text: Err(error.to_string()) });
+                }
+            }
+        }
+        listed.insert((Instant::now(), files)).1.clone()
+    }
+}
+
+async fn list(config: &DashboardConfigMaps, namespace: &str) -> Result<Vec<DashboardFile>, ApiError> {
+    let scope =
+        if namespace.is_empty() { String::new() } else { format!("/namespaces/{}", escape(namespace)) };
+    let path = format!("/api/v1{scope}/configmaps?labelSelector={}", escape(&config.selector));
+    let list = ApiClient::new(&config.access)?.get(&path).await?;
+    let mut files = Vec::new();
+    for item in list["items"].as_array().into_iter().flatten() {
+        let [namespace, name] =
+            ["namespace", "name"].map(|key| item["metadata"][key].as_str().unwrap_or_default());
+        for field in ["data", "binaryData"] {
+            files.extend(item[field].as_object().into_iter().flatten().map(|(key, value)| {
+                let text = value.as_str().filter(|_| field == "data" && key.ends_with(".json"));
+                let text =
+                    text.map(Arc::from).ok_or_else(|| "only keys of data that end in .json are read".into());
+                DashboardFile { source: format!("ConfigMap {namespace}/{name}/{key}"), text }
+            }));
+        }
+    }
+    Ok(files)
+}

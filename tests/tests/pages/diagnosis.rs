@@ -1,0 +1,166 @@
+//! The pages that explain what a cluster does: slow queries, usage, routing, external Alertmanagers, a failed reload, the manual.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use model::seam::{Clock as _, SystemClock};
+use tests::node::Node;
+use tests::remote_write::{Version, body_v2, send};
+use tests::three;
+
+use super::browser::{self, Browser, CTRL};
+use super::{config, demo, first, named, shows};
+
+const RULES: &str = "groups: [{name: a, interval: 1s, rules: [
+  {alert: Urgent, expr: vector(1), labels: {severity: critical}, annotations: {impact: No payments, runbook_url: 'docs/operate/runbooks.md#isobarnodedown'}},
+  {alert: Minor, expr: vector(1), labels: {severity: info}}]}]";
+const ROUTES: &str = "receivers: [{name: team}, {name: pager}, {name: db}]
+route: {receiver: team, routes: [{matchers: [severity=critical], receiver: pager, continue: true}, {matchers: ['team=~d.*'], receiver: db}]}";
+
+#[test]
+fn query_costs_and_usage_cover_all_nodes_and_one_tenant() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (nodes, _) = three::start(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
+    let now = SystemClock::new().now_ms();
+    ensure!(send(&mut nodes[0].client(), Version::V2, None, &body_v2(&demo(now)))?.status == 204);
+    let path = format!(
+        "/api/v1/query_explain?analyze=true&time={}&query=max(sum+by(method)(rate(demo_requests_total[5m])))",
+        now / 1_000
+    );
+    let analysis = nodes[1].api(&path)?["analysis"].take();
+    let series = |list: &str| {
+        Vec::from_iter(
+            analysis[list].as_array().into_iter().flatten().filter_map(|row| row["cost"]["series"].as_u64()),
+        )
+    };
+    ensure!(
+        series("steps") == [1, 2, 3]
+            && series("shards").len() > 1
+            && series("shards").iter().sum::<u64>() == 3,
+        "{analysis}"
+    );
+
+    nodes.iter().try_for_each(|node| node.query("vector(1)", None).map(drop))?;
+    ensure!(
+        nodes[2].client().request("GET", "/api/v1/query?query=secret", &[("X-Scope-OrgID", "shop")], b"")?.0
+            == 200
+    );
+    let top = nodes[0].api("/api/v1/status/top_queries")?;
+    ensure!(
+        top["mostFrequent"][0]["count"] == 3
+            && top["mostFrequent"][0]["address"] == "127.0.0.1"
+            && !top.to_string().contains("secret"),
+        "{top}"
+    );
+    ensure!(nodes[0].api("/api/v1/status/top_queries?all_tenants=true")?.to_string().contains("secret"));
+    for node in &nodes {
+        ensure!(node.api("/api/v1/routes?label[]=a%3Db")?["matched"] == true);
+    }
+    let usage = nodes[0].api("/api/v1/status/usage")?;
+    ensure!(
+        ["a", "b", "c"].iter().all(|name| usage[name]["disk"]["usedBytes"].as_u64() > Some(0)),
+        "{usage}"
+    );
+    Ok(())
+}
+
+fn filters_alerts(browser: &mut Browser, node: &Node) -> Result<()> {
+    for path in [
+        "alerts?search=severity%3Dcritical",
+        "alerts?search=payments+severity!~i.*",
+        "#/alerts?filter={alertname=\"Urgent\",severity=~\"c.*\"}",
+    ] {
+        browser.open(&format!("http://{}/{path}", node.address))?;
+        browser.shows("impact: No payments")?;
+        ensure!(browser.js("document.body.innerText.includes('Minor')")? == false, "{path}");
+    }
+    browser.until(&named("a", "Graph"))?;
+    browser.until(&first("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
+}
+
+fn explains_and_completes(browser: &mut Browser, node: &Node) -> Result<()> {
+    shows(browser, node, "graph", &["Execute"])?;
+    browser.press(" ", CTRL)?;
+    browser.until("document.querySelector('[role=option]').textContent.startsWith('up')")?;
+    browser.write("topk(3, ")?;
+    browser.until("document.querySelector('.signature b').textContent === 'vector'")?;
+    browser.write("rate(up[")?;
+    browser.until(&named("[role=option]", "15m"))?;
+    shows(
+        browser,
+        node,
+        "graph?g0.expr=sum(ALERTS)&g0.tab=explain",
+        &["Peak memory", "The query on each shard alone"],
+    )?;
+    shows(browser, node, "top-queries", &["Most frequent", "count(ALERTS)", "127.0.0.1"])
+}
+
+/// The help of each page is a section of the manual.
+fn links_to_the_manual(browser: &mut Browser, node: &Node) -> Result<()> {
+    let (_, script) = node.get("/ui/app.js")?;
+    let links: Vec<&str> = script.split('"').filter(|text| text.contains(".md")).collect();
+    ensure!(links.len() > 20);
+    for link in links {
+        let (page, anchor) = link.split_once('#').unwrap_or((link, ""));
+        let text = node.api(&format!("/api/v1/manual?page={page}"))?;
+        ensure!(
+            text.as_str()
+                .context(link.to_owned())?
+                .to_lowercase()
+                .replace(' ', "-")
+                .contains(&format!("#-{anchor}")),
+            "{link}"
+        );
+    }
+    shows(browser, node, "manual", &["Isobar documentation"])?;
+    browser.until(&first("td a[href='manual?page=operate/slos.md']")).map(drop)
+}
+
+#[test]
+fn pages_say_where_alerts_go_and_why_something_failed() -> Result<()> {
+    if !tests::tier("browser", browser::missing()) {
+        return Ok(());
+    }
+    let (dir, closed) = (tempfile::tempdir()?, "static_configs: [{targets: ['127.0.0.1:1']}]");
+    std::fs::write(dir.path().join("rules.yml"), RULES)?;
+    std::fs::write(dir.path().join("am.yml"), ROUTES)?;
+    let common = format!(
+        "rule_files: [rules.yml]\nscrape_configs: [{{job_name: a, scrape_interval: 1s, {closed}}}]\n"
+    );
+    let flag = config(dir.path(), &format!("{common}alerting: {{alertmanagers: [{{{closed}}}]}}"))?;
+    let mut node = Node::start(&dir.path().join("data"), &[&flag, "--rules.alert.resend-delay=1s"])?;
+    let wait = |node: &mut Node, path: &str, text: &str| {
+        node.eventually(Duration::from_secs(60), text, |node| {
+            Ok(node.get(path)?.1.contains(text).then_some(()))
+        })
+    };
+    wait(&mut node, "/api/v1/query?query=count(ALERTS)*count(up)", "\"2\"")?;
+    wait(&mut node, "/api/v1/alertmanagers", "127.0.0.1:1")?;
+    let mut browser = Browser::start()?;
+    shows(&mut browser, &node, "alerts", &["sent to an external Alertmanager", "Minor"])?;
+    ensure!(browser.js("document.body.innerText.includes('No notifications')")? == false);
+    shows(&mut browser, &node, "silences?new=1", &["have no effect"])?;
+    browser.until(&format!(
+        "{}.disabled && !document.querySelector('dialog')",
+        named("button", "New silence")
+    ))?;
+    shows(
+        &mut browser,
+        &node,
+        "targets",
+        &["1 job, 1 target", "\": failed to connect: Connection refused (nothing listens on that port)"],
+    )?;
+    shows(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
+    explains_and_completes(&mut browser, &node)?;
+    links_to_the_manual(&mut browser, &node)?;
+    filters_alerts(&mut browser, &node)?;
+
+    config(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
+    node.signal("HUP")?;
+    wait(&mut node, "/api/v2/alerts/groups", "pager")?;
+    shows(&mut browser, &node, "routing?labels=severity%3Dcritical,team%3Ddb", &["Receivers: pager, db"])?;
+    filters_alerts(&mut browser, &node)?;
+    config(dir.path(), "rule_file: []")?;
+    node.signal("HUP")?;
+    shows(&mut browser, &node, "flags", &["prometheus.yml:1:1", "did you mean rule_files"])
+}

@@ -1,0 +1,181 @@
+//! SLOs on real nodes: backfill, the error budget, burn-rate alerts, regions, and Kubernetes objects.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use model::seam::{Clock as _, SystemClock};
+use serde_json::{Value, json};
+use tests::node::{Node, binary};
+use tests::pods::Pods;
+use tests::remote_write::{Series, Version, body_v2, send};
+
+const PATIENCE: Duration = Duration::from_secs(240);
+/// In scrapes.
+const HOUR: i64 = 120;
+const REMAINING: &str = "slo:period_error_budget_remaining:ratio";
+
+fn spec(jobs: &[&str]) -> Value {
+    let slo = |job: &&str| {
+        let rate = |more| format!("sum(rate(requests{{job='{job}'{more}}}[{{{{.window}}}}]))");
+        let events = json!({"error_query": rate(",code='500'"), "total_query": rate("")});
+        json!({"name": job, "objective": 99.9, "sli": {"events": events}, "alerting": {"name": "Burn"}})
+    };
+    json!({"version": "prometheus/v1", "service": "shop", "slos": jobs.iter().map(slo).collect::<Value>()})
+}
+
+/// Stores `hours` of scrapes. `events` gives the successes and errors of the scrape so many ago. Returns their sums.
+fn store(node: &Node, job: &str, hours: i64, events: impl Fn(i64) -> [f64; 2]) -> Result<[f64; 2]> {
+    let (now, mut sums) = (SystemClock::new().now_ms(), [0.0; 2]);
+    for (at, code) in ["200", "500"].into_iter().enumerate() {
+        let mut series = Series::of(&[("__name__", "requests"), ("code", code), ("job", job)]);
+        for ago in (0..=hours * HOUR).rev() {
+            sums[at] += if ago < hours * HOUR { events(ago)[at] } else { 0.0 };
+            series = series.float(now - ago * 30_000, sums[at]);
+        }
+        ensure!(
+            sums[at] == 0.0
+                || send(&mut node.client(), Version::V2, None, &body_v2(&[series]))?.status == 204
+        );
+    }
+    Ok(sums)
+}
+
+fn start(dir: &Path, region: &str) -> Result<Node> {
+    std::fs::write(dir.join("prometheus.yml"), "")?;
+    Node::start(&dir.join(region), &["--config.file=prometheus.yml", &format!("--region={region}")])
+}
+
+fn configure(node: &Node, dir: &Path, block: &str, slos: &Value) -> Result<()> {
+    std::fs::write(dir.join("slos.yml"), slos.to_string())?;
+    std::fs::write(
+        dir.join("prometheus.yml"),
+        format!("global: {{evaluation_interval: 2s}}\nisobar: {{{block}}}"),
+    )?;
+    node.signal("HUP")
+}
+
+fn wait_for_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 2]) -> Result<()> {
+    let truth = 1.0 - errors / (good + errors) / 0.001;
+    node.eventually(PATIENCE, &format!("the budget of {matchers} is {truth}"), |node| {
+        let found = node.value(&format!("{REMAINING}{{{matchers}}}"), None)?;
+        ensure!(found.is_some_and(|found| (found - truth).abs() < 1e-6), "it is {found:?}");
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut node = start(dir.path(), "eu")?;
+    // An idle night, a quiet evening with a high error ratio, and a busy day whose errors fall into single scrapes.
+    let sums = store(&node, "uneven", 72, |ago| match ago / HOUR % 24 {
+        0..8 => [0.0, 0.0],
+        8..12 => [9.0, 1.0],
+        _ => [5_000.0, if ago % 1_000 == 0 { 1_500.0 } else { 0.0 }],
+    })?;
+    let flawless = store(&node, "flawless", 2, |_| [10.0, 0.0])?;
+    let mut slos = spec(&["uneven", "flawless"]);
+    configure(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    wait_for_budget(&mut node, "sloth_slo='uneven'", sums)?;
+    wait_for_budget(&mut node, "sloth_slo='flawless'", flawless)?;
+    node.eventually(PATIENCE, "the last rule is backfilled", |node| {
+        node.value("sloth_slo_info offset 2d", None)
+    })?;
+    for name in [REMAINING, "slo:current_burn_rate:ratio"] {
+        ensure!(
+            node.value(&format!("sum(sum_over_time({name}[3d]))"), None)?.is_some_and(f64::is_finite),
+            "{name}"
+        );
+    }
+    ensure!(node.value("sloth_slo_info offset 4d", None)?.is_none(), "nothing is recorded before the data");
+
+    slos["labels"] = json!({"team": "new"});
+    configure(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    wait_for_budget(&mut node, "sloth_slo='uneven', team='new'", sums)
+}
+
+#[test]
+fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut node = start(dir.path(), "eu")?;
+    for (job, errors, scrapes) in [("fast", 20.0, HOUR), ("slow", 4.0, 24 * HOUR), ("blip", 100.0, 6)] {
+        store(&node, job, 72, |ago| if ago < scrapes { [1_000.0 - errors, errors] } else { [1_000.0, 0.0] })?;
+    }
+    configure(&node, dir.path(), "slo_files: [slos.yml]", &spec(&["fast", "slow", "blip"]))?;
+    node.eventually(PATIENCE, "all rules are evaluated", |node| {
+        let healthy = node.api("/api/v1/rules?type=alert")?.to_string().matches(r#""health":"ok""#).count();
+        Ok((healthy == 6).then_some(()))
+    })?;
+    ensure!(
+        node.value("max_over_time(slo:current_burn_rate:ratio{sloth_slo='blip'}[1h]) > 14.4", None)?
+            .is_some()
+    );
+    for (matchers, count) in [
+        ("", 2.0),
+        ("sloth_slo='fast', sloth_severity='page'", 1.0),
+        ("sloth_slo='slow', sloth_severity='ticket'", 1.0),
+    ] {
+        ensure!(
+            node.value(&format!("count(last_over_time(ALERTS{{{matchers}}}[1h]))"), None)? == Some(count),
+            "{matchers}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_global_slo_counts_the_events_of_all_regions_beside_a_local_one() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut eu, us) = (start(dir.path(), "eu")?, start(dir.path(), "us")?);
+    let earlier = |events| move |ago| if ago > HOUR { events } else { [0.0; 2] };
+    let (here, there) =
+        (store(&eu, "a", 3, earlier([9_000.0, 1.0]))?, store(&us, "a", 3, earlier([1_000.0, 4.0]))?);
+    std::fs::write(dir.path().join("local.yml"), spec(&["a"]).to_string().replace("shop", "local"))?;
+    let regions = [("eu", &eu), ("us", &us)]
+        .map(|(name, node)| json!({"name": name, "endpoints": [format!("http://{}", node.address)]}));
+    let block =
+        format!("slo_files: [local.yml], federation: {{regions: {}, slo_files: [slos.yml]}}", json!(regions));
+    configure(&eu, dir.path(), &block, &spec(&["a"]))?;
+    wait_for_budget(&mut eu, "sloth_service='shop'", [here[0] + there[0], here[1] + there[1]])?;
+    wait_for_budget(&mut eu, "sloth_service='local'", here)
+}
+
+#[test]
+fn objects_are_expanded_unless_their_rules_exist_and_config_maps_hold_dashboards() -> Result<()> {
+    let (dir, api) = (tempfile::tempdir()?, Pods::start()?);
+    let metadata = |name| json!({"namespace": "shop", "name": name, "labels": {"grafana_dashboard": "1"}});
+    for (name, job) in [("first", "a"), ("second", "a"), ("generated", "b")] {
+        api.put(
+            "sloth.slok.dev/v1/prometheusservicelevels",
+            json!({"metadata": metadata(name), "spec": spec(&[job])}),
+        );
+    }
+    api.put("v1/configmaps", json!({"metadata": metadata("boards"), "data": {"a.json": r#"{"title": "A", "panels": []}"#, "b.json": "{"}}));
+    std::fs::write(dir.path().join("b.yml"), spec(&["b"]).to_string())?;
+    let printed = Command::new(binary())
+        .args(["check", "slos", "--print-rules", "b.yml"])
+        .current_dir(dir.path())
+        .output()?;
+    std::fs::write(dir.path().join("rules.yml"), printed.stdout)?;
+    let access = json!({"api_server": format!("http://{}", api.address), "namespaces": ["shop"]});
+    let config = json!({"rule_files": ["rules.yml"], "isobar": {"prometheus_operator": access, "dashboard_configmaps": access}});
+    std::fs::write(dir.path().join("prometheus.yml"), config.to_string())?;
+    let mut node = Node::start(&dir.path().join("data"), &["--config.file=prometheus.yml"])?;
+    node.eventually(PATIENCE, "each SLO has one group", |node| {
+        let rules = node.api("/api/v1/rules")?;
+        let files: Value =
+            rules["groups"].as_array().into_iter().flatten().map(|group| group["file"].clone()).collect();
+        ensure!(files == json!(["PrometheusServiceLevel shop/first", "rules.yml"]), "{files}");
+        Ok(Some(()))
+    })?;
+    ensure!(node.get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"));
+    ensure!(node.api("/api/v1/dashboards?uid=a.json")?["title"] == "A");
+    ensure!(
+        node.get("/api/v1/dashboards")?
+            .1
+            .contains("ConfigMap shop/boards/b.json: EOF while parsing an object at line 1")
+    );
+    Ok(())
+}
