@@ -55,6 +55,12 @@ def targets_and_alerts() -> None:
     assert {alert["labels"]["alertname"] for alert in alerts} == {"Watchdog", "IsobarWatchdog"}, alerts
 
 
+def dashboards() -> None:
+    found = [one for one in api("dashboards") if one["source"].startswith("ConfigMap monitoring/")]
+    assert len(found) > 20, found
+    assert api(f"dashboards?uid={found[0]['uid']}")["panels"]
+
+
 def network_policies() -> None:
     """Nothing enforces them here: checks that the chart's policy opens whatever kube-prometheus's open to Prometheus."""
     own = get("networkpolicy isobar-monitoring-target-0")["spec"]

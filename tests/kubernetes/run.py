@@ -42,6 +42,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
     "kube-prometheus": [
         kube_prometheus.install,
         kube_prometheus.targets_and_alerts,
+        kube_prometheus.dashboards,
         kube_prometheus.network_policies,
         kube_prometheus.secrets_and_events,
     ],

@@ -179,6 +179,8 @@ def hold_alike(things, values):
     if objects.get("enabled"):
         wanted["prometheus_operator"] = {key: objects[key] for key in ("selector", "namespaces") if objects.get(key)}
         wanted["prometheus_operator"]["kubelet_service"] = "kube-system/kubelet"
+    if dashboards := values.get("dashboardConfigMaps"):
+        wanted["dashboard_configmaps"] = {"selector": dashboards["selector"], "namespaces": [NAMESPACE]}
     for pod in pods(things):
         own = yaml.safe_load(pod["files"][config_of(pod)])
         if "--role=query" in pod["arguments"]:

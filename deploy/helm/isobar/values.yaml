@@ -88,7 +88,7 @@ kubernetesDiscovery: false
 discoveryNamespaces: []
 
 # Reads these Prometheus Operator objects: ServiceMonitor, PodMonitor, Probe, ScrapeConfig,
-# PrometheusRule, AlertmanagerConfig. The service account can then read them and discover targets.
+# PrometheusRule, AlertmanagerConfig, and Sloth's PrometheusServiceLevel. The service account can then read them and discover targets.
 operatorObjects:
   enabled: false
   # A label selector (release=monitoring) and namespaces; empty selects all.
@@ -99,6 +99,14 @@ operatorObjects:
   # secretNamespaces: []
   # ServiceMonitors that select this Service get the kubelets as targets; it need not exist. "" = rely on the operator's Service.
   kubeletService: kube-system/kubelet
+
+# Shows the dashboards of ConfigMaps that are labelled for Grafana's sidecar. The service account can then list all ConfigMaps of
+# these namespaces, and frontends get its token.
+dashboardConfigMaps:
+  enabled: false
+  selector: grafana_dashboard
+  # [] = the release's namespace, ["*"] = all.
+  namespaces: []
 
 serviceAccount:
   create: true

@@ -3,6 +3,7 @@ operatorObjects:
   enabled: true
   # Its ServiceMonitors send the service account's token to exporters, and refer to no Secret.
   secretNamespaces: []
+dashboardConfigMaps: {enabled: true, selector: "app.kubernetes.io/component=grafana"}
 config:
   global: {scrape_interval: 30s, evaluation_interval: 30s}
   isobar: {alertmanager_file: /etc/isobar/secrets/alertmanager.yaml}

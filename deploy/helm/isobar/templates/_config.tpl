@@ -38,15 +38,20 @@
 {{- range $path, $text := .Files.Glob "rules/isobar.yml" }}{{ $_ := set $own (printf "chart-%s" (base $path)) (include "isobar.linked" (list $ $text)) }}{{ end }}
 {{- $_ := set $config "rule_files" (concat ($config.rule_files | default list) (keys $own | sortAlpha)) }}
 {{- end }}
-{{- /* Frontends neither scrape nor evaluate, and have no access to the Kubernetes API. */}}
+{{- /* Frontends neither scrape nor evaluate. */}}
 {{- $frontend := omit (deepCopy $config) "scrape_configs" "scrape_config_files" "rule_files" "alerting" }}
-{{- with $frontend.isobar }}{{ $_ := unset . "prometheus_operator" }}{{ with .federation }}{{ $_ := unset . "rule_files" }}{{ end }}{{ end }}
+{{- with $frontend.isobar }}{{ $_ := unset . "prometheus_operator" }}{{ $_ := unset . "slo_files" }}{{ with .federation }}{{ $_ := unset . "slo_files" }}{{ $_ := unset . "rule_files" }}{{ end }}{{ end }}
 {{- if .Values.standaloneFrontend }}{{ $config = deepCopy .Values.config }}{{ $own = dict }}{{ end }}
 {{- with .Values.regions }}
 {{- $_ := merge $frontend (dict "isobar" (dict "federation" (dict "regions" .))) }}
-{{- if or $.Values.standaloneFrontend (not $.Values.frontends.enabled) (dig "isobar" "federation" "rule_files" false $config) }}
+{{- if or $.Values.standaloneFrontend (not $.Values.frontends.enabled) (dig "isobar" "federation" "rule_files" false $config) (dig "isobar" "federation" "slo_files" false $config) }}
 {{- $_ := merge $config (dict "isobar" (dict "federation" (dict "regions" .))) }}
 {{- end }}
+{{- end }}
+{{- if (.Values.dashboardConfigMaps).enabled }}
+{{- $namespaces := .Values.dashboardConfigMaps.namespaces | default (list .Release.Namespace) }}
+{{- $source := dict "selector" .Values.dashboardConfigMaps.selector "namespaces" (ternary list $namespaces (has "*" $namespaces)) }}
+{{- range list $config $frontend }}{{ $_ := merge . (dict "isobar" (dict "dashboard_configmaps" $source)) }}{{ end }}
 {{- end }}
 {{- with .Values.backup }}
 {{- if .objstoreSecret }}

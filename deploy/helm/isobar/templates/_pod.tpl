@@ -10,7 +10,7 @@
 {{- with $root }}
 {{- $name := include "isobar.fullname" . }}
 {{- $tls := .Values.cluster.tls }}
-{{- $usesApi := and (or $stores .Values.kubernetesDiscovery .Values.operatorObjects.enabled) (ne $component "query") -}}
+{{- $usesApi := or (.Values.dashboardConfigMaps).enabled (and (or $stores .Values.kubernetesDiscovery .Values.operatorObjects.enabled) (ne $component "query")) -}}
 metadata:
   labels:
     {{- with $own.podLabels }}{{ toYaml . | nindent 4 }}{{ end }}

@@ -37,7 +37,10 @@ objects:
 - apiGroups: [monitoring.coreos.com]
   resources: [servicemonitors, podmonitors, probes, scrapeconfigs, prometheusrules, alertmanagerconfigs]
   verbs: [get, list, watch]
+- {apiGroups: [sloth.slok.dev], resources: [prometheusservicelevels], verbs: [get, list, watch]}
 - {apiGroups: [""], resources: [events], verbs: [create]}
+dashboards:
+- {apiGroups: [""], resources: [configmaps], verbs: [list]}
 secrets:
 - {apiGroups: [""], resources: [secrets, configmaps], verbs: [get]}
 peerSecret:
