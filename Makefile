@@ -70,7 +70,7 @@ bench: deps ## micro benchmarks, then the macro run (generate, send, query)
 	cargo bench --locked -p benches
 	scripts/bench.sh
 
-demo: quick ## node-exporter, three example services and a Prometheus beside one Isobar node, with rules, a silence, and mock Slack and PagerDuty receivers
+demo: quick ## node-exporter, three example services and a Prometheus beside one Isobar node, with a dashboard, SLOs, rules, and mock Slack and PagerDuty receivers
 	@scripts/deps.sh demo
 	@scripts/demo.sh
 

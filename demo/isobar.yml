@@ -1,10 +1,13 @@
-# What the Isobar node of `make demo` does. An ordinary Prometheus configuration, and who is told of alerts.
+# The Isobar node of `make demo`: an ordinary Prometheus configuration, with notifications, a dashboard and SLOs.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
 
 rule_files: [rules.yml]
-isobar: {alertmanager_file: alertmanager.yml}
+isobar:
+  alertmanager_file: alertmanager.yml
+  dashboards: [dashboard.json]
+  slo_files: [slos.yml]
 
 scrape_configs:
   - job_name: isobar

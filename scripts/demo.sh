@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The demo: node-exporter and three example services scraped by one Isobar node, a Prometheus that remote-writes to it, and
-# rules whose alerts reach mock Slack and PagerDuty receivers, but for one that is silenced. Prints query results once there is data,
+# rules whose alerts reach mock Slack and PagerDuty receivers, but for one that is silenced. Opens a dashboard with an SLO, and prints query results once there is data,
 # then the notifications, until Ctrl-C. DEMO_SECONDS=N ends it after N seconds. ISOBAR_BIN names another isobar, EXAMPLES_BIN
 # the directory of example-services and example-receivers; what is named is not built.
 set -euo pipefail
@@ -23,6 +23,28 @@ start() { # start NAME COMMAND...: in the background, its output in a file
     pids[$name]=$!
     echo "started $name (process $!)"
 }
+server=http://127.0.0.1:9090
+alive() {
+    kill -0 "${pids[isobar]}" 2>/dev/null || { cat "$folder/isobar.log"; exit 1; }
+}
+wait_ready() {
+    until curl -fsS "$server/-/ready" >/dev/null 2>&1; do
+        alive
+        sleep 0.2
+    done
+}
+
+# Before the SLOs exist, so that they are backfilled from it.
+echo "storing three days of simulated history"
+start isobar "$program" --storage.tsdb.path="$folder/data" --web.listen-address=127.0.0.1:9090
+wait_ready
+"$examples/example-services" --history >"$folder/history"
+# If it has exited, the port belongs to another server.
+alive
+curl -fsS -H 'Content-Type: application/x-protobuf' -H 'Content-Encoding: snappy' --data-binary "@$folder/history" "$server/api/v1/write"
+kill "${pids[isobar]}"
+wait "${pids[isobar]}"
+
 start node-exporter "$exporter" --web.listen-address=127.0.0.1:9100
 start example-services "$examples/example-services" 8000 8001 8002
 start example-receivers "$examples/example-receivers" 8010 8011
@@ -32,20 +54,13 @@ start prometheus "$prometheus" --config.file=demo/prometheus.yml --storage.tsdb.
     --web.listen-address=127.0.0.1:9091
 isobar=${pids[isobar]}
 
-server=http://127.0.0.1:9090
 ask() { # ask TITLE EXPR
     echo
     echo "# $1"
     echo "  $2"
     "$program" query instant "$server" "$2" | sed 's/^/    /'
 }
-alive() {
-    kill -0 "$isobar" 2>/dev/null || { cat "$folder/isobar.log"; exit 1; }
-}
-until curl -fsS "$server/-/ready" >/dev/null 2>&1; do
-    alive
-    sleep 0.2
-done
+wait_ready
 # As amtool and Alertmanager's page do it.
 curl -fsS -H 'Content-Type: application/json' "$server/api/v2/silences" --data @- >/dev/null <<END
 {
@@ -68,10 +83,15 @@ ask "error rate by job" 'sum by (job) (rate(http_requests_total{status="500"}[1m
 ask "95th percentile of latency by job" 'histogram_quantile(0.95, sum by (job, le) (rate(http_request_duration_seconds_bucket[1m])))'
 ask "queue length" 'rabbitmq_queue_size'
 ask "cache hit ratio" 'cache_hit_ratio'
+ask "error budget remaining" 'slo:period_error_budget_remaining:ratio'
 ask "alerts" 'ALERTS'
 ask "series that the Prometheus beside it has sent" 'count({via="prometheus"})'
 echo
-echo "open $server/graph or $server/alerts; Ctrl-C ends the demo"
+dashboard="$server/dashboards?uid=demo"
+echo "open $dashboard (also /services, /slos and /alerts); Ctrl-C ends the demo"
+if [ -z "${DEMO_SECONDS:-}" ] && [ -n "${DISPLAY:-}${WAYLAND_DISPLAY:-}" ] && command -v xdg-open >/dev/null; then
+    setsid --fork xdg-open "$dashboard" >/dev/null 2>&1
+fi
 echo "notifications to Slack and PagerDuty (the error rate rises in the second minute):"
 tail -n +3 -f "$folder/example-receivers.log" &
 pids["tail"]=$!

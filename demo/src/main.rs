@@ -1,10 +1,13 @@
 //! Three small services to monitor: `teleprompter` (8000), `task-worker` (8001), `edge-gateway` (8002).
 //!
 //! Each serves `/metrics` in text format 0.0.4 with counters, gauges and classic histograms. Their load is a function
-//! of time and a fixed seed: slow waves, noise, a burst of errors in every fifth minute. Used by `make demo` and by
+//! of time and a fixed seed: slow waves, noise, and at the gateway a burst of errors in every fifth minute. Used by `make demo` and by
 //! the end-to-end test; nothing here is part of the product.
 //!
 //! Usage: `example-services [PORT [PORT [PORT]]]`; port 0 takes a free one. The addresses are printed, one a line.
+//! `example-services --history` prints a remote write request with their last three days.
+
+mod history;
 
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -52,6 +55,7 @@ struct State {
     cache_hits: u64,
     cache_misses: u64,
     queue: f64,
+    in_flight: f64,
 }
 
 /// What tells one service from another.
@@ -60,6 +64,8 @@ struct Service {
     endpoints: [&'static str; 3],
     requests_per_second: f64,
     base_latency: f64,
+    /// When its errors begin, in seconds from the start of the process.
+    fails_from: f64,
 }
 
 const SERVICES: [Service; 3] = [
@@ -68,22 +74,35 @@ const SERVICES: [Service; 3] = [
         endpoints: ["/scroll", "/cue", "/health"],
         requests_per_second: 40.0,
         base_latency: 0.02,
+        fails_from: f64::INFINITY,
     },
     Service {
         job: "task-worker",
         endpoints: ["render", "encode", "notify"],
         requests_per_second: 12.0,
         base_latency: 0.2,
+        fails_from: f64::INFINITY,
     },
     Service {
         job: "edge-gateway",
         endpoints: ["/api/login", "/api/items", "/static"],
         requests_per_second: 90.0,
         base_latency: 0.008,
+        fails_from: -1_500.0,
     },
 ];
 
 impl State {
+    fn new(number: usize) -> Self {
+        Self {
+            random: 0x9e37_79b9_7f4a_7c15 ^ (number as u64 + 1),
+            requests: vec![[0; 2]; 3],
+            latency: (0..3).map(|_| Histogram::default()).collect(),
+            queue: 20.0,
+            ..Self::default()
+        }
+    }
+
     /// A number in 0..1 (xorshift: the demo needs repeatable noise, not good randomness).
     fn random(&mut self) -> f64 {
         self.random ^= self.random << 13;
@@ -96,16 +115,22 @@ impl State {
     fn catch_up(&mut self, service: &Service, now: f64) {
         while self.done_until + 0.1 <= now {
             self.done_until += 0.1;
-            let wave = 1.0 + 0.5 * (self.done_until / 60.0).sin();
-            let failing = (self.done_until / 60.0) as u64 % 5 == 1;
+            let wave = 1.0 + 0.3 * (self.done_until / 400.0 + service.requests_per_second).sin();
+            let error_ratio = match self.done_until.rem_euclid(300.0) {
+                _ if self.done_until < service.fails_from => 0.0002,
+                60.0..120.0 => 0.2,
+                _ => 0.02,
+            };
+            self.in_flight *= 0.99;
             let mut wanted = service.requests_per_second * wave / 10.0;
             while wanted > 0.0 && self.random() < wanted {
                 wanted -= 1.0;
                 let endpoint = (self.random() * 3.0) as usize % 3;
-                let error = self.random() < if failing { 0.2 } else { 0.01 };
+                let error = self.random() < error_ratio;
                 self.requests[endpoint][usize::from(error)] += 1;
                 let seconds = service.base_latency * wave * (0.3 - (1.0 - self.random()).ln());
                 self.latency[endpoint].observe(seconds);
+                self.in_flight += seconds / 10.0;
                 if self.random() < 0.85 { self.cache_hits += 1 } else { self.cache_misses += 1 }
             }
             self.queue = (self.queue + (self.random() - 0.48) * 4.0 * wave).clamp(0.0, 500.0);
@@ -123,6 +148,8 @@ impl State {
         for (endpoint, histogram) in service.endpoints.iter().zip(&self.latency) {
             histogram.write(&mut out, "http_request_duration_seconds", &format!("endpoint=\"{endpoint}\""));
         }
+        out.push_str("# HELP http_requests_in_flight Concurrent requests, averaged over ten seconds.\n# TYPE http_requests_in_flight gauge\n");
+        let _ = writeln!(out, "http_requests_in_flight {}", self.in_flight);
         let ratio = self.cache_hits as f64 / (self.cache_hits + self.cache_misses).max(1) as f64;
         let _ =
             writeln!(out, "# HELP rabbitmq_queue_size Messages waiting.\n# TYPE rabbitmq_queue_size gauge");
@@ -170,6 +197,10 @@ fn answer(stream: &TcpStream, body: &str) -> std::io::Result<()> {
     reason = "a program of its own"
 )]
 fn main() -> std::io::Result<()> {
+    if std::env::args().any(|argument| argument == "--history") {
+        let now = std::time::UNIX_EPOCH.elapsed().map_err(std::io::Error::other)?;
+        return std::io::stdout().write_all(&history::request(now.as_secs())?);
+    }
     let mut ports: Vec<u16> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();
     for default in [8000, 8001, 8002].into_iter().skip(ports.len()) {
         ports.push(default);
@@ -179,13 +210,7 @@ fn main() -> std::io::Result<()> {
     for (number, (service, port)) in SERVICES.iter().zip(ports).enumerate() {
         let listener = TcpListener::bind(("127.0.0.1", port))?;
         println!("{} {}", service.job, listener.local_addr()?);
-        let state = Arc::new(Mutex::new(State {
-            random: 0x9e37_79b9_7f4a_7c15 ^ (number as u64 + 1),
-            requests: vec![[0; 2]; 3],
-            latency: (0..3).map(|_| Histogram::default()).collect(),
-            queue: 20.0,
-            ..State::default()
-        }));
+        let state = Arc::new(Mutex::new(State::new(number)));
         threads.push(std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let body = {
