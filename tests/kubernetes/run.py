@@ -41,8 +41,8 @@ SUITES: dict[str, list[Callable[[], None]]] = {
     "ipv6": [chart.install_subchart, chart.all_workloads_on_ipv6],
     "kube-prometheus": [
         kube_prometheus.install,
-        kube_prometheus.targets_and_alerts,
         kube_prometheus.dashboards,
+        kube_prometheus.targets_and_alerts,
         kube_prometheus.network_policies,
         kube_prometheus.secrets_and_events,
     ],
