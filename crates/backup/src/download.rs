@@ -1,86 +1,208 @@
 //! Restores a backup into a data directory, and verifies every object by its hash.
 
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures::{StreamExt as _, stream};
 use model::Failure;
 use replication::RestoreDir;
-use storage::Subject;
-use storage::transfer::Piece;
+use storage::{IncomingState, StorageError, Subject};
 
-use crate::manifest::{GroupManifest, manifest_key, part_key, part_offsets, record_key};
+use crate::catalog::Catalog;
+use crate::manifest::{Content, GroupManifest, Manifest, manifest_key, part_size};
+use crate::marker::{Activity, Marker};
+use crate::repository::StoredManifest;
+use crate::verify::is_intact_piece;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
-/// Restores the backup called `name`, or else the newest one, into `dir`. After a failure, another call keeps the day files
-/// that were downloaded. Blocks on the local disk.
+/// How often the newest backup is looked up if it is pruned before the restore has announced itself.
+const OPEN_ATTEMPTS: usize = 5;
+
+/// What to restore.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestoreOptions<'a> {
+    /// The backup's name; `None` selects the newest.
+    pub backup: Option<&'a str>,
+    /// Whether to skip samples whose objects are corrupt or missing. [`BackupProgress::skipped`] names their days.
+    pub skip_corrupt: bool,
+}
+
+/// Restores a backup into `dir`. After a failure, another call keeps the day files that were downloaded. Any number of restores
+/// can run at once. Blocks on the local disk.
 pub async fn restore(
     repository: &Repository,
-    name: Option<&str>,
+    options: RestoreOptions<'_>,
     dir: &Path,
     on_progress: &mut OnProgress<'_>,
 ) -> Result<BackupProgress, Failure> {
-    let found = repository.backups().await?.into_iter().rfind(|known| name.is_none_or(|name| name == known));
-    let called = name.map_or(String::new(), |name| format!(" called {name}"));
-    let name = found
-        .ok_or_else(|| Failure::invalid(format!("{} holds no complete backup{called}", repository.name)))?;
-    let manifest = repository.manifest(&name).await?;
-    let dir = RestoreDir::open(dir)?;
-    let mut progress =
-        BackupProgress { name, groups: (0, manifest.groups.len()), ..BackupProgress::default() };
-    for group in &manifest.groups {
-        download(repository, group, &dir, &mut progress, on_progress).await?;
+    for _ in 0..OPEN_ATTEMPTS {
+        let name = match options.backup {
+            Some(name) => name.to_owned(),
+            None => newest_backup(repository).await?,
+        };
+        // Read-only credentials must be enough for a restore.
+        let marker = Marker::create(repository, &Activity::Restore(name.clone()), &[]).await;
+        if let Err(failure) = &marker {
+            tracing::warn!(%failure, "the backup is not protected from pruning during this restore");
+        }
+
+        let progress = BackupProgress { name, ..BackupProgress::default() };
+        let mut download = Download { repository, options, progress, on_progress };
+        let was_found = download.restore_if_present(dir).await;
+        if let Ok(marker) = marker {
+            marker.release().await;
+        }
+
+        if was_found? {
+            return Ok(download.progress);
+        }
+        if let Some(name) = options.backup {
+            return Err(Failure::invalid(format!(
+                "{} holds no complete backup called {name}",
+                repository.name
+            )));
+        }
     }
-    dir.finish()?;
-    Ok(progress)
+    Err(repository.failed("open", "the newest backup", &"it was pruned each time"))
 }
 
-async fn download(
-    repository: &Repository,
-    GroupManifest { group, begin, records, end, days }: &GroupManifest,
-    dir: &RestoreDir,
-    progress: &mut BackupProgress,
-    on_progress: &mut OnProgress<'_>,
-) -> Result<(), Failure> {
-    let (Some(subject), Ok(begin), Ok(end)) =
-        (Subject::from_number(*group), BASE64_STANDARD.decode(begin), BASE64_STANDARD.decode(end))
-    else {
-        return Err(repository.failed(
-            "decode",
-            &manifest_key(&progress.name),
-            &format!("group {group} is invalid"),
-        ));
+async fn newest_backup(repository: &Repository) -> Result<String, Failure> {
+    let mut catalog = Catalog::read(repository).await?;
+    catalog.log_corrupt();
+    let Some(newest) = catalog.backups.pop().map(|entry| entry.name) else {
+        return Err(Failure::invalid(format!("{} holds no complete backup", repository.name)));
     };
-    let mut incoming = dir.incoming(subject)?;
-    incoming.restart()?;
-    incoming.take(&begin)?;
-    let missing: Vec<_> = days.iter().map(|day| day.0).filter(|id| !incoming.has_file(*id)).collect();
-    let parts = missing
-        .iter()
-        .flat_map(|id| part_offsets(*id).map(|offset| (part_key(*group, *id, offset), Some((*id, offset)))));
-    let objects = parts.chain(records.iter().map(|hash| (record_key(*group, hash), None)));
-    let mut objects = stream::iter(objects)
-        .map(|(key, part)| async move { (repository.get(&key).await, key, part) })
-        .buffered(CONCURRENCY);
-    while let Some((bytes, key, part)) = objects.next().await {
-        let bytes = bytes?;
-        let taken = match part {
-            Some((id, offset)) => incoming.take_file(id, offset, &bytes),
-            None if matches!(Piece::decode(&bytes), Ok(Piece::Records(hash)) if key.ends_with(&format!("{hash:032x}"))) => {
-                incoming.take(&bytes).map(drop)
+
+    match catalog.corrupt.keys().rfind(|name| **name > newest) {
+        Some(name) => Err(Failure::invalid(format!(
+            "the manifest of the newest backup, {name}, is corrupt; --backup={newest} restores the one before"
+        ))),
+        None => Ok(newest),
+    }
+}
+
+struct Download<'a, 'p> {
+    repository: &'a Repository,
+    options: RestoreOptions<'a>,
+    progress: BackupProgress,
+    on_progress: &'a mut OnProgress<'p>,
+}
+
+impl Download<'_, '_> {
+    async fn restore_if_present(&mut self, dir: &Path) -> Result<bool, Failure> {
+        match self.repository.manifest(&self.progress.name).await? {
+            StoredManifest::Intact(manifest) => self.restore_groups(&manifest, dir).await.map(|()| true),
+            StoredManifest::Corrupt { reason, .. } => Err(self.invalid_manifest(&reason)),
+            StoredManifest::Foreign | StoredManifest::Missing => Ok(false),
+        }
+    }
+
+    fn invalid_manifest(&self, reason: &str) -> Failure {
+        self.repository.failed("decode", &manifest_key(&self.progress.name), &reason)
+    }
+
+    async fn restore_groups(&mut self, manifest: &Manifest, dir: &Path) -> Result<(), Failure> {
+        let dir = RestoreDir::open(dir)?;
+        self.progress.groups.1 = manifest.groups.len();
+        for group in &manifest.groups {
+            self.download_group(group, &dir).await?;
+        }
+        Ok(dir.finish()?)
+    }
+
+    async fn download_group(&mut self, manifest: &GroupManifest, dir: &RestoreDir) -> Result<(), Failure> {
+        let invalid = || self.invalid_manifest(&format!("group {} is invalid", manifest.group));
+        let subject = Subject::from_number(manifest.group).ok_or_else(invalid)?;
+        let begin = BASE64_STANDARD.decode(&manifest.begin).map_err(|_| invalid())?;
+        let end = BASE64_STANDARD.decode(&manifest.end).map_err(|_| invalid())?;
+
+        let mut incoming = dir.incoming(subject)?;
+        incoming.restart()?;
+        incoming.take(&begin)?;
+        let corrupt = self.download_objects(manifest, &mut incoming).await?;
+
+        if corrupt.is_empty() {
+            incoming.take(&end)?;
+        } else {
+            let is_lost = |position: &usize| {
+                corrupt.contains(&Content::Records(manifest.group, manifest.records[*position].0))
+            };
+            let lost_pieces: BTreeSet<usize> = (0..manifest.records.len()).filter(is_lost).collect();
+            let Some(skipped) = incoming.finish_with_losses(&lost_pieces, manifest.days.len())? else {
+                let reason = "a corrupt object holds state that cannot be skipped; select another backup with --backup";
+                return Err(self.repository.failed("restore", &format!("group {}", manifest.group), &reason));
+            };
+            self.progress.skipped.extend(skipped);
+        }
+
+        self.progress.groups.0 += 1;
+        self.progress.day_files.1 += manifest.days.iter().filter(|day| incoming.has_file(day.0)).count();
+        Ok(())
+    }
+
+    /// Returns what was skipped.
+    async fn download_objects(
+        &mut self,
+        manifest: &GroupManifest,
+        incoming: &mut IncomingState,
+    ) -> Result<HashSet<Content>, Failure> {
+        let mut objects = Vec::new();
+        for content in manifest.contents() {
+            if !matches!(content, Content::DayFile(_, id) if incoming.has_file(id)) {
+                objects.extend(content.objects().into_iter().map(|(key, offset)| (content, key, offset)));
             }
-            None => return Err(repository.failed("restore", &key, &"it is corrupt")),
+        }
+        let repository = self.repository;
+        let mut objects = stream::iter(objects)
+            .map(|(content, key, offset)| async move { (content, offset, repository.get(&key).await) })
+            .buffered(CONCURRENCY);
+
+        let mut corrupt = HashSet::new();
+        while let Some((content, offset, bytes)) = objects.next().await {
+            let bytes = bytes?.unwrap_or_default();
+            if !corrupt.contains(&content) && !stage_if_intact(incoming, content, offset, &bytes)? {
+                self.skip_or_fail(content).await?;
+                corrupt.insert(content);
+            }
+
+            if matches!(content, Content::DayFile(_, id) if incoming.has_file(id)) {
+                self.progress.day_files.0 += 1;
+            }
+            self.progress.bytes += bytes.len() as u64;
+            (self.on_progress)(&self.progress);
+        }
+        Ok(corrupt)
+    }
+
+    async fn skip_or_fail(&mut self, content: Content) -> Result<(), Failure> {
+        let reason = if self.repository.get(&manifest_key(&self.progress.name)).await?.is_none() {
+            "the backup was deleted during the restore"
+        } else if self.options.skip_corrupt {
+            tracing::warn!(object = %content, "an object is corrupt or missing");
+            return Ok(());
+        } else {
+            "it is corrupt or missing. If the cluster still runs, `isobar tsdb backup --verify` uploads it again; \
+             otherwise --skip-corrupt restores the other days"
         };
-        taken.map_err(|error| repository.failed("restore", &key, &error))?;
-        progress.day_files.0 += usize::from(part.is_some_and(|(id, _)| incoming.has_file(id)));
-        progress.bytes += bytes.len() as u64;
-        on_progress(progress);
+        Err(self.repository.failed("restore", &content.to_string(), &reason))
     }
-    if let Some(id) = missing.iter().find(|id| !incoming.has_file(**id)) {
-        return Err(repository.failed("restore", &part_key(*group, *id, 0), &"the day file is truncated"));
+}
+
+fn stage_if_intact(
+    incoming: &mut IncomingState,
+    content: Content,
+    offset: u64,
+    bytes: &[u8],
+) -> Result<bool, StorageError> {
+    match content {
+        Content::Records(_, hash) if is_intact_piece(bytes, hash) => incoming.take(bytes).map(|_| true),
+        Content::DayFile(_, id) if bytes.len() as u64 == part_size(id, offset) => {
+            match incoming.take_file(id, offset, bytes) {
+                Err(StorageError::Corrupt { .. }) => Ok(false),
+                staged => staged.map(|()| true),
+            }
+        }
+        _ => Ok(false),
     }
-    incoming.take(&end)?;
-    progress.groups.0 += 1;
-    progress.day_files.1 += days.len();
-    Ok(())
 }

@@ -3,20 +3,26 @@
 //! A backup is a snapshot transfer of each Raft group into a [`Repository`]. Objects are named by their content, so one that
 //! exists is not sent again. The manifest is written last: without it, nothing of a backup counts.
 //!
-//! Reading order: `manifest` (the layout), `repository`, `upload`, `prune`, `download`, `s3`.
+//! Reading order: `manifest` (the layout), `store`, `repository`, `catalog`, `marker`, `upload`, `verify`, `prune`, `download`, `s3`.
 
+mod catalog;
 mod download;
 mod manifest;
+mod marker;
 mod prune;
 mod repository;
 mod s3;
+mod store;
+#[cfg(test)]
+mod tests;
 mod upload;
+mod verify;
 
 use std::fmt;
 
-pub use download::restore;
+pub use download::{RestoreOptions, restore};
 pub use repository::Repository;
-pub use upload::back_up;
+pub use upload::{CompleteBackup, back_up};
 
 /// Requests to the object storage at a time.
 const CONCURRENCY: usize = 4;
@@ -32,6 +38,12 @@ pub struct BackupProgress {
     pub day_files: (usize, usize),
     /// Bytes transferred.
     pub bytes: u64,
+    /// Bytes that a backup has read back and found intact.
+    pub verified_bytes: u64,
+    /// Day files and pieces that a backup has found corrupt, and replaced.
+    pub corrupt_objects: u64,
+    /// What a restore has left out, in words.
+    pub skipped: Vec<String>,
 }
 
 /// Is called after each object.
@@ -44,6 +56,13 @@ impl fmt::Display for BackupProgress {
         write!(
             f,
             "{done} of {groups} groups, {mib:.1} MiB and {transferred} day files transferred, {unchanged} day files unchanged"
-        )
+        )?;
+        if self.verified_bytes > 0 {
+            write!(f, ", {:.1} MiB verified", self.verified_bytes as f64 / f64::from(1 << 20))?;
+        }
+        if self.corrupt_objects > 0 {
+            write!(f, ", {} corrupt objects replaced", self.corrupt_objects)?;
+        }
+        Ok(())
     }
 }

@@ -2,13 +2,19 @@
 //!
 //! ```text
 //! backups/NAME.json                 a complete backup
-//! backups/NAME.running              a backup in progress; renewed every minute
+//! backups/ID.ACTIVITY.running       a backup, restore or deletion in progress; renewed every minute
 //! groups/N/days/HASH-SIZE-OFFSET    a part of a day file
 //! groups/N/records/HASH             a piece with records of the database
 //! ```
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 use storage::FileId;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::store::ObjectInfo;
 
 pub(crate) const VERSION: u32 = 1;
 pub(crate) const BACKUPS: &str = "backups";
@@ -18,9 +24,33 @@ pub(crate) const PART_BYTES: u64 = 16 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    pub(crate) version: u32,
-    pub(crate) cluster_id: String,
+    version: u32,
+    /// Of the text with an empty checksum. Earlier versions wrote none.
+    #[serde(default)]
+    checksum: String,
+    #[serde(flatten)]
+    pub(crate) header: Header,
     pub(crate) groups: Vec<GroupManifest>,
+}
+
+/// How a backup relates to the others. Earlier versions wrote only the cluster's id.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) cluster_id: String,
+    /// Orders the backups, from 1.
+    #[serde(default)]
+    pub(crate) sequence: u64,
+    /// The backups without a sequence number that existed when this one began.
+    #[serde(default)]
+    pub(crate) unnumbered_predecessors: Vec<String>,
+    /// Where the next backup continues to verify.
+    #[serde(default)]
+    pub(crate) verify_position: u32,
+}
+
+pub(crate) enum ManifestError {
+    Corrupt(String),
+    Version(u64),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -29,10 +59,29 @@ pub(crate) struct GroupManifest {
     /// The first piece of the transfer, in base64.
     pub(crate) begin: String,
     /// The hashes of the pieces with records, in order.
-    pub(crate) records: Vec<String>,
+    pub(crate) records: Vec<PieceName>,
     /// The last piece.
     pub(crate) end: String,
     pub(crate) days: Vec<DayName>,
+}
+
+/// The hash of a piece, in hexadecimal.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(crate) struct PieceName(pub(crate) u128);
+
+impl From<PieceName> for String {
+    fn from(PieceName(hash): PieceName) -> Self {
+        format!("{hash:032x}")
+    }
+}
+
+impl TryFrom<String> for PieceName {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        u128::from_str_radix(&text, 16).map(Self).map_err(|_| format!("invalid hash {text:?}"))
+    }
 }
 
 /// A day file as `HASH-SIZE`.
@@ -58,17 +107,29 @@ impl TryFrom<String> for DayName {
     }
 }
 
+/// The beginning of the name of a backup that is made at that time, such as `20260131T120000.000Z`.
+pub(crate) fn name_prefix(ms: i64) -> String {
+    let time: String =
+        model::time::format_rfc3339(ms).chars().take(19).filter(|c| !"-:".contains(*c)).collect();
+    format!("{time}.{:03}Z", ms.rem_euclid(1000))
+}
+
+/// Whether `name` begins like those of [`name_prefix`].
+pub(crate) fn is_generated_name(name: &str) -> bool {
+    name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000.000Z")
+}
+
 pub(crate) fn manifest_key(name: &str) -> String {
     format!("{BACKUPS}/{name}.json")
 }
 
 /// The inverse of [`manifest_key`].
 pub(crate) fn backup_name(key: &str) -> Option<&str> {
-    key.strip_prefix("backups/")?.strip_suffix(".json")
+    key.strip_prefix("backups/")?.strip_suffix(".json").filter(|name| !name.contains('/'))
 }
 
-pub(crate) fn record_key(group: u64, hash: &str) -> String {
-    format!("{GROUPS}/{group}/records/{hash}")
+pub(crate) fn record_key(group: u64, hash: u128) -> String {
+    format!("{GROUPS}/{group}/records/{hash:032x}")
 }
 
 pub(crate) fn part_key(group: u64, id: FileId, offset: u64) -> String {
@@ -79,6 +140,65 @@ pub(crate) fn part_offsets(id: FileId) -> impl Iterator<Item = u64> {
     (0..id.size).step_by(PART_BYTES as usize)
 }
 
+pub(crate) fn part_size(id: FileId, offset: u64) -> u64 {
+    PART_BYTES.min(id.size - offset)
+}
+
+/// What one hash covers, with the number of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Content {
+    Records(u64, u128),
+    DayFile(u64, FileId),
+}
+
+impl Content {
+    pub(crate) fn group(self) -> u64 {
+        let (Self::Records(group, _) | Self::DayFile(group, _)) = self;
+        group
+    }
+
+    pub(crate) fn hash(self) -> u128 {
+        let (Self::Records(_, hash) | Self::DayFile(_, FileId { hash, .. })) = self;
+        hash
+    }
+
+    /// The keys and offsets of its objects.
+    pub(crate) fn objects(self) -> Vec<(String, u64)> {
+        match self {
+            Self::Records(group, hash) => vec![(record_key(group, hash), 0)],
+            Self::DayFile(group, id) => {
+                part_offsets(id).map(|offset| (part_key(group, id, offset), offset)).collect()
+            }
+        }
+    }
+
+    /// The offset of its first object that a listing lacks, or shows with a wrong size.
+    pub(crate) fn first_missing(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
+        self.objects().into_iter().find_map(|(key, offset)| {
+            let size = stored.get(&key).map_or(0, |object| object.size);
+            let is_missing = match self {
+                Self::Records(..) => size == 0,
+                Self::DayFile(_, id) => size != part_size(id, offset),
+            };
+            is_missing.then_some(offset)
+        })
+    }
+
+    pub(crate) fn is_stored(self, stored: &BTreeMap<String, ObjectInfo>) -> bool {
+        self.first_missing(stored).is_none()
+    }
+}
+
+impl fmt::Display for Content {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Records(group, hash) => f.write_str(&record_key(group, hash)),
+            Self::DayFile(group, id) if id.size <= PART_BYTES => f.write_str(&part_key(group, id, 0)),
+            Self::DayFile(group, id) => write!(f, "{} or a later part", part_key(group, id, 0)),
+        }
+    }
+}
+
 /// What an object below `groups/` holds.
 pub(crate) enum ObjectKind {
     Records(u128),
@@ -86,6 +206,11 @@ pub(crate) enum ObjectKind {
 }
 
 impl ObjectKind {
+    pub(crate) fn hash(&self) -> u128 {
+        let (Self::Records(hash) | Self::Part(FileId { hash, .. }, _)) = self;
+        *hash
+    }
+
     /// `None` for an object that no backup has written.
     pub(crate) fn of(key: &str) -> Option<Self> {
         match key.split('/').collect::<Vec<_>>()[..] {
@@ -101,16 +226,43 @@ impl ObjectKind {
     }
 }
 
-impl Manifest {
-    /// The keys of all its objects.
-    pub(crate) fn keys(&self) -> Vec<String> {
-        let mut keys = Vec::new();
-        for GroupManifest { group, records, days, .. } in &self.groups {
-            keys.extend(records.iter().map(|hash| record_key(*group, hash)));
-            keys.extend(
-                days.iter().flat_map(|day| part_offsets(day.0).map(|offset| part_key(*group, day.0, offset))),
-            );
-        }
-        keys
+impl GroupManifest {
+    /// Its day files, and then its pieces in order.
+    pub(crate) fn contents(&self) -> Vec<Content> {
+        let days = self.days.iter().map(|day| Content::DayFile(self.group, day.0));
+        days.chain(self.records.iter().map(|piece| Content::Records(self.group, piece.0))).collect()
     }
+}
+
+impl Manifest {
+    pub(crate) fn new(header: Header) -> Self {
+        Self { version: VERSION, checksum: String::new(), header, groups: Vec::new() }
+    }
+
+    pub(crate) fn contents(&self) -> Vec<Content> {
+        self.groups.iter().flat_map(GroupManifest::contents).collect()
+    }
+
+    pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {
+        self.checksum.clear();
+        self.checksum = checksum(&serde_json::to_string_pretty(&self)?);
+        serde_json::to_vec_pretty(&self)
+    }
+
+    pub(crate) fn decode(text: &str) -> Result<Self, ManifestError> {
+        let corrupt = |error: serde_json::Error| ManifestError::Corrupt(error.to_string());
+        let json: serde_json::Value = serde_json::from_str(text).map_err(corrupt)?;
+        if json["checksum"].as_str().is_some_and(|stated| stated != checksum(&text.replacen(stated, "", 1))) {
+            return Err(ManifestError::Corrupt("its content does not match its checksum".to_owned()));
+        }
+
+        match json["version"].as_u64() {
+            Some(version) if version > VERSION.into() => Err(ManifestError::Version(version)),
+            _ => serde_json::from_value(json).map_err(corrupt),
+        }
+    }
+}
+
+fn checksum(text: &str) -> String {
+    format!("{:016x}", xxh3_64(text.as_bytes()))
 }

@@ -1,41 +1,97 @@
 //! Deletes old backups: first their manifests, then the objects that no manifest names.
 //!
-//! A running backup relies on objects that no manifest names yet, so none is deleted while there is one.
+//! Only backups that precede the caller's own are deleted, so concurrent runs cannot delete each other's. A running backup
+//! relies on objects that no manifest names yet, so none is deleted while there is one.
 
 use std::collections::HashSet;
 
 use futures::future::try_join_all;
 use model::Failure;
 
-use crate::manifest::{BACKUPS, GROUPS, ObjectKind, manifest_key};
+use crate::catalog::Catalog;
+use crate::manifest::{BACKUPS, GROUPS, ObjectKind, backup_name, manifest_key};
+use crate::marker::{self, Activity, Marker};
+use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 
-/// A backup whose marker was not renewed for this long has died, s.
-const MARKER_EXPIRY: i64 = 900;
-/// Objects that are deleted between two checks for other backups.
+/// Objects that are deleted between two checks for other processes.
 const BATCH: usize = 64;
 
 impl Repository {
-    /// Deletes all but the `keep` newest backups (none if that is 0), never the `latest` one, and returns their names.
+    /// Keeps the `keep` backups up to `latest` (all if that is 0), deletes the cluster's older ones, and returns their names.
     pub async fn prune(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
-        let mut old = self.backups().await?;
-        old.retain(|name| name != latest);
-        let mut kept = old.split_off(if keep == 0 { 0 } else { old.len().saturating_sub(keep - 1) });
-        kept.push(latest.to_owned());
+        let deleted = if keep == 0 { Vec::new() } else { self.delete_manifests(latest, keep).await? };
+
+        let (backups, unused) = self.unused_objects().await?;
+        if !unused.is_empty() {
+            let marker = Marker::create(self, &Activity::Prune, &unused).await?;
+            let result = self.delete_objects(&marker, &backups, &unused).await;
+            marker.release().await;
+            result?;
+        }
+        Ok(deleted)
+    }
+
+    async fn delete_manifests(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
+        let backups = Catalog::read(self).await?.backups;
+        // Otherwise a newer backup has replaced it already.
+        let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
+            return Ok(Vec::new());
+        };
+        let cluster_id = &backups[position].header.cluster_id;
+        let mut old: Vec<_> =
+            backups[..=position].iter().filter(|entry| entry.header.cluster_id == *cluster_id).collect();
+        old.truncate(old.len().saturating_sub(keep));
+
+        let running = marker::running(self, &manifest_key(latest)).await?;
+        let mut deleted = Vec::new();
+        for entry in old {
+            if running.iter().any(|(_, activity)| *activity == Activity::Restore(entry.name.clone())) {
+                tracing::warn!(backup = entry.name, "keeping an old backup while it is being restored");
+            } else {
+                self.delete(&manifest_key(&entry.name)).await?;
+                deleted.push(entry.name.clone());
+            }
+        }
+        Ok(deleted)
+    }
+
+    async fn manifest_names(&self) -> Result<Vec<String>, Failure> {
+        Ok(self.list(BACKUPS).await?.keys().filter_map(|key| backup_name(key)).map(str::to_owned).collect())
+    }
+
+    /// The names of the backups, and the keys of the objects that none of them needs.
+    async fn unused_objects(&self) -> Result<(HashSet<String>, Vec<String>), Failure> {
+        let mut backups = HashSet::new();
         let mut used = HashSet::new();
-        for name in &kept {
-            used.extend(self.manifest(name).await?.keys());
+        for name in self.manifest_names().await? {
+            match self.manifest(&name).await? {
+                StoredManifest::Intact(manifest) => {
+                    used.extend(manifest.contents().iter().map(|content| content.hash()))
+                }
+                StoredManifest::Corrupt { hashes, .. } => used.extend(hashes),
+                StoredManifest::Foreign => {}
+                StoredManifest::Missing => continue,
+            }
+            backups.insert(name);
         }
-        for name in &old {
-            self.delete(&manifest_key(name)).await?;
-        }
+
         let mut unused: Vec<String> = self.list(GROUPS).await?.into_keys().collect();
-        unused.retain(|key| ObjectKind::of(key).is_some() && !used.contains(key));
+        unused.retain(|key| ObjectKind::of(key).is_some_and(|object| !used.contains(&object.hash())));
+        Ok((backups, unused))
+    }
+
+    async fn delete_objects(
+        &self,
+        marker: &Marker,
+        backups: &HashSet<String>,
+        unused: &[String],
+    ) -> Result<(), Failure> {
         for batch in unused.chunks(BATCH) {
-            if let Some(other) = self.other_backup(&kept, latest).await? {
+            if let Some(other) = self.other_user(marker, backups).await? {
                 tracing::warn!(
                     other,
-                    "another backup may be running; a later one deletes the unused objects"
+                    "another backup or restore may need the unused objects; a later backup deletes them"
                 );
                 break;
             }
@@ -43,65 +99,23 @@ impl Repository {
                 try_join_all(keys.iter().map(|key| self.delete(key))).await?;
             }
         }
-        Ok(old)
+        Ok(())
     }
 
-    /// The key of a running backup, or of a complete one besides `known`. Deletes the markers of those that died.
-    async fn other_backup(&self, known: &[String], latest: &str) -> Result<Option<String>, Failure> {
-        let mut objects = self.list(BACKUPS).await?;
-        // By the storage's clock, which has set the times of the markers.
-        let now = objects.get(&manifest_key(latest)).map_or(0, |object| object.last_modified.timestamp());
-        known.iter().for_each(|name| drop(objects.remove(&manifest_key(name))));
-        for (key, object) in objects {
-            if key.ends_with(".running") && now - object.last_modified.timestamp() > MARKER_EXPIRY {
-                self.delete(&key).await?;
-            } else if key.ends_with(".running") || key.ends_with(".json") {
-                return Ok(Some(key));
+    /// The marker or name of something that may need other objects than those of `backups`.
+    async fn other_user(
+        &self,
+        marker: &Marker,
+        backups: &HashSet<String>,
+    ) -> Result<Option<String>, Failure> {
+        for (key, activity) in marker.others().await? {
+            match activity {
+                Activity::Prune => {}
+                Activity::Restore(name) if backups.contains(&name) => {}
+                Activity::Backup(_) | Activity::Restore(_) => return Ok(Some(key)),
             }
         }
-        Ok(None)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use config::backup::Destination;
-
-    use super::*;
-    use crate::manifest::{GroupManifest, Manifest, VERSION, record_key};
-
-    #[tokio::test]
-    async fn only_objects_that_no_backup_can_need_are_deleted() {
-        let dir = tempfile::tempdir().unwrap();
-        let repository = Repository::open(&Destination::Directory(dir.path().into())).unwrap();
-        for (name, records) in [("a", [1, 2]), ("b", [2, 3]), ("c", [3, 4])] {
-            let group = GroupManifest {
-                records: records.map(|hash| format!("{hash:032x}")).into(),
-                ..GroupManifest::default()
-            };
-            let manifest = Manifest { version: VERSION, cluster_id: String::new(), groups: vec![group] };
-            for key in manifest.keys() {
-                repository.put(&key, vec![0]).await.unwrap();
-            }
-            repository.put(&manifest_key(name), serde_json::to_vec(&manifest).unwrap()).await.unwrap();
-        }
-        for key in ["backups/d.running", "groups/notes.txt"] {
-            repository.put(key, vec![0]).await.unwrap();
-        }
-        let left =
-            || [1, 2, 3, 4].map(|hash| dir.path().join(record_key(0, &format!("{hash:032x}"))).is_file());
-        assert!(repository.prune("c", 0).await.unwrap().is_empty());
-        assert_eq!(repository.prune("c", 2).await.unwrap(), ["a"]);
-        assert_eq!(left(), [true; 4], "the running backup may rely on any of them");
-
-        let marker = std::fs::File::open(dir.path().join("backups/d.running")).unwrap();
-        marker.set_modified(std::time::UNIX_EPOCH).unwrap();
-        assert_eq!(
-            repository.prune("b", 1).await.unwrap(),
-            ["c"],
-            "the latest stays even if its clock was behind"
-        );
-        assert_eq!(left(), [false, true, true, false]);
-        assert!(dir.path().join("groups/notes.txt").is_file());
+        // A listing is not atomic, so a single one could miss both the marker and the manifest of a backup that ends.
+        Ok(self.manifest_names().await?.into_iter().find(|name| !backups.contains(name)))
     }
 }

@@ -2,28 +2,48 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use config::backup::Destination;
-use futures::TryStreamExt as _;
 use model::Failure;
-use object_store::local::LocalFileSystem;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
 
-use crate::manifest::{BACKUPS, Manifest, VERSION, backup_name, manifest_key};
+use crate::catalog::Catalog;
+use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_name, manifest_key};
+use crate::s3::S3Store;
+use crate::store::{DirectoryStore, ObjectInfo, Store};
 
 /// Holds the backups of one cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Repository {
-    store: Arc<dyn ObjectStore>,
+    pub(crate) store: Arc<dyn Store>,
     pub(crate) name: String,
 }
 
+/// What is stored under the key of a manifest.
+pub(crate) enum StoredManifest {
+    Intact(Manifest),
+    Corrupt {
+        reason: String,
+        /// Those that are still legible. Their objects are kept, so that the manifest can be repaired.
+        hashes: Vec<u128>,
+    },
+    /// A file that no backup has written.
+    Foreign,
+    Missing,
+}
+
 impl Repository {
-    /// Opens a destination, after creating its directory if it is one.
+    /// Opens a destination for backups, after creating its directory if it is one.
     pub fn create(destination: &Destination) -> Result<Self, Failure> {
         if let Destination::Directory(dir) = destination {
+            if let Some(data_dir) = enclosing_data_dir(dir) {
+                return Err(Failure::invalid(format!(
+                    "{destination} is inside the data directory {}, and would be lost with it",
+                    data_dir.display()
+                )));
+            }
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
             created.map_err(|error| Failure::internal(format!("failed to create {destination}: {error}")))?;
         }
@@ -32,63 +52,70 @@ impl Repository {
 
     /// Opens a destination that exists. Sends no request.
     pub fn open(destination: &Destination) -> Result<Self, Failure> {
-        let store = match destination {
-            Destination::Directory(dir) => {
-                LocalFileSystem::new_with_prefix(dir).map(|store| Arc::new(store.with_fsync(true)) as _)
-            }
-            Destination::S3(config) => crate::s3::open(config),
+        let failed = |error| Failure::internal(format!("failed to open {destination}: {error}"));
+        let store: Arc<dyn Store> = match destination {
+            Destination::Directory(dir) => Arc::new(DirectoryStore::open(dir).map_err(failed)?),
+            Destination::S3(config) => Arc::new(S3Store::open(config).map_err(failed)?),
         };
-        let store =
-            store.map_err(|error| Failure::internal(format!("failed to open {destination}: {error}")))?;
         Ok(Self { store, name: destination.to_string() })
     }
 
     /// The names of the complete backups, oldest first.
     pub async fn backups(&self) -> Result<Vec<String>, Failure> {
-        Ok(self.list(BACKUPS).await?.keys().filter_map(|key| backup_name(key)).map(str::to_owned).collect())
+        let catalog = Catalog::read(self).await?;
+        catalog.log_corrupt();
+        Ok(catalog.backups.into_iter().map(|entry| entry.name).collect())
     }
 
     pub(crate) fn failed(&self, action: &str, key: &str, error: &dyn std::fmt::Display) -> Failure {
         Failure::internal(format!("failed to {action} {key} in {}: {error}", self.name))
     }
 
-    pub(crate) async fn list(&self, prefix: &str) -> Result<BTreeMap<String, ObjectMeta>, Failure> {
-        let objects =
-            self.store.list(Some(&prefix.into())).map_ok(|object| (object.location.to_string(), object));
-        objects.try_collect().await.map_err(|error| self.failed("list", prefix, &error))
+    pub(crate) async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, Failure> {
+        self.store.list(directory).await.map_err(|error| self.failed("list", directory, &error))
     }
 
-    pub(crate) async fn get(&self, key: &str) -> Result<Bytes, Failure> {
-        let read = async { self.store.get(&key.into()).await?.bytes().await };
-        read.await.map_err(|error| self.failed("read", key, &error))
+    pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>, Failure> {
+        self.store.get(key).await.map_err(|error| self.failed("read", key, &error))
     }
 
     pub(crate) async fn put(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
-        self.store
-            .put(&key.into(), bytes.into())
-            .await
-            .map(drop)
-            .map_err(|error| self.failed("write", key, &error))
+        self.store.put(key, bytes.into()).await.map_err(|error| self.failed("write", key, &error))
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Failure> {
-        match self.store.delete(&key.into()).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed("delete", key, &error)),
-        }
+        self.store.delete(key).await.map_err(|error| self.failed("delete", key, &error))
     }
 
-    pub(crate) async fn manifest(&self, name: &str) -> Result<Manifest, Failure> {
+    /// Fails for the manifest of a later version, whose objects are unknown and must not be pruned.
+    pub(crate) async fn manifest(&self, name: &str) -> Result<StoredManifest, Failure> {
         let key = manifest_key(name);
-        let invalid = |error| self.failed("decode", &key, &error);
-        let json: serde_json::Value = serde_json::from_slice(&self.get(&key).await?).map_err(invalid)?;
-        if json["version"] != VERSION {
-            return Err(self.failed(
+        let Some(bytes) = self.get(&key).await? else { return Ok(StoredManifest::Missing) };
+        let text = String::from_utf8_lossy(&bytes);
+
+        match Manifest::decode(&text) {
+            Ok(manifest) => Ok(StoredManifest::Intact(manifest)),
+            Err(_) if !is_generated_name(name) && !text.contains("\"cluster_id\"") => {
+                Ok(StoredManifest::Foreign)
+            }
+            Err(ManifestError::Version(version)) => Err(self.failed(
                 "decode",
                 &key,
-                &format!("it has version {}, and this binary reads {VERSION}", json["version"]),
-            ));
+                &format!("it has version {version}, and this binary reads {VERSION}"),
+            )),
+            Err(ManifestError::Corrupt(reason)) => {
+                let words = text.split(|c: char| !c.is_ascii_hexdigit()).filter(|word| word.len() == 32);
+                let hashes = words.filter_map(|word| u128::from_str_radix(word, 16).ok()).collect();
+                Ok(StoredManifest::Corrupt { reason, hashes })
+            }
         }
-        serde_json::from_value(json).map_err(invalid)
     }
+}
+
+/// The data directory of a node that contains `dir`, which need not exist yet.
+fn enclosing_data_dir(dir: &Path) -> Option<PathBuf> {
+    let existing = std::path::absolute(dir).ok()?.ancestors().find_map(|path| path.canonicalize().ok())?;
+    let is_data_dir =
+        |path: &&Path| std::fs::read(path.join("NODE")).is_ok_and(|text| text.starts_with(b"isobar-data"));
+    existing.ancestors().find(is_data_dir).map(Path::to_owned)
 }

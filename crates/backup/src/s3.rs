@@ -1,99 +1,118 @@
-//! The S3 client of `object_store`, with its requests sent by `http_client`.
+//! The four S3 operations that backups need. Credentials, signatures and connections are those of `http_client`.
 
-use std::sync::Arc;
-use std::time::Duration;
+mod client;
+mod endpoint;
+mod headers;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use config::backup::S3Config;
-use http_body_util::BodyExt as _;
-use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
-use model::seam::SystemClock;
-use object_store::aws::AmazonS3Builder;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-};
-use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, ObjectStore};
+use http::{HeaderMap, Method};
+use http_client::api::escape;
+use http_client::xml;
+use serde_json::Value;
 
-/// Enough for four parts at a time at 2 Mbit/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Far above a part, and the manifest of any cluster.
-const MAX_RESPONSE_BYTES: usize = 1 << 30;
+use crate::store::{ObjectInfo, Store};
+use client::{S3Client, S3Request};
 
-pub(crate) fn open(config: &S3Config) -> object_store::Result<Arc<dyn ObjectStore>> {
-    // Configured keys must not be combined with a session token from the environment.
-    let mut builder =
-        if config.keys.is_some() { AmazonS3Builder::new() } else { AmazonS3Builder::from_env() };
-    let scheme = if config.insecure { "http" } else { "https" };
-    let bucket = if config.is_virtual_hosted { format!("{}.", config.bucket) } else { String::new() };
-    let endpoint = config.endpoint.as_ref().map(|host| format!("{scheme}://{bucket}{host}"));
-    for (key, value) in [
-        ("aws_bucket", Some(config.bucket.as_str())),
-        ("aws_endpoint", endpoint.as_deref()),
-        ("aws_region", config.region.as_deref().or_else(|| region_of(config.endpoint.as_deref()?))),
-        ("aws_access_key_id", config.keys.as_ref().map(|(id, _)| id.expose())),
-        ("aws_secret_access_key", config.keys.as_ref().map(|(_, secret)| secret.expose())),
-        ("aws_session_token", config.session_token.as_ref().map(Secret::expose)),
-        ("aws_server_side_encryption", config.encryption),
-        ("aws_sse_kms_key_id", config.kms_key_id.as_deref()),
-    ] {
-        if let Some(value) = value {
-            // A key from a Kubernetes Secret often ends in a newline, which no header may have.
-            builder = builder.with_config(key.parse()?, value.trim());
+pub(crate) struct S3Store {
+    client: S3Client,
+    /// Empty, or with a trailing slash.
+    prefix: String,
+    get_headers: HeaderMap,
+    put_headers: HeaderMap,
+    send_content_md5: bool,
+    list_objects_v1: bool,
+}
+
+impl S3Store {
+    pub(crate) fn open(config: &S3Config) -> Result<Self, String> {
+        let segments = config.prefix.split('/').filter(|segment| !segment.is_empty());
+        if segments.clone().any(|segment| matches!(segment, "." | "..")) {
+            return Err("the prefix must not contain the segments . and ..".to_owned());
         }
+
+        Ok(Self {
+            client: S3Client::new(config)?,
+            prefix: segments.flat_map(|segment| [segment, "/"]).collect(),
+            get_headers: headers::for_get(config)?,
+            put_headers: headers::for_put(config)?,
+            send_content_md5: !config.omit_content_md5,
+            list_objects_v1: config.list_objects_v1,
+        })
     }
 
-    let http = HttpConfig { follow_redirects: false, enable_http2: false, ..config.http.clone() };
-    let store = builder
-        .with_virtual_hosted_style_request(config.is_virtual_hosted)
-        // Not every S3-compatible server has DeleteObjects.
-        .with_disable_bulk_delete(true)
-        .with_http_connector(Transport(Arc::new(RequestClient::new(
-            &http,
-            http_client::USER_AGENT,
-            Arc::new(SystemClock::new()),
-        ))));
-    Ok(Arc::new(PrefixStore::new(store.build()?, object_store::path::Path::parse(&config.prefix)?)))
-}
-
-/// The region in a host name of AWS, such as `s3.eu-west-1.amazonaws.com`. Thanos needs no `region` beside one.
-fn region_of(endpoint: &str) -> Option<&str> {
-    Some(endpoint.strip_suffix(".amazonaws.com")?.rsplit_once('.')?.1)
-}
-
-#[derive(Clone)]
-struct Transport(Arc<RequestClient>);
-
-impl std::fmt::Debug for Transport {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Transport")
+    fn object_request(&self, method: Method, key: &str) -> S3Request {
+        let path = format!("{}{key}", self.prefix).split('/').map(escape).collect::<Vec<_>>().join("/");
+        S3Request { method, target: format!("/{path}"), ..S3Request::default() }
     }
-}
 
-impl HttpConnector for Transport {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
+    fn parse_entry(&self, entry: &Value) -> Option<(String, ObjectInfo)> {
+        let key = entry["Key"].as_str()?.strip_prefix(&self.prefix)?;
+        let size = entry["Size"].as_str()?.parse().ok()?;
+        let modified_ms = model::time::parse_rfc3339(entry["LastModified"].as_str()?)?;
+        Some((key.to_owned(), ObjectInfo { size, modified_ms }))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Transport {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (head, body) = request.into_parts();
-        let request = OutboundRequest {
-            method: head.method,
-            url: &Secret::new(head.uri.to_string()),
-            headers: head.headers.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
-            body: body.collect().await?.to_bytes(),
-            answer_limit: MAX_RESPONSE_BYTES,
-            timeout: REQUEST_TIMEOUT,
-        };
-        // This kind is always retried, and every request here can be repeated.
-        let received =
-            self.0.call(request).await.map_err(|error| HttpError::new(HttpErrorKind::Request, error))?;
-        let mut response = HttpResponse::new(received.body.into());
-        *response.status_mut() = http::StatusCode::from_u16(received.status)
-            .map_err(|error| HttpError::new(HttpErrorKind::Decode, error))?;
-        *response.headers_mut() = received.headers;
-        Ok(response)
+impl Store for S3Store {
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
+        let prefix = escape(&format!("{}{directory}/", self.prefix));
+        let mut parameters = if self.list_objects_v1 { "" } else { "&list-type=2" }.to_owned();
+        let mut objects = BTreeMap::new();
+        loop {
+            let request =
+                S3Request { target: format!("?prefix={prefix}{parameters}"), ..S3Request::default() };
+            let body = self.client.send(&request).await?.ok_or("the bucket does not exist")?;
+            let page = xml::parse(&String::from_utf8_lossy(&body))?;
+            let entries = xml::items(&page, "/Contents");
+            for entry in entries {
+                let (key, info) = self.parse_entry(entry).ok_or("the listing has an invalid entry")?;
+                objects.insert(key, info);
+            }
+
+            // An incomplete listing would make pruning delete the objects of the backups that it lacks.
+            match page["IsTruncated"].as_str() {
+                Some("false") => return Ok(objects),
+                Some("true") => {}
+                _ => return Err("the response is not a listing".to_owned()),
+            }
+            let next = next_page(&page, entries).filter(|next| *next != parameters);
+            parameters = next.ok_or("the listing is truncated and cannot be continued")?;
+        }
     }
+
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+        let request =
+            S3Request { headers: self.get_headers.clone(), ..self.object_request(Method::GET, key) };
+        self.client.send(&request).await
+    }
+
+    async fn put(&self, key: &str, body: Bytes) -> Result<(), String> {
+        let mut headers = self.put_headers.clone();
+        if self.send_content_md5 {
+            headers::insert(&mut headers, "content-md5", &headers::md5_base64(&body))?;
+        }
+
+        let request = S3Request { headers, body, ..self.object_request(Method::PUT, key) };
+        self.client.send(&request).await?.map(drop).ok_or_else(|| "the bucket does not exist".to_owned())
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), String> {
+        self.client.send(&self.object_request(Method::DELETE, key)).await.map(drop)
+    }
+}
+
+/// The parameters that continue a listing. A server that lacks version 2 responds in version 1.
+fn next_page(page: &Value, entries: &[Value]) -> Option<String> {
+    let field = |name: &str| page[name].as_str().filter(|text| !text.is_empty());
+    if let Some(token) = field("NextContinuationToken") {
+        return Some(format!("&list-type=2&continuation-token={}", escape(token)));
+    }
+    let marker = field("NextMarker").or_else(|| entries.last()?["Key"].as_str())?;
+    Some(format!("&marker={}", escape(marker)))
 }

@@ -1,36 +1,16 @@
 //! Where backups go: `isobar.backup`, destination URLs, and object storage configuration files in the format of Thanos.
 
+mod objstore;
+
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use http_client::auth::aws::Account;
+use http_client::auth::environment::LookUp;
 use http_client::{HttpConfig, ProxyConfig, Secret};
 
-use crate::section::{Reader, Section, parse};
-use crate::{ConfigError, read};
-
-/// Keys of an S3 configuration, and of its `http_config`, that tune Thanos's client and have no effect here.
-const TUNING: [&str; 10] = [
-    "aws_sdk_auth",
-    "disable_dualstack",
-    "disable_multipart",
-    "list_objects_version",
-    "max_retries",
-    "part_size",
-    "put_user_metadata",
-    "send_content_md5",
-    "sts_endpoint",
-    "trace",
-];
-const HTTP_TUNING: [&str; 8] = [
-    "disable_compression",
-    "expect_continue_timeout",
-    "idle_conn_timeout",
-    "max_conns_per_host",
-    "max_idle_conns",
-    "max_idle_conns_per_host",
-    "response_header_timeout",
-    "tls_handshake_timeout",
-];
+use crate::section::Section;
 
 /// `isobar.backup`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +23,8 @@ pub struct BackupSchedule {
     pub interval_ms: i64,
     /// The number of backups to keep; 0 keeps all.
     pub keep: usize,
+    /// The percentage of the stored objects that each backup reads back.
+    pub verify_percent: u8,
 }
 
 pub(crate) fn schedule(block: &mut Section<'_>) -> Option<BackupSchedule> {
@@ -52,7 +34,11 @@ pub(crate) fn schedule(block: &mut Section<'_>) -> Option<BackupSchedule> {
         objstore_config_file: section.file("objstore_config_file", "object storage configuration"),
         interval_ms: section.duration_or("interval", 86_400_000),
         keep: section.number_or("keep", 7) as usize,
+        verify_percent: section.number_or("verify_percent", 10).try_into().unwrap_or(u8::MAX),
     };
+    if schedule.verify_percent > 100 {
+        section.problem("verify_percent", "verify_percent must be between 0 and 100");
+    }
     if schedule.interval_ms < 1000 {
         section.problem("interval", "the interval of backups must be at least 1s");
     }
@@ -91,16 +77,54 @@ pub struct S3Config {
     pub insecure: bool,
     /// Whether the bucket is part of the host name instead of the path.
     pub is_virtual_hosted: bool,
-    /// Access key and secret key.
-    pub keys: Option<(Secret, Secret)>,
-    /// The token of temporary keys.
+    /// The configured keys, and the environment.
+    pub account: Account,
+    /// The token of the configured keys, if they are temporary.
     pub session_token: Option<Secret>,
-    /// The value of `x-amz-server-side-encryption`.
-    pub encryption: Option<&'static str>,
-    /// The key for `aws:kms`.
-    pub kms_key_id: Option<String>,
+    /// Replaces the URL of STS.
+    pub sts_endpoint: Option<String>,
+    /// Server-side encryption.
+    pub encryption: Option<Encryption>,
+    /// Headers and metadata of each upload.
+    pub put_user_metadata: BTreeMap<String, String>,
+    /// Whether uploads lack `Content-MD5`, which Object Lock requires.
+    pub omit_content_md5: bool,
+    /// Whether to list objects with version 1 of the API.
+    pub list_objects_v1: bool,
+    /// How often a failed request is repeated.
+    pub max_retries: Option<u64>,
     /// TLS and proxy.
     pub http: HttpConfig,
+}
+
+/// `sse_config`.
+#[derive(Clone, Debug)]
+pub enum Encryption {
+    /// `SSE-S3`.
+    S3,
+    /// `SSE-KMS`.
+    Kms {
+        /// Replaces the account's default key.
+        key_id: Option<String>,
+        /// The encryption context.
+        context: BTreeMap<String, String>,
+    },
+    /// `SSE-C`, with the file that holds the key.
+    CustomerKey(PathBuf),
+}
+
+impl S3Config {
+    fn read_environment(&mut self, env: LookUp<'_>) {
+        let look_up = |name: &str| match name {
+            "AWS_ENDPOINT_URL_STS" => self.sts_endpoint.clone().or_else(|| env(name)),
+            // Earlier versions accepted these spellings. Ignoring them would send requests to another server.
+            "AWS_ENDPOINT_URL_S3" => env(name).or_else(|| env("AWS_ENDPOINT")),
+            "AWS_EC2_METADATA_SERVICE_ENDPOINT" => env(name).or_else(|| env("AWS_METADATA_ENDPOINT")),
+            _ => env(name),
+        };
+        self.account.environment = Account::new(&look_up).environment;
+        self.http.proxy = ProxyConfig::from_environment(env);
+    }
 }
 
 impl fmt::Display for Destination {
@@ -116,7 +140,30 @@ impl Destination {
     /// The destination that a URL, a configuration file, or both name; and the keys of the file that have no effect. An
     /// `s3://` URL replaces the file's bucket and prefix.
     pub fn new(url: Option<&str>, file: Option<&Path>) -> Result<(Self, Vec<String>), String> {
-        let (configured, ignored) = file.map(load).transpose().map_err(|error| error.to_string())?.unzip();
+        #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
+        let env = |name: &str| std::env::var(name).ok();
+        Self::with_environment(url, file, &env)
+    }
+
+    /// A text that differs between destinations, and does not change with their credentials.
+    pub fn identity(&self) -> String {
+        match self {
+            Self::S3(s3) => format!("{self} at {}", s3.endpoint.as_deref().unwrap_or("the default endpoint")),
+            Self::Directory(_) => self.to_string(),
+        }
+    }
+
+    /// As [`Destination::new`], with the given environment variables.
+    pub fn with_environment(
+        url: Option<&str>,
+        file: Option<&Path>,
+        env: LookUp<'_>,
+    ) -> Result<(Self, Vec<String>), String> {
+        let (configured, ignored) = file
+            .map(|file| objstore::load(file, env))
+            .transpose()
+            .map_err(|error| error.to_string())?
+            .unzip();
         let with_url = |place: &str, config: S3Config| {
             let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
             Self::S3(Box::new(S3Config { bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..config }))
@@ -139,93 +186,10 @@ impl Destination {
             {
                 return Err("the name of the bucket is missing or invalid".to_owned());
             }
-            #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
-            let env = |name: &str| std::env::var(name).ok();
-            s3.http.proxy = ProxyConfig::from_environment(&env);
+            s3.read_environment(env);
         }
         Ok((found, ignored.unwrap_or_default()))
     }
-}
-
-fn load(path: &Path) -> Result<(Destination, Vec<String>), ConfigError> {
-    let file = path.to_string_lossy().into_owned();
-    let text = read(path).map_err(|message| ConfigError::whole(&file, message))?;
-    let tree = parse(&text).map_err(|problem| ConfigError { file: file.clone(), problems: vec![problem] })?;
-    let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
-    let mut top = Section::new(&reader, &tree, "");
-    let (kind, prefix) = (top.text_or("type", ""), top.text_or("prefix", ""));
-    let mut config = top.section("config").unwrap_or_else(|| top.empty_section("config"));
-    let destination = match kind.to_uppercase().as_str() {
-        "S3" => Destination::S3(Box::new(s3(&mut config, prefix))),
-        "FILESYSTEM" if config.has("directory") => Destination::Directory(
-            reader.join(&config.text_or("directory", "")).join(prefix.trim_start_matches('/')),
-        ),
-        _ => {
-            return Err(ConfigError::whole(
-                &file,
-                format!("type {kind:?}: expected S3, or FILESYSTEM with config.directory"),
-            ));
-        }
-    };
-    config.finish();
-    top.finish();
-    let (problems, ignored, _) = reader.finish();
-    if problems.is_empty() { Ok((destination, ignored)) } else { Err(ConfigError { file, problems }) }
-}
-
-fn ignore(section: &mut Section<'_>, keys: &[&str]) {
-    for key in keys {
-        section.not_active(key);
-        section.get(key);
-    }
-}
-
-fn s3(config: &mut Section<'_>, prefix: String) -> S3Config {
-    let [bucket, endpoint, region, access_key, secret_key, session_token] =
-        ["bucket", "endpoint", "region", "access_key", "secret_key", "session_token"]
-            .map(|key| config.raw(key).filter(|text| !text.is_empty()));
-    if access_key.is_some() != secret_key.is_some() {
-        config.problem("access_key", "access_key and secret_key must be set together");
-    }
-    if endpoint
-        .as_ref()
-        .is_some_and(|endpoint| !endpoint.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)))
-    {
-        config.problem("endpoint", "endpoint must be HOST or HOST:PORT; `insecure: true` selects HTTP");
-    }
-    if config.flag("signature_version2") {
-        config.problem("signature_version2", "signature version 2 is not supported");
-    }
-    let lookup = config.one_of("bucket_lookup_type", &["auto", "virtual-hosted", "path"]);
-    let mut s3 = S3Config {
-        bucket: bucket.unwrap_or_default(),
-        prefix,
-        endpoint,
-        region,
-        insecure: config.flag("insecure"),
-        is_virtual_hosted: lookup.as_deref() == Some("virtual-hosted"),
-        keys: access_key.map(Secret::new).zip(secret_key.map(Secret::new)),
-        session_token: session_token.map(Secret::new),
-        ..S3Config::default()
-    };
-    ignore(config, &TUNING);
-    if let Some(mut http) = config.section("http_config") {
-        s3.http.tls = crate::http::tls(&mut http);
-        s3.http.tls.insecure_skip_verify |= http.flag("insecure_skip_verify");
-        ignore(&mut http, &HTTP_TUNING);
-        http.finish();
-    }
-    if let Some(mut sse) = config.section("sse_config") {
-        s3.encryption = match sse.one_of("type", &["", "SSE-S3", "SSE-KMS"]).as_deref() {
-            Some("SSE-S3") => Some("AES256"),
-            Some("SSE-KMS") => Some("aws:kms"),
-            _ => None,
-        };
-        s3.kms_key_id = sse.raw("kms_key_id").filter(|id| !id.is_empty());
-        ignore(&mut sse, &["kms_encryption_context", "encryption_key"]);
-        sse.finish();
-    }
-    s3
 }
 
 #[cfg(test)]
@@ -256,6 +220,7 @@ mod tests {
         for (url, yaml, expected) in [
             (Some("file://relative"), "", "expected file:///"),
             (Some("s3://key:hunter2@b"), "", "bucket"),
+            (None, "type: $(ISOBAR_UNSET)", "line 1: the environment variable ISOBAR_UNSET is not set"),
             (None, "type: GCS", "expected S3"),
             (None, "{type: S3, config: {bucket: b, secret_key: hunter2}}", "must be set together"),
             (None, "{type: S3, config: {bucket: b, endpoint: 'http://h'}}", "HOST:PORT"),

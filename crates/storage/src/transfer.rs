@@ -8,6 +8,7 @@
 //! Day files are sent before the records, unless the receiver has them. `FORMAT.md` specifies the layouts.
 
 mod files;
+mod losses;
 mod piece;
 
 use std::collections::HashSet;
@@ -339,6 +340,26 @@ impl IncomingState {
         Ok(())
     }
 
+    /// Appends the records of a staged piece to `out`. Returns their family, and whether the last one continues in the next piece.
+    fn read_piece(&self, hash: u128, out: &mut Vec<u8>) -> Result<(Family, bool), StorageError> {
+        let path = self.dir.join(format!("{hash:032x}"));
+        let bad = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
+        let mut piece = Vec::new();
+        File::open(&path).and_then(|mut f| f.read_to_end(&mut piece)).map_err(|e| self.io("read", &e))?;
+
+        let body = open_record(VERSION, &piece).map_err(|e| bad(e.to_string()))?;
+        if xxh3_128(body) != hash {
+            return Err(bad("its content does not match its name".to_owned()));
+        }
+        let [RECORDS, family, is_continued, records @ ..] = body else {
+            return Err(bad("it holds no records".to_owned()));
+        };
+        let family = *Family::ALL.get(usize::from(*family)).ok_or_else(|| bad("an unknown family".into()))?;
+
+        out.extend_from_slice(records);
+        Ok((family, *is_continued != 0))
+    }
+
     /// All records, in order: family, key, value.
     pub(crate) fn each(
         &self,
@@ -348,19 +369,8 @@ impl IncomingState {
         for hash in &self.order {
             let path = self.dir.join(format!("{hash:032x}"));
             let bad = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
-            let mut piece = Vec::new();
-            File::open(&path).and_then(|mut f| f.read_to_end(&mut piece)).map_err(|e| self.io("read", &e))?;
-            let body = open_record(VERSION, &piece).map_err(|e| bad(e.to_string()))?;
-            if xxh3_128(body) != *hash {
-                return Err(bad("its content does not match its name".to_owned()));
-            }
-            let [RECORDS, family, goes_on, records @ ..] = body else {
-                return Err(bad("it holds no records".to_owned()));
-            };
-            let family =
-                *Family::ALL.get(usize::from(*family)).ok_or_else(|| bad("an unknown family".into()))?;
-            held.extend_from_slice(records);
-            if *goes_on != 0 {
+            let (family, is_continued) = self.read_piece(*hash, &mut held)?;
+            if is_continued {
                 continue;
             }
             let mut reader = Reader::new(&held);

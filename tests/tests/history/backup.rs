@@ -1,10 +1,11 @@
 //! Backups by command and by schedule, to a directory and to an S3 server, and their restore.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result, ensure};
+use model::time::format_rfc3339;
 use tests::cluster::PATIENCE;
 use tests::node::{Node, binary};
 use tests::three;
@@ -12,9 +13,15 @@ use tests::three;
 use crate::s3::S3Server;
 use crate::support::*;
 
+fn tsdb_command() -> Command {
+    let mut command = Command::new(binary());
+    command.arg("tsdb").env("AWS_EC2_METADATA_DISABLED", "true");
+    command
+}
+
 /// The output of `isobar tsdb`, or its error message.
 fn tsdb(args: &[&str]) -> Result<String> {
-    let output = Command::new(binary()).arg("tsdb").args(args).output()?;
+    let output = tsdb_command().args(args).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -70,7 +77,7 @@ fn a_backup_to_s3_that_is_killed_at_any_request_leaves_a_complete_one() -> Resul
         ensure!(before != after);
 
         s3.requests_left.store(requests, Ordering::SeqCst);
-        let mut child = Command::new(binary()).arg("tsdb").args(backup).stdout(Stdio::null()).spawn()?;
+        let mut child = tsdb_command().args(backup).stdout(Stdio::null()).spawn()?;
         let is_held = || s3.requests_left.load(Ordering::SeqCst) < 0;
         let stopped = node.eventually(PATIENCE, "the backup stops", |_| {
             Ok((is_held() || child.try_wait()?.is_some()).then_some(()))
@@ -177,4 +184,133 @@ fn a_restore_rejects_corrupt_objects_and_used_directories_and_can_be_repeated() 
     let copy = Node::start(&restored, &[NO_CONFIG])?;
     history.check(&copy, &history.results(&node)?)?;
     fails_with(tsdb(&["backup", &server(&copy), &location]), "--web.enable-admin-api")
+}
+
+/// The objects of one kind of the first shard, largest first.
+fn objects(backups: &Path, kind: &str) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(backups.join("groups/1").join(kind))? {
+        let entry = entry?;
+        found.push((entry.metadata()?.len(), entry.path()));
+    }
+    found.sort();
+    Ok(found.into_iter().rev().map(|(_, path)| path).collect())
+}
+
+fn flip_bit(path: &Path) -> Result<()> {
+    let mut bytes = std::fs::read(path)?;
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    Ok(std::fs::write(path, bytes)?)
+}
+
+/// The dates of a history of three days on which two nodes have different numbers of samples.
+fn differing_days(history: &History, nodes: [&Node; 2]) -> Result<Vec<String>> {
+    let mut dates = Vec::new();
+    for day in 1..=3 {
+        let end = format_rfc3339(history.start + day * 86_400_000 - 1);
+        let path = format!("/api/v1/query?query=sum(count_over_time(temperature%5B1d%5D))&time={end}");
+        if nodes[0].api(&path)? != nodes[1].api(&path)? {
+            dates.push(end[..10].to_owned());
+        }
+    }
+    Ok(dates)
+}
+
+#[test]
+fn a_corrupt_day_is_skipped_on_request_and_repaired_by_a_verification() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let history = History::new(3);
+    let node = history.sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let backups = dir.path().join("backups");
+    let location = format!("file://{}", backups.display());
+    tsdb(&["backup", &server(&node), "--header=X-Test=1", &location])?;
+    let first = format!("--backup={}", tsdb(&["restore", "--list", &location])?.trim());
+    flip_bit(&objects(&backups, "days")?[0])?;
+
+    let partial = dir.path().join("partial");
+    fails_with(restore(&partial, &[&location]), "--skip-corrupt")?;
+    let output = restore(&partial, &["--skip-corrupt", &location])?;
+    let lost = differing_days(&history, [&node, &Node::start(&partial, &[NO_CONFIG])?])?;
+    ensure!(
+        lost.len() == 1 && output.contains(&format!("shard 0: the day file of {}", lost[0])),
+        "{lost:?} {output}"
+    );
+
+    let output = tsdb(&["backup", &server(&node), "--verify", &location])?;
+    ensure!(
+        output.contains("1 corrupt objects replaced") && output.contains("all backups are intact"),
+        "{output}"
+    );
+    let repaired = dir.path().join("repaired");
+    restore(&repaired, &[&first, &location])?;
+    history.check(&Node::start(&repaired, &[NO_CONFIG])?, &history.results(&node)?)
+}
+
+#[test]
+fn a_corrupt_piece_costs_at_most_its_day_or_fails_the_restore() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let history = History::new(3);
+    let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
+    history.write(&node)?;
+    let backups = dir.path().join("backups");
+    let location = format!("file://{}", backups.display());
+    tsdb(&["backup", &server(&node), &location])?;
+
+    let mut lost_days = 0;
+    let mut failures = 0;
+    for piece in objects(&backups, "records")? {
+        let restored = tempfile::tempdir()?;
+        flip_bit(&piece)?;
+        match restore(restored.path(), &["--skip-corrupt", &location]) {
+            Ok(output) => {
+                let lost = differing_days(&history, [&node, &Node::start(restored.path(), &[NO_CONFIG])?])?;
+                ensure!(lost.len() <= 1 && output.contains("not in a day file yet"), "{lost:?} {output}");
+                lost_days += lost.len();
+            }
+            failed => {
+                fails_with(failed, "state that cannot be skipped")?;
+                failures += 1;
+            }
+        }
+        flip_bit(&piece)?;
+    }
+    ensure!(lost_days == 3 && failures == 1, "{lost_days} days, {failures} failures");
+    Ok(())
+}
+
+#[test]
+fn a_new_destination_gets_a_backup_at_once_unless_it_is_in_the_data_directory() -> Result<()> {
+    const SUCCESS: &str = "isobar_backup_last_success_timestamp_seconds{trigger=\"schedule\"}";
+    let dir = tempfile::tempdir()?;
+    let config = dir.path().join("config.yml");
+    std::fs::write(&config, "{}")?;
+    let flag = format!("--config.file={}", config.display());
+    let mut node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
+
+    for (name, is_valid) in [("first", true), ("second", true), ("data/backups", false)] {
+        let location = format!("file://{}/{name}", dir.path().display());
+        std::fs::write(&config, format!("isobar: {{backup: {{destination: '{location}'}}}}"))?;
+        post(&node, "/-/reload", "")?;
+        node.eventually(PATIENCE, "the metrics describe the destination", |node| {
+            let is_reported = if is_valid {
+                metric(node, SUCCESS)? > 0.0 && !tsdb(&["restore", "--list", &location])?.is_empty()
+            } else {
+                metric(node, SUCCESS)? == 0.0 && metric(node, "isobar_backup_failures_total")? > 0.0
+            };
+            Ok(is_reported.then_some(()))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_snapshot_fails_if_a_day_file_is_missing() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = History::new(3).sealed_node(dir.path(), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    post(&node, "/api/v1/admin/tsdb/snapshot", "")?;
+
+    let name = day_files(dir.path()).remove(0);
+    std::fs::remove_file(dir.path().join("db/days").join(&name))?;
+    fails_with(post(&node, "/api/v1/admin/tsdb/snapshot", ""), &name)
 }

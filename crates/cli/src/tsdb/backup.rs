@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use backup::{BackupProgress, Repository};
+use backup::{BackupProgress, Repository, RestoreOptions};
 use clap::{Args, Parser};
 use config::backup::Destination;
 use model::Failure;
@@ -38,6 +38,12 @@ struct BackupCommand {
     /// HTTP client configuration file for the server (TLS, credentials, headers), in the format of Prometheus's http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
+    /// Header to send to the server; may be repeated.
+    #[arg(long = "header", value_name = "NAME=VALUE")]
+    headers: Vec<String>,
+    /// Read back all backups, and upload corrupt objects again. Fails if an older backup cannot be repaired.
+    #[arg(long)]
+    verify: bool,
     /// Afterwards, delete all but this many backups; 0 keeps all.
     #[arg(long, value_name = "N", default_value_t = 0)]
     keep: usize,
@@ -58,6 +64,9 @@ struct RestoreCommand {
     /// The backup to restore [default: the newest].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
+    /// Skip and name the days whose objects are corrupt or missing, instead of failing.
+    #[arg(long = "skip-corrupt", conflicts_with = "list")]
+    skip_corrupt: bool,
     /// Print the names of the complete backups, oldest first, instead of restoring one.
     #[arg(long, conflicts_with_all = ["data_dir", "backup"])]
     list: bool,
@@ -71,18 +80,31 @@ pub(super) fn back_up(args: Vec<String>) -> ExitCode {
         Err(code) => return code,
     };
     run(&command.destination, async |destination| {
-        let server = client::BackupClient::new(&command.server, command.http_config.as_deref())?;
+        let server =
+            client::BackupClient::new(&command.server, command.http_config.as_deref(), &command.headers)?;
         let repository = Repository::create(destination)?;
+        let verify_share = if command.verify { 1.0 } else { 0.0 };
+        let now_ms = SystemClock::new().now_ms();
+
         let done =
-            backup::back_up(&server, &repository, SystemClock::new().now_ms(), &mut progress_printer())
-                .await?;
-        println!("backup {} is complete: {done}", done.name);
+            backup::back_up(&server, &repository, now_ms, verify_share, &mut progress_printer()).await?;
+        println!("backup {} is complete: {}", done.progress.name, done.progress);
         server.record_manual_backup().await?;
-        repository
-            .prune(&done.name, command.keep)
-            .await?
-            .iter()
-            .for_each(|name| println!("deleted backup {}", printable(name)));
+
+        for name in repository.prune(&done.progress.name, command.keep).await? {
+            println!("deleted backup {}", printable(&name));
+        }
+
+        if command.verify {
+            let problems = done.verify_others(&repository, &mut progress_printer()).await?;
+            if !problems.is_empty() {
+                let problems = problems.join("; ");
+                return Err(Failure::internal(format!(
+                    "the new backup is intact, but older ones cannot be repaired: {problems}"
+                )));
+            }
+            println!("all backups are intact");
+        }
         Ok(())
     })
 }
@@ -98,9 +120,15 @@ pub(super) fn restore(args: Vec<String>) -> ExitCode {
             repository.backups().await?.iter().for_each(|name| println!("{}", printable(name)));
             return Ok(());
         };
-        let done =
-            backup::restore(&repository, command.backup.as_deref(), dir, &mut progress_printer()).await?;
-        println!("backup {} is restored: {done}", printable(&done.name));
+        let options =
+            RestoreOptions { backup: command.backup.as_deref(), skip_corrupt: command.skip_corrupt };
+        let done = backup::restore(&repository, options, dir, &mut progress_printer()).await?;
+
+        let extent = if done.skipped.is_empty() { "" } else { " IN PART" };
+        println!("backup {} is restored{extent}: {done}", printable(&done.name));
+        for skipped in &done.skipped {
+            println!("skipped in {skipped}");
+        }
         println!(
             "start one node with --storage.tsdb.path={} and the cluster's configuration, without --cluster.join",
             dir.display()

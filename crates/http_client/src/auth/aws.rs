@@ -7,6 +7,7 @@ mod chain;
 mod metadata;
 mod process;
 mod profiles;
+mod s3;
 mod settings;
 mod sts;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use crate::api::{Api, ApiError, text};
 use crate::secret::Secret;
 use chain::Chain;
 pub use profiles::parse_ini;
+pub use s3::S3Signer;
 use settings::Settings;
 
 const LISTED_VARIABLES: [&str; 17] = [
@@ -45,7 +47,7 @@ const LISTED_VARIABLES: [&str; 17] = [
     "AWS_ENDPOINT_URL_STS",
     "HOME",
 ];
-const UNLISTED_VARIABLES: [&str; 15] = [
+const UNLISTED_VARIABLES: [&str; 16] = [
     "AWS_ACCESS_KEY",
     "AWS_SECRET_KEY",
     "AWS_DEFAULT_PROFILE",
@@ -57,6 +59,7 @@ const UNLISTED_VARIABLES: [&str; 15] = [
     "AWS_ENDPOINT_URL",
     "AWS_ENDPOINT_URL_EC2",
     "AWS_ENDPOINT_URL_LIGHTSAIL",
+    "AWS_ENDPOINT_URL_S3",
     "AWS_ENDPOINT_URL_SNS",
     "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS",
     "AWS_USE_FIPS_ENDPOINT",
@@ -136,6 +139,10 @@ impl Account {
         Self { environment, ..Self::default() }
     }
 
+    fn ca_bundle(&self) -> Option<PathBuf> {
+        Some(self.environment.get("AWS_CA_BUNDLE")).filter(|path| !path.is_empty()).map(PathBuf::from)
+    }
+
     /// Credentials for discovery in `service`, cached in `api`. Without a region, that of the instance is used.
     pub async fn credentials(&self, api: &Api, service: &str) -> Result<Credentials, ApiError> {
         let fetch = Box::pin(async {
@@ -155,7 +162,7 @@ impl Account {
 impl Sigv4 {
     /// The file with the certificate authorities for AWS services, if the environment names one.
     pub fn ca_bundle(&self) -> Option<PathBuf> {
-        Some(self.account.environment.get("AWS_CA_BUNDLE")).filter(|path| !path.is_empty()).map(PathBuf::from)
+        self.account.ca_bundle()
     }
 
     pub(super) async fn credentials(&self, api: &Api) -> Result<Credentials, ApiError> {

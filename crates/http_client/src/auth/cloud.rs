@@ -21,7 +21,7 @@ use crate::secret::Secret;
 use crate::url::Url;
 
 /// Timeout of each request to a credentials service.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cloud credentials, and how their services are reached.
 #[derive(Clone, Debug, PartialEq)]

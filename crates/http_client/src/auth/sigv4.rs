@@ -66,10 +66,18 @@ pub(crate) fn sign(
     if !keys.token.is_empty() {
         added.insert(SECURITY_TOKEN, header_value("X-Amz-Security-Token", keys.token.expose())?);
     }
+    let is_s3 = service == "s3";
+    let body_hash = hash(request.body);
+    if is_s3 {
+        added.insert("x-amz-content-sha256", header_value("X-Amz-Content-Sha256", &body_hash)?);
+    }
+    let is_signed = |name: &&HeaderName| {
+        **name == CONTENT_TYPE || name.as_str().starts_with("x-amz-") || is_s3 && *name == "content-md5"
+    };
     let mut headers = vec![("host", uri.authority().map(ToString::to_string).unwrap_or_default())];
     for map in [request.headers, &added] {
         // Proxies may change other headers.
-        for name in map.keys().filter(|name| **name == CONTENT_TYPE || name.as_str().starts_with("x-amz-")) {
+        for name in map.keys().filter(is_signed) {
             let values: Vec<String> = map.get_all(name).iter().map(trimmed).collect();
             headers.push((name.as_str(), values.join(",")));
         }
@@ -78,9 +86,13 @@ pub(crate) fn sign(
     let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
     let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
     // All services but S3 escape the escaped path once more.
-    let path = uri.path().split('/').map(escape).collect::<Vec<_>>().join("/");
+    let path = if is_s3 {
+        uri.path().to_owned()
+    } else {
+        uri.path().split('/').map(escape).collect::<Vec<_>>().join("/")
+    };
     let query = uri.query().unwrap_or_default();
-    let canonical = [request.method.as_str(), &path, query, &lines, &names, &hash(request.body)].join("\n");
+    let canonical = [request.method.as_str(), &path, query, &lines, &names, &body_hash].join("\n");
 
     let scope = format!("{day}/{region}/{service}/aws4_request");
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(canonical.as_bytes()));

@@ -40,20 +40,42 @@ impl BackupTrigger {
 
 impl Replication {
     /// With the cluster's id, because a restored cluster inherits the coordination store but not the backups.
-    fn backup_key(&self, trigger: BackupTrigger) -> Result<Vec<u8>, Failure> {
-        Ok(format!("backup/{:016x}/{}", self.parts.context.cluster()?.id, trigger.as_str()).into_bytes())
+    fn backup_key(&self, name: &str) -> Result<Vec<u8>, Failure> {
+        Ok(format!("backup/{:016x}/{name}", self.parts.context.cluster()?.id).into_bytes())
     }
 
     /// When the cluster's last such backup was complete, ms.
     pub fn last_backup(&self, trigger: BackupTrigger) -> Result<Option<i64>, Failure> {
-        let stored = self.duties().get(&self.backup_key(trigger)?)?;
+        let stored = self.duties().get(&self.backup_key(trigger.as_str())?)?;
         Ok(stored.and_then(|bytes| Some(i64::from_le_bytes(bytes.try_into().ok()?))))
+    }
+
+    /// The destination that the time of the last scheduled backup refers to. Earlier versions recorded none.
+    pub fn backup_destination(&self) -> Result<Option<String>, Failure> {
+        let stored = self.duties().get(&self.backup_key("destination")?)?;
+        Ok(stored.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    /// Records the destination of scheduled backups, with the time of the last one there (ms; 0 if there is none).
+    pub async fn record_backup_destination(
+        &self,
+        destination: &str,
+        last_backup: i64,
+    ) -> Result<(), Failure> {
+        let writes = vec![
+            (self.backup_key("destination")?, Some(destination.into())),
+            (self.backup_key(BackupTrigger::Schedule.as_str())?, Some(last_backup.to_le_bytes().to_vec())),
+        ];
+        self.duties().change(Vec::new(), writes).await.map(drop)
     }
 
     /// Records that a backup is complete now.
     pub async fn record_backup(&self, trigger: BackupTrigger) -> Result<(), Failure> {
         let now = self.agreed_clock().now_ms().to_le_bytes().to_vec();
-        self.duties().change(Vec::new(), vec![(self.backup_key(trigger)?, Some(now))]).await.map(drop)
+        self.duties()
+            .change(Vec::new(), vec![(self.backup_key(trigger.as_str())?, Some(now))])
+            .await
+            .map(drop)
     }
 }
 

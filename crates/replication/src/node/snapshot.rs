@@ -19,7 +19,7 @@ use model::seam::SystemClock;
 use model::{Failure, LogIndex, NodeId, ReplicaId, ShardId, time};
 use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
-use storage::{IncomingState, Store, Subject};
+use storage::{CheckedUpTo, IncomingState, Store, Subject};
 
 use super::{NodeParts, Replication};
 use crate::ReplicationError;
@@ -103,6 +103,14 @@ async fn make(
         };
         match caught_up {
             Some(handle) => {
+                if let Target::Shard(replica) = handle.group.target()
+                    && let Some(corruption) = replica.damage()
+                {
+                    return Err(Failure::unavailable(
+                        format!("a snapshot requires intact replicas: {corruption}"),
+                        RETRY,
+                    ));
+                }
                 found.insert(shard, ShardLocation::Here(ReplicaId(handle.group.id.0)));
             }
             None => elsewhere.push((shard, index)),
@@ -186,6 +194,7 @@ fn copy(
     std::fs::create_dir_all(dir).map_err(failed("create"))?;
     context.store.checkpoint(&dir.join("db"))?;
     let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
+    check_day_files(&store, &found)?;
     let member = context.candidate().into_member(0);
     let (node, standing) = make_standalone(dir, store, cluster, member, found)?;
     write_identity(dir, &Identity { node, standing, ..context.folder.identity() }, context.folder.format())?;
@@ -194,6 +203,21 @@ fn copy(
         std::fs::remove_dir_all(&incoming).map_err(failed("clean up"))?;
     }
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
+}
+
+/// Fails if the copied `store` lacks a day file of a local shard. A checkpoint links whatever files there are.
+fn check_day_files(
+    store: &Arc<Store>,
+    found: &BTreeMap<ShardId, ShardLocation>,
+) -> Result<(), ReplicationError> {
+    for (id, location) in found {
+        let ShardLocation::Here(replica) = location else { continue };
+        let shard = store.shard(*id, *replica)?;
+        for day in shard.data_days() {
+            shard.check(Some(day), Some(CheckedUpTo::File(0)), 1)?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes the `store` in `dir` that of a new cluster with one `member`, closes it and creates its WAL. Returns what the

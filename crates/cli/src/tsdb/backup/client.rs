@@ -11,7 +11,7 @@ use model::text::{beginning, without_passwords};
 use model::{Code, Failure};
 use serde_json::Value;
 
-use crate::tsdb::import::client::read_body;
+use crate::tsdb::import::client::{parse_headers, read_body};
 
 /// For the head of a response and for each piece. An export waits for a flush and for a step of compaction.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -23,10 +23,11 @@ const FRAME_HEAD: usize = 5;
 pub(super) struct BackupClient {
     client: RequestClient,
     server: String,
+    headers: Vec<(http::HeaderName, http::HeaderValue)>,
 }
 
 impl BackupClient {
-    pub(super) fn new(server: &str, config: Option<&Path>) -> Result<Self, Failure> {
+    pub(super) fn new(server: &str, config: Option<&Path>, headers: &[String]) -> Result<Self, Failure> {
         let config = config
             .map(config::load_client_file)
             .transpose()
@@ -37,7 +38,8 @@ impl BackupClient {
             Arc::new(SystemClock::new()),
         );
         let scheme = if server.contains("://") { "" } else { "http://" };
-        Ok(Self { client, server: format!("{scheme}{}", server.trim_end_matches('/')) })
+        let headers = parse_headers(headers).map_err(Failure::invalid)?;
+        Ok(Self { client, headers, server: format!("{scheme}{}", server.trim_end_matches('/')) })
     }
 
     fn failed(&self, code: Code, reason: &str) -> Failure {
@@ -48,7 +50,7 @@ impl BackupClient {
         let request = OutboundRequest {
             method: http::Method::POST,
             url: &Secret::new(format!("{}/api/v1/admin/tsdb/backup/{path}", self.server)),
-            headers: Vec::new(),
+            headers: self.headers.clone(),
             body: body.into(),
             answer_limit: usize::MAX,
             timeout: TIMEOUT,

@@ -49,13 +49,8 @@ impl Endpoint {
             None => HttpConfig::default(),
             Some(file) => config::load_client_file(file).map_err(|error| error.to_string())?,
         };
-        let parse = |header: &String| {
-            let pair = header.split_once('=');
-            let pair = pair.and_then(|(name, value)| Some((name.try_into().ok()?, value.try_into().ok()?)));
-            pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))
-        };
         let client = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
-        Ok(Self { client, headers: headers.iter().map(parse).collect::<Result<_, _>>()?, retry_timeout })
+        Ok(Self { client, headers: parse_headers(headers)?, retry_timeout })
     }
 
     /// A text that differs between the tenants of `--header`.
@@ -117,6 +112,16 @@ impl Endpoint {
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
+}
+
+/// Parses the values of `--header`.
+pub(in crate::tsdb) fn parse_headers(headers: &[String]) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+    let parse = |header: &String| {
+        let pair = header.split_once('=');
+        let pair = pair.and_then(|(name, value)| Some((name.try_into().ok()?, value.try_into().ok()?)));
+        pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))
+    };
+    headers.iter().map(parse).collect()
 }
 
 pub(in crate::tsdb) async fn read_body(

@@ -1,7 +1,6 @@
 //! Scheduled backups. The storage node with the lease makes them, and every node reports the last success.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use backup::{BackupProgress, Repository};
@@ -27,6 +26,8 @@ pub(super) struct BackupMetrics {
     interval: Gauge,
     failures: Counter,
     uploaded_bytes: Counter,
+    verified_bytes: Counter,
+    corruptions: Counter,
 }
 
 impl BackupMetrics {
@@ -51,6 +52,16 @@ impl BackupMetrics {
             "uploaded_bytes",
             "Bytes uploaded by scheduled backups",
             metrics.uploaded_bytes.clone(),
+        );
+        registry.register(
+            "verified_bytes",
+            "Bytes that scheduled backups read back and found intact",
+            metrics.verified_bytes.clone(),
+        );
+        registry.register(
+            "corruptions",
+            "Corrupt objects that scheduled backups replaced, and corrupt older backups that they found",
+            metrics.corruptions.clone(),
         );
         for trigger in [BackupTrigger::Manual, BackupTrigger::Schedule] {
             metrics.set_last_success(trigger, 0);
@@ -115,36 +126,64 @@ impl Configuration {
         }
     }
 
+    /// When the last scheduled backup to `destination` was complete, ms; 0 if there is none.
+    async fn last_backup_to(&self, destination: &Destination) -> Result<i64, Failure> {
+        let identity = destination.identity();
+        let last = self.replication.last_backup(BackupTrigger::Schedule)?.unwrap_or(0);
+        let last = match self.replication.backup_destination()? {
+            Some(recorded) if recorded == identity => return Ok(last),
+            // After an upgrade.
+            None if last != 0 && !Repository::create(destination)?.backups().await?.is_empty() => last,
+            _ => 0,
+        };
+        self.replication.record_backup_destination(&identity, last).await?;
+        Ok(last)
+    }
+
     async fn back_up_if_due(&self, schedule: &BackupSchedule) -> Result<(), Failure> {
-        let (replication, now) = (&*self.replication, self.replication.agreed_clock().now_ms());
-        // A time far in the future came from a wrong clock.
-        if replication
-            .last_backup(BackupTrigger::Schedule)?
-            .is_some_and(|last| last.abs_diff(now) < schedule.interval_ms.unsigned_abs())
-        {
-            return Ok(());
-        }
         let (destination, ignored) =
             Destination::new(schedule.destination.as_deref(), schedule.objstore_config_file.as_deref())
                 .map_err(Failure::invalid)?;
+        let now = self.replication.agreed_clock().now_ms();
+        // A time far in the future came from a wrong clock.
+        if self.last_backup_to(&destination).await?.abs_diff(now) < schedule.interval_ms.unsigned_abs() {
+            return Ok(());
+        }
+
         let ignored_keys = (!ignored.is_empty()).then(|| ignored.join(", "));
         tracing::info!(%destination, ignored_keys, "starting a backup");
         let repository = Repository::create(&destination)?;
-        let (clock, uploaded) = (Arc::clone(&self.clock), &self.backups.uploaded_bytes);
-        let (mut logged, mut counted) = (clock.monotonic(), 0);
-        let mut on_progress = |progress: &BackupProgress| {
-            uploaded.inc_by(progress.bytes - std::mem::replace(&mut counted, progress.bytes));
-            if clock.monotonic() >= logged + PROGRESS_INTERVAL {
-                logged = clock.monotonic();
-                tracing::info!(backup = progress.name, "backup in progress: {progress}");
-            }
-        };
-        let done = backup::back_up(replication, &repository, now, &mut on_progress).await?;
-        tracing::info!(backup = done.name, "backup complete: {done}");
-        replication.record_backup(BackupTrigger::Schedule).await?;
-        for name in repository.prune(&done.name, schedule.keep).await? {
+        let verify_share = f64::from(schedule.verify_percent) / 100.0;
+        let mut on_progress = self.backup_progress_reporter();
+        let done =
+            backup::back_up(&*self.replication, &repository, now, verify_share, &mut on_progress).await?;
+        tracing::info!(backup = done.progress.name, "backup complete: {}", done.progress);
+        self.replication.record_backup(BackupTrigger::Schedule).await?;
+
+        for name in repository.prune(&done.progress.name, schedule.keep).await? {
             tracing::info!(backup = name, "deleted an old backup");
         }
+
+        for problem in done.verify_others(&repository, &mut on_progress).await? {
+            tracing::error!(problem, "an older backup is corrupt and cannot be repaired");
+            self.backups.corruptions.inc();
+        }
         Ok(())
+    }
+
+    fn backup_progress_reporter(&self) -> impl FnMut(&BackupProgress) + Send {
+        let mut logged = self.clock.monotonic();
+        let mut counted = BackupProgress::default();
+        move |progress| {
+            self.backups.uploaded_bytes.inc_by(progress.bytes - counted.bytes);
+            self.backups.verified_bytes.inc_by(progress.verified_bytes - counted.verified_bytes);
+            self.backups.corruptions.inc_by(progress.corrupt_objects - counted.corrupt_objects);
+            counted.clone_from(progress);
+
+            if self.clock.monotonic() >= logged + PROGRESS_INTERVAL {
+                logged = self.clock.monotonic();
+                tracing::info!(backup = progress.name, "backup in progress: {progress}");
+            }
+        }
     }
 }

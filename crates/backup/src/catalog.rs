@@ -1,0 +1,111 @@
+//! The backups of a repository, in an order that does not depend on any clock.
+//!
+//! Each backup has a higher sequence number than all that were complete when it began. Concurrent backups can have the same
+//! number; their names then decide, so that everybody finds the same order.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt as _, stream};
+use model::Failure;
+
+use crate::manifest::{BACKUPS, Header, backup_name, manifest_key, name_prefix};
+use crate::repository::StoredManifest;
+use crate::{CONCURRENCY, Repository};
+
+/// How often the backups are listed while other processes delete some.
+const LIST_ATTEMPTS: usize = 10;
+
+/// A complete backup.
+#[derive(Debug)]
+pub(crate) struct CatalogEntry {
+    pub(crate) name: String,
+    pub(crate) header: Header,
+    modified_ms: i64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Catalog {
+    /// Oldest first.
+    pub(crate) backups: Vec<CatalogEntry>,
+    /// The backups whose manifest is corrupt, with the reason.
+    pub(crate) corrupt: BTreeMap<String, String>,
+}
+
+impl Catalog {
+    pub(crate) async fn read(repository: &Repository) -> Result<Self, Failure> {
+        for _ in 0..LIST_ATTEMPTS {
+            if let Some(mut catalog) = Self::try_read(repository).await? {
+                catalog.sort();
+                return Ok(catalog);
+            }
+        }
+        Err(repository.failed("list", BACKUPS, &"listed manifests keep disappearing"))
+    }
+
+    /// `None` if a backup was pruned meanwhile: the listing may lack its successor.
+    async fn try_read(repository: &Repository) -> Result<Option<Self>, Failure> {
+        let objects = repository.list(BACKUPS).await?;
+        let listed: Vec<(String, i64)> = objects
+            .iter()
+            .filter_map(|(key, object)| Some((backup_name(key)?.to_owned(), object.modified_ms)))
+            .collect();
+        let mut manifests = stream::iter(listed)
+            .map(|(name, modified_ms)| async move { (repository.manifest(&name).await, name, modified_ms) })
+            .buffered(CONCURRENCY);
+
+        let mut catalog = Self::default();
+        while let Some((stored, name, modified_ms)) = manifests.next().await {
+            match stored? {
+                StoredManifest::Intact(manifest) => {
+                    catalog.backups.push(CatalogEntry { name, header: manifest.header, modified_ms });
+                }
+                StoredManifest::Corrupt { reason, .. } => drop(catalog.corrupt.insert(name, reason)),
+                StoredManifest::Foreign => {}
+                StoredManifest::Missing => return Ok(None),
+            }
+        }
+        Ok(Some(catalog))
+    }
+
+    fn sort(&mut self) {
+        // A backup of an earlier version has no number. It precedes the first backup that has seen it.
+        let mut successors = BTreeMap::new();
+        for CatalogEntry { header, .. } in &self.backups {
+            for name in &header.unnumbered_predecessors {
+                let successor = successors.entry(name.clone()).or_insert(u64::MAX);
+                *successor = header.sequence.min(*successor);
+            }
+        }
+
+        self.backups.sort_by_cached_key(|CatalogEntry { name, header, modified_ms }| {
+            if header.sequence > 0 {
+                return (header.sequence, true, String::new(), name.clone());
+            }
+            // It cannot have begun after it was stored.
+            let began = name_prefix(*modified_ms).min(name.clone());
+            (successors.get(name).copied().unwrap_or(u64::MAX), false, began, name.clone())
+        });
+    }
+
+    /// The header of a backup that begins now.
+    pub(crate) fn next_header(&self, cluster_id: String) -> Header {
+        let newest = self.backups.iter().map(|entry| &entry.header).rfind(|header| header.sequence > 0);
+        let unnumbered = self.backups.iter().filter(|entry| entry.header.sequence == 0);
+        Header {
+            cluster_id,
+            sequence: newest.map_or(1, |header| header.sequence + 1),
+            unnumbered_predecessors: unnumbered.map(|entry| entry.name.clone()).collect(),
+            verify_position: newest.map_or(0, |header| header.verify_position),
+        }
+    }
+
+    pub(crate) fn log_corrupt(&self) {
+        for (name, reason) in &self.corrupt {
+            tracing::warn!(
+                key = manifest_key(name),
+                reason,
+                "ignoring a corrupt manifest; repair or delete it"
+            );
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Sends requests to a bucket: finds its region, signs, and retries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use config::backup::S3Config;
+use http::{HeaderMap, Method};
+use http_client::api::{ApiError, text};
+use http_client::auth::aws::S3Signer;
+use http_client::{HttpConfig, OutboundRequest, OutboundResponse, RequestClient, Secret, xml};
+use model::seam::{Clock, SystemClock};
+use model::text::beginning;
+use serde_json::Value;
+use tokio::sync::Mutex;
+
+use super::{endpoint, headers};
+
+/// Of each attempt. Enough for four parts at a time at 2 Mbit/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+/// Far above a part, and the manifest of any cluster.
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
+/// With the backoff, this outlasts an outage of more than a minute.
+const DEFAULT_RETRIES: u64 = 10;
+/// Missing credentials are rarely an outage.
+const CREDENTIAL_RETRIES: u64 = 3;
+const FIRST_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
+
+/// A request that can be repeated.
+#[derive(Default)]
+pub(super) struct S3Request {
+    pub(super) method: Method,
+    /// What follows the bucket's URL: an escaped path, or a query.
+    pub(super) target: String,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+}
+
+#[derive(Clone)]
+struct BucketLocation {
+    region: String,
+    url: String,
+}
+
+struct AttemptError {
+    message: String,
+    /// How many retries an error of this kind is worth.
+    retries: u64,
+}
+
+impl From<ApiError> for AttemptError {
+    fn from(error: ApiError) -> Self {
+        Self { message: format!("failed to get credentials: {error}"), retries: CREDENTIAL_RETRIES }
+    }
+}
+
+pub(super) struct S3Client {
+    config: S3Config,
+    http: RequestClient,
+    signer: S3Signer,
+    common_headers: HeaderMap,
+    max_retries: u64,
+    location: Mutex<Option<BucketLocation>>,
+}
+
+impl S3Client {
+    pub(super) fn new(config: &S3Config) -> Result<Self, String> {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+        let settings = HttpConfig { follow_redirects: false, enable_http2: false, ..config.http.clone() };
+        let http = RequestClient::new(&settings, http_client::USER_AGENT, Arc::clone(&clock));
+        http.check().map_err(|error| error.to_string())?;
+
+        let mut common_headers = HeaderMap::new();
+        if let (Some(token), Some(_)) = (&config.session_token, &config.account.keys) {
+            headers::insert(&mut common_headers, "x-amz-security-token", token.expose())?;
+        }
+
+        Ok(Self {
+            config: config.clone(),
+            http,
+            signer: S3Signer::new(config.account.clone(), settings.proxy, clock),
+            common_headers,
+            max_retries: config.max_retries.unwrap_or(DEFAULT_RETRIES),
+            location: Mutex::default(),
+        })
+    }
+
+    /// The body of the response; `None` if the object does not exist.
+    pub(super) async fn send(&self, request: &S3Request) -> Result<Option<Bytes>, String> {
+        let mut backoff = FIRST_BACKOFF;
+        let mut retries = 0;
+        loop {
+            match Box::pin(self.attempt(request)).await {
+                Ok(body) => return Ok(body),
+                Err(error) if retries >= error.retries => return Err(error.message),
+                Err(error) => {
+                    tracing::warn!(error = error.message, "an S3 request failed; retrying in {backoff:?}")
+                }
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = MAX_BACKOFF.min(backoff * 2);
+            retries += 1;
+        }
+    }
+
+    async fn attempt(&self, request: &S3Request) -> Result<Option<Bytes>, AttemptError> {
+        let location = self.current_location().await?;
+        let mut response = self.exchange(request, &location).await?;
+
+        if let Some(region) = self.corrected_region(&response, &location).await? {
+            let location = self.location_in(region).await?;
+            *self.location.lock().await = Some(location.clone());
+            response = self.exchange(request, &location).await?;
+        }
+        if (200..300).contains(&response.status) {
+            return Ok(Some(response.body.into()));
+        }
+
+        // The other fields repeat the request, with its session token.
+        let document = document(&response);
+        let code = text(&document["Code"]);
+        let message = format!("status {} {code} {}", response.status, text(&document["Message"]));
+        let retries = match (response.status, code.as_str()) {
+            (404, "" | "NoSuchKey") => return Ok(None),
+            (408 | 429 | 500 | 502..=504, _)
+            | (_, "RequestTimeout" | "SlowDown" | "OperationAborted" | "BadDigest") => self.max_retries,
+            (_, "ExpiredToken") => {
+                self.signer.forget_credentials().await;
+                CREDENTIAL_RETRIES
+            }
+            _ => 0,
+        };
+        Err(AttemptError { message: beginning(message.trim(), 500).to_owned(), retries })
+    }
+
+    async fn exchange(
+        &self,
+        request: &S3Request,
+        location: &BucketLocation,
+    ) -> Result<OutboundResponse, AttemptError> {
+        let mut headers = request.headers.clone();
+        headers.extend(self.common_headers.clone());
+        let url = format!("{}{}", location.url, request.target);
+        let url =
+            self.signer.sign(&request.method, &url, &mut headers, &request.body, &location.region).await?;
+
+        let signed = OutboundRequest {
+            method: request.method.clone(),
+            url: &Secret::new(url),
+            headers: headers.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
+            body: request.body.clone(),
+            answer_limit: MAX_RESPONSE_BYTES,
+            timeout: REQUEST_TIMEOUT,
+        };
+        let response = self.http.call(signed).await;
+        response.map_err(|error| AttemptError { message: error.to_string(), retries: self.max_retries })
+    }
+
+    async fn current_location(&self) -> Result<BucketLocation, ApiError> {
+        let mut location = self.location.lock().await;
+        if let Some(known) = &*location {
+            return Ok(known.clone());
+        }
+
+        let in_host = self.config.endpoint.as_deref().and_then(endpoint::region_of);
+        let region = match self.config.region.as_deref().or(in_host) {
+            Some(region) => region.to_owned(),
+            None => {
+                self.signer.default_region().await?.unwrap_or_else(|| endpoint::DEFAULT_REGION.to_owned())
+            }
+        };
+        Ok(location.insert(self.location_in(region).await?).clone())
+    }
+
+    async fn location_in(&self, region: String) -> Result<BucketLocation, ApiError> {
+        let S3Config { bucket, insecure, is_virtual_hosted, .. } = &self.config;
+        let scheme = if *insecure { "http" } else { "https" };
+        let server = match &self.config.endpoint {
+            Some(host) => format!("{scheme}://{}", endpoint::in_region(host, &region)),
+            None => self.signer.default_endpoint(&region).await?,
+        };
+
+        let url = if *is_virtual_hosted {
+            server.replacen("://", &format!("://{bucket}."), 1)
+        } else {
+            format!("{server}/{bucket}")
+        };
+        Ok(BucketLocation { region, url })
+    }
+
+    /// The bucket's region, if none is configured and `response` rejects the one that was assumed.
+    async fn corrected_region(
+        &self,
+        response: &OutboundResponse,
+        assumed: &BucketLocation,
+    ) -> Result<Option<String>, AttemptError> {
+        if self.config.region.is_some() || !matches!(response.status, 301 | 307 | 400 | 403) {
+            return Ok(None);
+        }
+
+        let mut region = stated_region(response);
+        if region.is_none() {
+            let request = S3Request { target: "?location".to_owned(), ..S3Request::default() };
+            let response = self.exchange(&request, assumed).await?;
+            region = match document(&response).as_str().filter(|_| response.status == 200) {
+                Some("") => Some(endpoint::DEFAULT_REGION.to_owned()),
+                Some("EU") => Some("eu-west-1".to_owned()),
+                Some(region) => Some(region.to_owned()),
+                None => stated_region(&response),
+            };
+        }
+        // It can become part of a host name.
+        let is_valid = |region: &str| region.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+        Ok(region.filter(|region| *region != assumed.region && is_valid(region)))
+    }
+}
+
+/// Null if the body is not XML, like the error pages of proxies.
+fn document(response: &OutboundResponse) -> Value {
+    xml::parse(&String::from_utf8_lossy(&response.body)).unwrap_or_default()
+}
+
+fn stated_region(response: &OutboundResponse) -> Option<String> {
+    let header = response.headers.get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
+    let region = header.map_or_else(|| text(&document(response)["Region"]), str::to_owned);
+    (!region.is_empty()).then_some(region)
+}

@@ -1,0 +1,244 @@
+//! Backups, restores and pruning that meet in one repository, with seeded latencies in virtual time.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
+use model::{Failure, LogIndex};
+use storage::kv::MemoryKv;
+use storage::{MetaWrite, StoreConfig};
+use tokio::time::{Instant, sleep};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::manifest::{GROUPS, manifest_key};
+use crate::marker::{Activity, EXPIRY, Marker};
+use crate::repository::StoredManifest;
+use crate::store::{ObjectInfo, Store};
+use crate::{CompleteBackup, Repository, back_up};
+
+const YEAR_MS: i64 = 365 * 86_400_000;
+
+struct SlowStore {
+    objects: Mutex<BTreeMap<String, (Bytes, ObjectInfo)>>,
+    random: AtomicU64,
+    started: Instant,
+}
+
+impl SlowStore {
+    /// Some requests take longer than a whole backup.
+    async fn delay(&self) {
+        let random = xxh3_64(&self.random.fetch_add(1, Ordering::SeqCst).to_le_bytes());
+        sleep(Duration::from_millis(if random.is_multiple_of(13) { random % 3000 } else { random % 20 }))
+            .await;
+    }
+}
+
+#[async_trait::async_trait]
+impl Store for SlowStore {
+    async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
+        self.delay().await;
+        let objects = self.objects.lock().unwrap();
+        let listed = objects.iter().filter(|(key, _)| key.starts_with(directory));
+        Ok(listed.map(|(key, (_, info))| (key.clone(), *info)).collect())
+    }
+
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
+        self.delay().await;
+        Ok(self.objects.lock().unwrap().get(key).map(|(bytes, _)| bytes.clone()))
+    }
+
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
+        self.delay().await;
+        let info =
+            ObjectInfo { size: bytes.len() as u64, modified_ms: self.started.elapsed().as_millis() as i64 };
+        self.objects.lock().unwrap().insert(key.to_owned(), (bytes, info));
+        Ok(())
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), String> {
+        self.delay().await;
+        self.objects.lock().unwrap().remove(key);
+        Ok(())
+    }
+}
+
+fn repository(seed: u64) -> Repository {
+    let store = SlowStore { objects: Mutex::default(), random: (seed << 32).into(), started: Instant::now() };
+    Repository { store: Arc::new(store), name: "memory".to_owned() }
+}
+
+/// A cluster whose only piece depends on `state`.
+struct Cluster {
+    id: &'static str,
+    state: u8,
+}
+
+struct Pieces(std::vec::IntoIter<Vec<u8>>);
+
+impl PieceStream for Pieces {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
+        Box::pin(async { Ok(self.0.next()) })
+    }
+}
+
+impl BackupSource for Cluster {
+    fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+        Box::pin(async { Ok(BackupPlan { cluster_id: self.id.to_owned(), groups: vec![0] }) })
+    }
+
+    fn export(&self, _: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+        Box::pin(async move {
+            let store = storage::Store::with_kv(
+                Arc::new(MemoryKv::new()),
+                StoreConfig::default(),
+                &mut Default::default(),
+            )?;
+            store.meta().apply(
+                LogIndex(1),
+                &[MetaWrite::Put { key: vec![1], value: vec![self.state] }],
+                b"mark",
+            )?;
+
+            let mut pieces = Vec::new();
+            store.meta().export(&known.into_iter().collect(), &mut |piece| {
+                pieces.push(piece);
+                true
+            })?;
+            Ok(Box::new(Pieces(pieces.into_iter())) as _)
+        })
+    }
+
+    fn record_manual_backup(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+async fn back_up_and_prune(repository: &Repository, state: u8, now_ms: i64, keep: usize) -> CompleteBackup {
+    let done = back_up(&Cluster { id: "a", state }, repository, now_ms, 0.25, &mut |_| {}).await.unwrap();
+    repository.prune(&done.progress.name, keep).await.unwrap();
+    done
+}
+
+/// The names of the backups, after checking that all their objects exist.
+async fn complete_backups(repository: &Repository) -> Vec<String> {
+    let names = repository.backups().await.unwrap();
+    let stored = repository.list(GROUPS).await.unwrap();
+    for name in &names {
+        let StoredManifest::Intact(manifest) = repository.manifest(name).await.unwrap() else {
+            panic!("{name}")
+        };
+        assert!(manifest.contents().iter().all(|content| content.is_stored(&stored)), "{name}");
+    }
+    names
+}
+
+async fn object_keys(repository: &Repository) -> Vec<String> {
+    repository.list(GROUPS).await.unwrap().into_keys().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_runs_leave_complete_backups() {
+    let mut replaced = 0;
+    for seed in 0..400 {
+        let repository = &repository(seed);
+        back_up_and_prune(repository, 0, 0, 1).await;
+
+        // The last run returns to the first state, whose object the others delete.
+        let runs = [(1, 0), (2, 0), (0, seed * 15)].map(|(state, delay_ms)| async move {
+            sleep(Duration::from_millis(delay_ms)).await;
+            back_up_and_prune(repository, state, i64::from(state) + 1, 1).await.progress.corrupt_objects
+        });
+        replaced += join_all(runs).await.iter().sum::<u64>();
+        assert!(!complete_backups(repository).await.is_empty(), "seed {seed}");
+    }
+    assert!(replaced > 0, "no run has reused an object that another one deleted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_one_of_two_clusters_gets_a_repository() {
+    for seed in 0..50 {
+        let repository = &repository(seed);
+        let runs = ["a", "b"].map(|id| async move {
+            back_up(&Cluster { id, state: 0 }, repository, 0, 0.0, &mut |_| {}).await
+        });
+
+        let failure = join_all(runs).await.into_iter().find_map(Result::err).unwrap();
+        assert!(failure.message.contains("another cluster"), "seed {seed}: {failure}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backups_are_ordered_despite_wrong_clocks_and_earlier_versions() {
+    let repository = repository(0);
+    let mut names = Vec::new();
+    for (now_ms, unnumbered) in [(YEAR_MS, "20990101T000000.000Z-0"), (0, "19600101T000000.000Z-0")] {
+        names.push(back_up_and_prune(&repository, 0, now_ms, 0).await.progress.name);
+        let manifest = br#"{"version": 1, "cluster_id": "a", "groups": []}"#;
+        repository.put(&manifest_key(unnumbered), manifest.to_vec()).await.unwrap();
+        names.push(unnumbered.to_owned());
+    }
+    assert_eq!(complete_backups(&repository).await, names);
+
+    names.push(back_up_and_prune(&repository, 0, 1, 3).await.progress.name);
+    assert_eq!(complete_backups(&repository).await, names[2..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_stays_until_its_last_restore_has_ended_or_died() {
+    let repository = repository(0);
+    let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
+    let restore = Activity::Restore(name.clone());
+    let slow = Marker::create(&repository, &restore, &[]).await.unwrap();
+    Marker::create(&repository, &restore, &[]).await.unwrap().release().await;
+
+    sleep(2 * EXPIRY).await;
+    back_up_and_prune(&repository, 1, 1, 1).await;
+    assert!(complete_backups(&repository).await.contains(&name));
+
+    drop(slow);
+    sleep(2 * EXPIRY).await;
+    back_up_and_prune(&repository, 1, 2, 1).await;
+    assert_eq!(complete_backups(&repository).await.len(), 1);
+    assert_eq!(object_keys(&repository).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrupt_manifests_and_foreign_files_stop_nothing_and_stay() {
+    let repository = repository(0);
+    let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 1).await.progress.name);
+    let text = String::from_utf8(repository.get(&key).await.unwrap().unwrap().into()).unwrap();
+    repository.put(&key, text.replace("\"a\"", "\"c\"").into()).await.unwrap();
+    for key in ["backups/20990101T000000.000Z-0.json", "backups/notes.json", "groups/notes.txt"] {
+        repository.put(key, Vec::new()).await.unwrap();
+    }
+
+    back_up_and_prune(&repository, 1, 1, 1).await;
+    let done = back_up_and_prune(&repository, 2, 2, 1).await;
+    assert_eq!(complete_backups(&repository).await.len(), 1);
+    assert_eq!(object_keys(&repository).await.len(), 3, "those of states 0 and 2, and the notes");
+    assert_eq!(done.verify_others(&repository, &mut |_| {}).await.unwrap().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn four_backups_verify_each_object_once() {
+    let repository = repository(0);
+    for state in 0..10 {
+        back_up_and_prune(&repository, state, 0, 0).await;
+    }
+    for key in object_keys(&repository).await {
+        repository.put(&key, b"corrupt".to_vec()).await.unwrap();
+    }
+
+    let mut replaced = 0;
+    let mut reported = 0;
+    for _ in 0..4 {
+        let done = back_up_and_prune(&repository, 9, 0, 0).await;
+        replaced += done.progress.corrupt_objects;
+        reported += done.verify_others(&repository, &mut |_| {}).await.unwrap().len();
+    }
+    assert_eq!((replaced, reported), (1, 9));
+}

@@ -1,0 +1,125 @@
+//! Reads stored objects back and compares them with the hashes in their names.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use futures::{StreamExt as _, stream};
+use model::Failure;
+use storage::transfer::Piece;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::manifest::{BACKUPS, Content, GROUPS, backup_name, manifest_key};
+use crate::repository::StoredManifest;
+use crate::store::ObjectInfo;
+use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
+
+/// Verifies a range of hashes. Each backup continues where the previous one has stopped, so every object gets its turn.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    start: u32,
+    length: u64,
+    /// To be verified also outside the range.
+    required: HashSet<Content>,
+    /// Whether what was read is intact.
+    results: HashMap<Content, bool>,
+}
+
+impl Verifier {
+    /// `share` is between 0 and 1.
+    pub(crate) fn new(start: u32, share: f64) -> Self {
+        let length = (share * 2f64.powi(32)).ceil() as u64;
+        Self { start, length, required: HashSet::new(), results: HashMap::new() }
+    }
+
+    /// Where the next backup starts.
+    pub(crate) fn end(&self) -> u32 {
+        self.start.wrapping_add(self.length as u32)
+    }
+
+    /// Makes the next check read `content`, even if it was read before.
+    pub(crate) fn require(&mut self, content: Content) {
+        self.required.insert(content);
+        self.results.remove(&content);
+    }
+
+    fn is_due(&self, content: Content) -> bool {
+        let is_in_range = u64::from((content.hash() as u32).wrapping_sub(self.start)) < self.length;
+        (is_in_range || self.required.contains(&content)) && !self.results.contains_key(&content)
+    }
+
+    /// Those of `contents` that are not `stored` completely, or are due and corrupt.
+    pub(crate) async fn find_corrupt(
+        &mut self,
+        repository: &Repository,
+        stored: &BTreeMap<String, ObjectInfo>,
+        mut contents: Vec<Content>,
+        progress: &mut BackupProgress,
+        on_progress: &mut OnProgress<'_>,
+    ) -> Result<Vec<Content>, Failure> {
+        let due: Vec<Content> = contents.iter().copied().filter(|content| self.is_due(*content)).collect();
+        let mut results = stream::iter(due)
+            .map(|content| async move { (content, verified_size(repository, content).await) })
+            .buffer_unordered(CONCURRENCY);
+        while let Some((content, size)) = results.next().await {
+            let size = size?;
+            self.results.insert(content, size.is_some());
+            progress.verified_bytes += size.unwrap_or(0);
+            on_progress(progress);
+        }
+
+        contents.retain(|content| self.results.get(content) == Some(&false) || !content.is_stored(stored));
+        Ok(contents)
+    }
+
+    /// Checks the backups besides that of `progress`, and describes each one that cannot be restored completely.
+    pub(crate) async fn check_others(
+        &mut self,
+        repository: &Repository,
+        progress: &mut BackupProgress,
+        on_progress: &mut OnProgress<'_>,
+    ) -> Result<Vec<String>, Failure> {
+        let manifests = repository.list(BACKUPS).await?;
+        let stored = repository.list(GROUPS).await?;
+
+        let mut problems = Vec::new();
+        for key in manifests.keys() {
+            let Some(name) = backup_name(key).filter(|name| *name != progress.name) else { continue };
+            let contents = match repository.manifest(name).await? {
+                StoredManifest::Intact(manifest) => manifest.contents(),
+                StoredManifest::Corrupt { reason, .. } => {
+                    problems.push(format!("the manifest {key} is corrupt: {reason}"));
+                    continue;
+                }
+                StoredManifest::Foreign | StoredManifest::Missing => continue,
+            };
+            let corrupt = self.find_corrupt(repository, &stored, contents, progress, on_progress).await?;
+            // Another process may have pruned it meanwhile.
+            if let Some(first) = corrupt.first()
+                && repository.get(&manifest_key(name)).await?.is_some()
+            {
+                let count = corrupt.len();
+                problems
+                    .push(format!("backup {name} has {count} corrupt or missing objects, such as {first}"));
+            }
+        }
+        Ok(problems)
+    }
+}
+
+pub(crate) fn is_intact_piece(bytes: &[u8], hash: u128) -> bool {
+    matches!(Piece::decode(bytes), Ok(Piece::Records(found)) if found == hash)
+}
+
+/// `None` if `content` is missing or corrupt.
+async fn verified_size(repository: &Repository, content: Content) -> Result<Option<u64>, Failure> {
+    let mut hasher = Box::new(Xxh3::new());
+    let mut size = 0;
+    for (key, _) in content.objects() {
+        let Some(bytes) = repository.get(&key).await? else { return Ok(None) };
+        size += bytes.len() as u64;
+        match content {
+            Content::Records(_, hash) => return Ok(is_intact_piece(&bytes, hash).then_some(size)),
+            Content::DayFile(..) => hasher.update(&bytes),
+        }
+    }
+    Ok((hasher.digest128() == content.hash()).then_some(size))
+}

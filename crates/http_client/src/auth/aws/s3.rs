@@ -1,0 +1,83 @@
+//! Signs requests to S3. Unlike with other services, the region is that of the bucket, and may be known only from a response.
+
+use std::sync::Arc;
+
+use http::{HeaderMap, Method};
+use model::seam::Clock;
+
+use super::chain::Chain;
+use super::settings::Settings;
+use super::{Account, Credentials, resolve};
+use crate::api::{Api, ApiError};
+use crate::auth::cloud::TIMEOUT;
+use crate::auth::sigv4::{SigningInput, canonical_url, sign};
+use crate::config::{HttpConfig, Pem, ProxyConfig};
+use crate::{ConnectionContext, Firewall, USER_AGENT, Url, user_agent};
+
+const SERVICE: &str = "s3";
+
+/// The credentials for one bucket.
+pub struct S3Signer {
+    account: Account,
+    api: Api,
+}
+
+impl S3Signer {
+    /// Token servers are reached through `proxy`, and never with the TLS settings of the bucket.
+    pub fn new(account: Account, proxy: Option<ProxyConfig>, clock: Arc<dyn Clock>) -> Self {
+        let mut http = HttpConfig { proxy, follow_redirects: false, ..HttpConfig::default() };
+        http.tls.ca = account.ca_bundle().map(Pem::File);
+
+        let context =
+            ConnectionContext { user_agent: user_agent(USER_AGENT), clock, firewall: Firewall::default() };
+        Self { account, api: Api::new(&http, &context, TIMEOUT) }
+    }
+
+    /// The region of the environment or the profile.
+    pub async fn default_region(&self) -> Result<Option<String>, ApiError> {
+        let settings = Settings::load(&self.account).await?;
+        Ok(Some(settings.region().to_owned()).filter(|region| !region.is_empty()))
+    }
+
+    /// The URL of S3 that the environment or the profile names, or else that of AWS in `region`.
+    pub async fn default_endpoint(&self, region: &str) -> Result<String, ApiError> {
+        Ok(Settings::load(&self.account).await?.endpoint(SERVICE, region, None))
+    }
+
+    /// Adds the signature to `headers`, and returns the URL to request.
+    pub async fn sign(
+        &self,
+        method: &Method,
+        url: &str,
+        headers: &mut HeaderMap,
+        body: &[u8],
+        region: &str,
+    ) -> Result<String, ApiError> {
+        let fetch = Box::pin(async {
+            let settings = Settings::load(&self.account).await?;
+            let sts_region = if settings.region().is_empty() { region } else { settings.region() };
+            resolve(
+                &Chain { api: &self.api, settings: &settings, region: sts_region, fips_sts: None },
+                SERVICE,
+            )
+            .await
+        });
+        let credentials = Credentials { region: region.to_owned(), ..self.api.cached(fetch).await? };
+
+        let url = Url::parse(url).map_err(ApiError::other)?;
+        let url = canonical_url(&url, url.uri().path())?;
+        let added = sign(
+            &SigningInput { method, url: &url, headers, body },
+            &credentials,
+            SERVICE,
+            self.api.now_ms(),
+        )?;
+        headers.extend(added);
+        Ok(url.uri().to_string())
+    }
+
+    /// Makes the next request fetch new credentials.
+    pub async fn forget_credentials(&self) {
+        self.api.forget().await;
+    }
+}

@@ -1,0 +1,177 @@
+//! Completes a transfer without some of its day files and pieces, for the restore of a corrupt backup.
+//!
+//! The content of a lost piece is unknown, but its neighbours bound it: a shard sends its days in order, then the records of
+//! its day files, and then its state, which begins with the mark. Only days can be left out.
+
+use std::collections::BTreeSet;
+
+use model::ShardId;
+
+use super::{IncomingState, RECORDS, Subject, VERSION, family_number};
+use crate::StorageError;
+use crate::codec::{Reader, put_bytes, seal_record};
+use crate::day_file::{FileRecord, date};
+use crate::kv::Family;
+use crate::shard::{RecordName, describe_state, file_key, file_of_key};
+
+/// Bytes of class, day and shard at the beginning of a key.
+const DAY_PREFIX: usize = 9;
+/// Follows them in the key of a day's seal.
+const SEAL_TENANT: [u8; 4] = [0xff; 4];
+
+type Record<'a> = (&'a [u8], &'a [u8]);
+
+impl IncomingState {
+    /// Takes the place of the last piece. `lost_pieces` are positions among all pieces with records, and `day_files` is the
+    /// number of files that the state should have. Describes what is lost, or returns `None` if the rest is unusable.
+    pub fn finish_with_losses(
+        &mut self,
+        lost_pieces: &BTreeSet<usize>,
+        day_files: usize,
+    ) -> Result<Option<Vec<String>>, StorageError> {
+        let Subject::Shard(shard) = self.subject else { return Ok(None) };
+        let mut filter = LossFilter::new(shard);
+        let mut pieces: Vec<Option<u128>> = self.order.drain(..).map(Some).collect();
+        for position in lost_pieces {
+            pieces.insert(*position, None);
+        }
+
+        let mut held = Vec::new();
+        for piece in pieces {
+            let Some(hash) = piece else {
+                filter.follows_gap = true;
+                held.clear();
+                continue;
+            };
+            let (family, is_continued) = self.read_piece(hash, &mut held)?;
+            if is_continued {
+                continue;
+            }
+
+            match split_records(&held, family, shard) {
+                Some(records) => {
+                    let Some(kept) = filter.apply(self, family, records) else { return Ok(None) };
+                    self.append_piece(family, &kept)?;
+                }
+                // The rest of a record that began in the lost piece.
+                None if filter.follows_gap => {}
+                None => return Ok(None),
+            }
+            held.clear();
+        }
+        if filter.follows_gap || filter.file_records != day_files {
+            return Ok(None);
+        }
+
+        self.write_order()?;
+        self.complete = true;
+        Ok(Some(filter.losses))
+    }
+
+    fn append_piece(&mut self, family: Family, records: &[Record<'_>]) -> Result<(), StorageError> {
+        let mut body = vec![RECORDS, family_number(family), 0];
+        for (key, value) in records {
+            put_bytes(&mut body, key);
+            put_bytes(&mut body, value);
+        }
+        self.take(&seal_record(VERSION, &body)).map(drop)
+    }
+}
+
+/// The day of a page or index of `shard`. Their keys begin like that of the day's file.
+fn day_of(key: &[u8], shard: ShardId) -> Option<i64> {
+    let mut of_file = file_key(0, shard);
+    of_file[..DAY_PREFIX].copy_from_slice(key.get(..DAY_PREFIX)?);
+    file_of_key(&of_file).filter(|(found, _)| *found == shard).map(|(_, day)| day)
+}
+
+/// `None` unless `bytes` consist of whole records of `shard`.
+fn split_records(bytes: &[u8], family: Family, shard: ShardId) -> Option<Vec<Record<'_>>> {
+    let mut reader = Reader::new(bytes);
+    let mut records = Vec::new();
+    while !reader.is_empty() {
+        let key = reader.bytes().ok()?;
+        let is_of_shard = match family {
+            Family::State => key.starts_with(&shard.0.to_be_bytes()),
+            _ => day_of(key, shard).is_some(),
+        };
+        if !is_of_shard {
+            return None;
+        }
+        records.push((key, reader.bytes().ok()?));
+    }
+    Some(records)
+}
+
+/// Removes the records that refer to something lost.
+struct LossFilter {
+    shard: ShardId,
+    follows_gap: bool,
+    previous_day: Option<i64>,
+    /// A day whose label index may lack parts. Without its seal it is indexed again, as after a salvage.
+    unsealed_day: Option<i64>,
+    file_records: usize,
+    losses: Vec<String>,
+}
+
+impl LossFilter {
+    fn new(shard: ShardId) -> Self {
+        Self {
+            shard,
+            follows_gap: false,
+            previous_day: None,
+            unsealed_day: None,
+            file_records: 0,
+            losses: Vec::new(),
+        }
+    }
+
+    /// The records of a piece that are kept; `None` if state records before it are lost.
+    fn apply<'a>(
+        &mut self,
+        incoming: &IncomingState,
+        family: Family,
+        records: Vec<Record<'a>>,
+    ) -> Option<Vec<Record<'a>>> {
+        let first_key = records.first()?.0;
+        let day = day_of(first_key, self.shard)
+            .filter(|_| family != Family::State && file_of_key(first_key).is_none());
+        if std::mem::take(&mut self.follows_gap) {
+            if family == Family::State && describe_state(first_key).1 != RecordName::Mark {
+                return None;
+            }
+            self.note_gap(day);
+            self.unsealed_day = day.filter(|_| family == Family::Index);
+        }
+        self.previous_day = day;
+        if family != Family::Index {
+            return Some(records);
+        }
+
+        let mut kept = Vec::new();
+        for (key, value) in records {
+            if let Some((shard, day)) = file_of_key(key) {
+                self.file_records += 1;
+                if !incoming.has_file(FileRecord::decode(value).ok()?.id) {
+                    self.losses.push(format!("shard {shard}: the day file of {}", date(day)));
+                    continue;
+                }
+            } else if day == self.unsealed_day && key[DAY_PREFIX..].starts_with(&SEAL_TENANT) {
+                continue;
+            }
+            kept.push((key, value));
+        }
+        Some(kept)
+    }
+
+    fn note_gap(&mut self, next_day: Option<i64>) {
+        let days = match (self.previous_day.map(date), next_day.map(date)) {
+            (Some(first), Some(last)) if first == last => format!(", of {first}"),
+            (Some(first), Some(last)) => format!(", between {first} and {last}"),
+            (Some(first), None) => format!(", of {first} or later"),
+            (None, Some(last)) => format!(", of {last} or earlier"),
+            (None, None) => String::new(),
+        };
+        self.losses.push(format!("shard {}: samples that were not in a day file yet{days}", self.shard));
+    }
+}
