@@ -1,5 +1,9 @@
 //! `isobar tsdb import`, with blocks and remote reads of a real Prometheus 3.
 
+#[path = "import/block_writer.rs"]
+mod block_writer;
+#[path = "import/buckets.rs"]
+mod buckets;
 #[path = "import/history.rs"]
 mod history;
 #[path = "import/support.rs"]
@@ -197,6 +201,34 @@ fn external_labels_of_a_remote_read_without_streaming_and_small_requests() -> Re
 }
 
 #[test]
+fn a_remote_read_is_checked_for_collisions_and_retention_rules() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let start = midnight();
+    let source = start_node(&dir.path().join("source"), "", &[])?;
+    let series =
+        ["a", "b"].map(|sender| Series::of(&[("__name__", "up"), ("sender", sender)]).float(start, 1.0));
+    write(&source.address, None, &series)?;
+    let node = start_node(
+        &dir.path().join("node"),
+        "isobar: {retention: [{match: '{sender=\"b\"}', time: 1d}]}",
+        &[],
+    )?;
+
+    let url = format!("http://{}/api/v1/read", source.address);
+    let [from, until] = ["start", "end"].map(|flag| format!("--{flag}={}", start / 1000));
+    import(
+        dir.path(),
+        &node.address,
+        &[&from, &until, "--replica-label=sender", &url],
+        1,
+        &["would both become"],
+    )?;
+    import(dir.path(), &node.address, &[&from, &until, &url], 1, &["up{sender=\"b\"} before"])?;
+    ensure!(contents(&node.address, None)?.is_empty());
+    Ok(())
+}
+
+#[test]
 fn thanos_and_mimir_blocks() -> Result<()> {
     let Some(promtool) = peer("promtool") else { return Ok(()) };
     let (dir, start) = (tempfile::tempdir()?, midnight());
@@ -232,16 +264,16 @@ fn thanos_and_mimir_blocks() -> Result<()> {
         format!("skipping block {}: it is marked for deletion", id(&deleted)),
     ];
     let args = ["--header=X-Scope-OrgID=thanos", text(&bucket)?];
-    import(dir, &node.address, &args, 0, &[&notes[0], &notes[1], &notes[2], "Verified."])?;
+    import(dir, &node.address, &args, 4, &[&notes[0], &notes[1], &notes[2], "INCOMPLETE"])?;
     let all = contents(&node.address, Some("thanos"))?;
-    ensure!(all.len() == 4 && count(&all) == 2 * 59 + 60 + 5, "{all:?}");
+    ensure!(all.len() == 4 && count(&all) == 3 * 60 + 5, "{all:?}");
     for labels in [
         &[("__name__", "up"), ("cluster", "eu")][..],
         &[("__name__", "lag"), ("cluster", "own"), ("replica", "db-1")],
     ] {
         ensure!(
             stamps_of(&all, labels, 1.0)? == of_a
-                && stamps_of(&all, labels, 2.0)? == minutes(start + 30_000, 20, 39)
+                && stamps_of(&all, labels, 2.0)? == minutes(start + 30_000, 20, 40)
         );
     }
 
@@ -342,8 +374,8 @@ fn retention_passwords_the_wal_and_rejected_series_are_reported() -> Result<()> 
         import(dir, &node.address, &[client, "data"], 1, &["retention (15d)", "Nothing was written"])?;
     let newer = output.split_whitespace().last().context("the suggested flag")?;
     let head = format!("warning: the samples from {} to ", format_rfc3339(start + 9 * MINUTE + 1));
-    let texts = ["imported 10 samples", &head, "NOT imported", "snapshot", "Verified."];
-    import(dir, &node.address, &[client, newer, "--match=up", "data"], 0, &texts)?;
+    let texts = ["imported 10 samples", &head, "NOT imported", "snapshot", "INCOMPLETE"];
+    import(dir, &node.address, &[client, newer, "--match=up", "data"], 4, &texts)?;
     let texts = ["rejected 10 samples: invalid_labels", "FAILED: 10 samples are missing", "reserved{"];
     import(dir, &node.address, &[client, newer, "data"], 1, &texts)?;
     import(dir, &node.address, &[client, newer, "--match=typo", "data"], 1, &["no samples that match"])

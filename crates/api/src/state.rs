@@ -215,6 +215,10 @@ pub struct RuntimeInfo {
     pub retention: String,
     /// The oldest timestamp that the retention accepts now, ms.
     pub retention_floor: Option<i64>,
+    /// Tenant, matchers and oldest timestamp of each retention rule and then of the default, once pending changes apply.
+    pub series_floors: Vec<(Option<TenantId>, Vec<model::Matcher>, i64)>,
+    /// The labels that are removed from the writes of HA pairs.
+    pub replica_labels: Vec<String>,
 }
 
 /// Whether a node serves.

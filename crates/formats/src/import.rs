@@ -15,6 +15,7 @@
 //! ```
 
 mod compare;
+mod replicas;
 
 use std::ops::{AddAssign, Range};
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use model::seam::{BatchSeries, SeriesData, WriteBatch};
 use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub use compare::{Comparison, LOOKBACK_MS, compare, fill_gaps, remove_stored};
+pub use compare::{Comparison, LOOKBACK_MS, compare, remove_stored};
+pub use replicas::{fill_gaps, join_overlapping};
 
 use crate::limits::DecodedSize;
 use crate::remote_read::put_histogram;
@@ -69,6 +71,12 @@ pub fn pick(data: &SeriesData, positions: impl IntoIterator<Item = usize>) -> Se
 pub fn positions(data: &SeriesData, range: TimeRange) -> Range<usize> {
     let first = data.stamps.partition_point(|timestamp| *timestamp <= range.after);
     first..data.stamps.partition_point(|timestamp| *timestamp <= range.until).max(first)
+}
+
+/// Whether the sample at a position is a staleness marker.
+pub fn is_stale_at(data: &SeriesData, at: usize) -> bool {
+    histogram_at(data, at)
+        .map_or_else(|| data.values[at].to_bits() == STALE_NAN_BITS, |histogram| histogram.is_stale())
 }
 
 /// Appends the samples of `data` in `range` to `batch`, if there are any.

@@ -117,3 +117,43 @@ fn a_marker_that_storage_drops_is_not_missing() {
         Comparison { missing: 1, first_missing: Some(15_000), ..identical }
     );
 }
+
+#[test]
+fn live_samples_of_a_slow_scraper_cover_those_of_its_replica() {
+    let mut series = whole(ones((0..3000).step_by(600)));
+    import::remove_stored(&mut series, &ones([1400, 2000, 2600]));
+    assert_eq!(series.data.stamps, [0, 600_000]);
+}
+
+proptest! {
+    #[test]
+    fn replicas_merge_to_one_sample_per_interval(
+        interval in prop::sample::select(vec![15, 60, 600, 3600]),
+        offsets in (0..15i64, 0..15i64),
+        outages in prop::collection::btree_set(2..58i64, 0..30),
+        has_markers: bool,
+    ) {
+        let replica = |offset: i64| ones((0..60).map(|step| step * interval + offset * interval / 15));
+        let mut flaky = replica(0);
+        outages.iter().for_each(|step| flaky.values[*step as usize] = stale_nan());
+        let is_stored = |step: &i64| !outages.contains(step) || has_markers && !outages.contains(&(step - 1));
+        let flaky = import::pick(&flaky, (0..60).filter(is_stored).map(|step| step as usize));
+
+        let of_two = import::fill_gaps(&flaky, &replica(offsets.0));
+        prop_assert_eq!(&of_two.values, &[1.0; 60]);
+        prop_assert_eq!(import::fill_gaps(&of_two, &replica(offsets.1)).stamps, of_two.stamps);
+    }
+}
+
+#[test]
+fn a_series_that_ends_on_both_replicas_keeps_one_marker() {
+    let ending = |seconds: [i64; 3]| SeriesData { values: vec![1.0, 1.0, stale_nan()], ..ones(seconds) };
+    let preferred = ending([0, 30, 60]);
+    assert_eq!(digest(&import::fill_gaps(&preferred, &ending([11, 41, 71]))), digest(&preferred));
+}
+
+#[test]
+fn replicas_of_the_same_writes_are_united() {
+    let merged = import::fill_gaps(&ones([0, 100, 200]), &ones([0, 100, 200, 210]));
+    assert_eq!(merged.stamps, ones([0, 100, 200, 210]).stamps);
+}

@@ -62,9 +62,23 @@ fn respond(data: &Value) -> Response {
 }
 
 /// What an importer checks before it starts.
-async fn limits(State(state): SharedState, _: Params) -> Response {
+async fn limits(State(state): SharedState, params: Params) -> Response {
     let info = (state.runtime)();
+    let tenant = params.tenant();
+    let matcher = |matcher: &Matcher| json!({"name": matcher.name(), "type": matcher.op().as_str(), "value": matcher.value()});
+    let mut rules = Vec::new();
+    for (owner, matchers, floor) in &info.series_floors {
+        if owner.as_ref().is_none_or(|owner| *owner == tenant) {
+            let matchers: Vec<Value> = matchers.iter().map(matcher).collect();
+            rules
+                .push(json!({"matchers": matchers, "oldestTimestamp": (*floor > i64::MIN).then_some(floor)}));
+        }
+    }
+
     respond(&json!({
+        "tenancy": state.settings.tenancy,
+        "replicaLabels": info.replica_labels,
+        "retentionRules": rules,
         "retention": info.retention,
         "oldestTimestamp": info.retention_floor,
         "maxRequestBytes": state.settings.write_limits.max_bytes,

@@ -2,19 +2,25 @@
 //!
 //! A `source` (`blocks`, or `remote`) is read in windows of two hours, oldest first, and within a window target by target. So
 //! memory does not depend on its size, samples of a series arrive in order, and one timestamp is enough to resume. The same
-//! pass serves `dry_run`, `send` and `verify`.
+//! pass serves `dry_run`, `send` and `verify`. A survey comes first, and rejects `collisions` and what the `retention` would drop.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 
+mod audit;
 mod batches;
 mod block;
 mod blocks;
 mod catalog;
 mod checkpoint;
 pub(super) mod client;
+mod collisions;
 mod dry_run;
+mod entries;
+mod label_policy;
+mod merge;
 mod progress;
 mod remote;
+mod retention;
 mod selection;
 mod send;
 mod source;
@@ -35,9 +41,11 @@ use crate::backfill::moment;
 use batches::Pipeline;
 use checkpoint::Checkpoint;
 use client::{Client, Endpoint, Limits};
+use label_policy::LabelPolicy;
+use retention::RetentionCheck;
 use selection::Selection;
-use source::{Plan, Source};
-use verify::Verdict;
+use source::Source;
+use verify::{Scope, Verdict};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -45,7 +53,7 @@ const HOUR_MS: i64 = 3_600_000;
 #[command(
     name = "isobar tsdb import",
     about = "Import history from Prometheus, Thanos or Mimir, and verify it",
-    after_help = "Exit codes: 0 verified, 1 failure or missing samples, 2 usage error, 3 the server kept another sender's samples.",
+    after_help = "Exit codes: 0 verified, 1 failure or missing samples, 2 usage error, 3 the server kept another sender's samples, 4 the source has samples that were left out.",
     disable_version_flag = true
 )]
 struct Import {
@@ -64,9 +72,22 @@ struct Import {
     /// Label to remove from series that have it with this value; may be repeated.
     #[arg(long = "remove-label", value_name = "NAME=VALUE", value_parser = selection::pair)]
     removed: Vec<(String, String)>,
-    /// External label of Thanos blocks that distinguishes replicas; may be repeated.
-    #[arg(long = "replica-label", value_name = "NAME", default_values = catalog::REPLICA_LABELS)]
+    /// Label of blocks or series that distinguishes replicas; may be repeated [default: replica, prometheus_replica,
+    /// `__replica__`, receive_replica, rule_replica, thanos_ruler_replica].
+    #[arg(long = "replica-label", value_name = "NAME")]
     replica_labels: Vec<String>,
+    /// Let the external labels of a block replace a series' own, as Thanos Query does.
+    #[arg(long = "prefer-external-labels")]
+    prefer_external: bool,
+    /// Import only the blocks of this tenant of Thanos Receive, without the tenant label.
+    #[arg(long = "source.tenant", value_name = "NAME")]
+    source_tenant: Option<String>,
+    /// External label that names the tenant of a block.
+    #[arg(long = "source.tenant-label", value_name = "NAME", default_value = "tenant_id")]
+    tenant_label: String,
+    /// Leave out the samples that the server's retention drops, instead of rejecting the import.
+    #[arg(long = "skip-expired")]
+    skip_expired: bool,
     /// Import only series that match this selector, with the labels that they get; may be repeated.
     #[arg(long = "match", value_name = "SELECTOR", value_parser = selector)]
     selectors: Vec<Selector>,
@@ -123,10 +144,37 @@ impl Import {
         self.source.starts_with("http://") || self.source.starts_with("https://")
     }
 
+    fn label_policy(&self, server: Option<&Limits>) -> LabelPolicy {
+        LabelPolicy {
+            replica_labels: self.replica_labels.clone(),
+            server_replica_labels: server.map(|limits| limits.replica_labels.clone()).unwrap_or_default(),
+            tenant_label: self.tenant_label.clone(),
+            tenant: self.source_tenant.clone(),
+            server_has_tenants: server.is_some_and(|limits| limits.has_tenants),
+        }
+    }
+
+    fn scope(&self, omissions: Vec<String>) -> Scope {
+        let flags = [
+            self.start.map(|_| "--start"),
+            self.end.map(|_| "--end"),
+            self.selectors.first().map(|_| "--match"),
+            self.source_tenant.as_ref().map(|_| "--source.tenant"),
+        ];
+        Scope {
+            live_since: self.live_since,
+            omissions,
+            selecting_flags: flags.into_iter().flatten().collect(),
+        }
+    }
+
     /// Fails on flags that contradict each other.
     fn selection(&self) -> Result<Selection, String> {
         if self.is_remote() && (self.start.is_none() || self.end.is_none()) {
             return Err("a remote read source requires --start and --end".to_owned());
+        }
+        if self.is_remote() && self.source_tenant.is_some() {
+            return Err("--source.tenant selects blocks; for remote read, use --source.header".to_owned());
         }
         let (start, end) = (self.start.unwrap_or(i64::MIN), self.end.unwrap_or(i64::MAX));
         if end < start {
@@ -137,6 +185,7 @@ impl Import {
             range: TimeRange::closed(start, end),
             added: added.map_err(|error| format!("--label: {error}"))?,
             removed: self.removed.clone(),
+            prefer_external: self.prefer_external,
             selectors: self.selectors.iter().map(|selector| selector.0.clone()).collect(),
         })
     }
@@ -153,6 +202,7 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
         Ok(Verdict::Equal) => ExitCode::SUCCESS,
         Ok(Verdict::Missing) => ExitCode::FAILURE,
         Ok(Verdict::OtherSender) => ExitCode::from(3),
+        Ok(Verdict::Incomplete) => ExitCode::from(4),
         Err((code, error)) => {
             eprintln!("isobar: {}", printable(&error));
             ExitCode::from(code)
@@ -163,41 +213,54 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
 fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| format!("starting: {error}"))?;
-    let identity = format!("{} {:?} {}", command.server, command.headers, selection.identity());
-    let (mut source, omissions) = open(command, selection, &runtime)?;
-    let warn = || omissions.iter().for_each(|omission| eprintln!("warning: {}", printable(omission)));
-    warn();
     if command.dry_run {
-        let plan = source.survey()?;
+        let (mut source, _) = open(command, selection, &command.label_policy(None), &runtime)?;
+        let plan = source.survey(&mut RetentionCheck::default())?;
         return dry_run::run(&mut *source, &plan).map(|()| Verdict::Equal);
     }
+
     let endpoint = Endpoint::new(command.http_config.as_deref(), &command.headers, command.retry_timeout)?;
     let client = Arc::new(Client::new(endpoint, &command.server));
-    // Before the survey, which can take minutes, so that a wrong URL or password shows at once.
     let limits = runtime.block_on(client.first_limits())?;
-    let plan = source.survey()?;
     let pipeline = Pipeline::new(&runtime, command.concurrency.into(), limits.max_request_bytes);
-    let verify = |source: &mut dyn Source| verify::run(source, &plan, &pipeline, &client, command.live_since);
+
+    let policy = command.label_policy(Some(&limits));
+    let identity = format!(
+        "{} {:?} {} {} {policy:?}",
+        command.server,
+        command.headers,
+        command.skip_expired,
+        selection.identity()
+    );
+    let (mut source, omissions) = open(command, selection, &policy, &runtime)?;
+    let scope = command.scope(omissions);
     if command.verify_only {
-        return verify(&mut *source);
+        let plan = source.survey(&mut RetentionCheck::default())?;
+        return verify::run(&mut *source, &plan, &pipeline, &client, scope);
     }
 
-    let identity = format!("{identity} {}", source.identity());
-    let checkpoint = Checkpoint::new(command.progress_file.clone(), &identity);
+    let checkpoint =
+        Checkpoint::new(command.progress_file.clone(), &format!("{identity} {}", source.identity()));
     let done = checkpoint.load()?;
     if let Some(done) = done {
         eprintln!("resuming after {}, as recorded in {checkpoint}", format_rfc3339(done));
     }
+
+    let mut retention_check = if command.skip_expired {
+        RetentionCheck::default()
+    } else {
+        RetentionCheck::new(limits.retention.clone(), done)
+    };
+    let plan = source.survey(&mut retention_check)?;
+    retention_check.finish()?;
+
     let rest = done.map_or_else(|| plan.clone(), |done| plan.after(done));
-    check_retention(&rest, &runtime.block_on(client.limits())?)?;
-    send::run(&mut *source, &rest, &pipeline, &client, &checkpoint)?;
-    let verdict = verify(&mut *source)?;
+    send::run(&mut *source, &rest, &pipeline, &client, &limits.retention, &checkpoint)?;
+    let verdict = verify::run(&mut *source, &plan, &pipeline, &client, scope)?;
     // With --live-since the next run only has to verify. After missing samples it has to send again.
     if verdict != Verdict::OtherSender {
         checkpoint.remove()?;
     }
-    // Again, since hours of progress may have buried them.
-    warn();
     Ok(verdict)
 }
 
@@ -205,37 +268,29 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
 fn open(
     command: &Import,
     selection: Selection,
+    policy: &LabelPolicy,
     runtime: &Runtime,
 ) -> Result<(Box<dyn Source>, Vec<String>), String> {
     if command.is_remote() {
         let config = command.source_http_config.as_deref();
         let endpoint = Endpoint::new(config, &command.source_headers, command.retry_timeout)?;
-        let source = remote::RemoteRead::new(endpoint, &command.source, selection, runtime.handle().clone());
+        let replica_labels = policy.named_replica_labels();
+        let source = remote::RemoteRead::new(
+            endpoint,
+            &command.source,
+            selection,
+            replica_labels,
+            runtime.handle().clone(),
+        );
         return Ok((Box::new(source), Vec::new()));
     }
-    let found = catalog::find(command.source.as_ref(), &command.replica_labels, selection.range)?;
+
+    let found = catalog::find(command.source.as_ref(), policy, selection.range)?;
     for note in &found.notes {
         eprintln!("{}", printable(note));
     }
-    Ok((Box::new(blocks::Blocks::new(found.blocks, selection)), found.omissions))
-}
-
-fn check_retention(plan: &Plan, limits: &Limits) -> Result<(), String> {
-    let Some((first, oldest)) = plan.windows.first().map(|window| window.range.after + 1).zip(limits.oldest)
-    else {
-        return Ok(());
-    };
-    if first >= oldest {
-        return Ok(());
+    for omission in &found.omissions {
+        eprintln!("warning: {}", printable(omission));
     }
-    // The floor moves on while the import starts.
-    let accepted = (oldest.div_euclid(HOUR_MS) + 2) * HOUR_MS;
-    Err(format!(
-        "the source begins at {}, but the server's retention ({}) drops samples before {}. Nothing was written. Raise it \
-         with `isobar cluster settings retention=DURATION`, or leave out the older samples with --start={}",
-        format_rfc3339(first),
-        limits.retention,
-        format_rfc3339(oldest),
-        format_rfc3339(accepted),
-    ))
+    Ok((Box::new(blocks::Blocks::new(found.blocks, selection)), found.omissions))
 }

@@ -10,7 +10,7 @@ use model::seam::SeriesData;
 
 use super::{Series, pick, positions, start_at, value_key};
 
-/// Prometheus's default lookback. Samples further apart than this are not those of a scraper.
+/// Prometheus's default lookback.
 pub const LOOKBACK_MS: i64 = 300_000;
 
 /// How the samples of a source relate to the stored ones.
@@ -57,16 +57,26 @@ impl AddAssign for Comparison {
 /// The times around the samples of one scraper.
 struct Coverage<'a> {
     stamps: &'a [i64],
-    /// The median interval, or 0 if they are too few or too far apart to have one.
+    /// The scrape interval, or 0 if the samples are not those of a scraper.
     interval: u64,
 }
 
+fn median_interval(stamps: &[i64]) -> Option<u64> {
+    let mut intervals: Vec<u64> = stamps.windows(2).map(|pair| pair[1].abs_diff(pair[0])).collect();
+    let middle = intervals.len().checked_sub(1)? / 2;
+    Some(*intervals.select_nth_unstable(middle).1)
+}
+
 impl<'a> Coverage<'a> {
-    fn of(stamps: &'a [i64]) -> Self {
-        let mut intervals: Vec<u64> = stamps.windows(2).map(|pair| pair[1].abs_diff(pair[0])).collect();
-        let middle = intervals.len().saturating_sub(1) / 2;
-        let median = if intervals.is_empty() { 0 } else { *intervals.select_nth_unstable(middle).1 };
-        Self { stamps, interval: if median > LOOKBACK_MS.unsigned_abs() { 0 } else { median } }
+    /// Samples further apart than the lookback count only if those of the `source` are too.
+    fn of(stamps: &'a [i64], source: &[i64]) -> Self {
+        let is_slow = |interval: &u64| *interval > LOOKBACK_MS.unsigned_abs();
+        let interval = match median_interval(stamps) {
+            _ if stamps.is_empty() => 0,
+            Some(own) if !is_slow(&own) => own,
+            own => median_interval(source).filter(is_slow).map_or(0, |slow| slow.min(own.unwrap_or(slow))),
+        };
+        Self { stamps, interval }
     }
 
     /// The timestamp of a sample that covers `timestamp`.
@@ -74,16 +84,6 @@ impl<'a> Coverage<'a> {
         let next = self.stamps.partition_point(|other| *other < timestamp);
         let mut neighbours = self.stamps.iter().skip(next.saturating_sub(1)).take(2).copied();
         neighbours.find(|other| other.abs_diff(timestamp) < self.interval.max(1))
-    }
-}
-
-/// Adds those samples of another `replica` to `data` that fall into its gaps.
-pub fn fill_gaps(data: &mut SeriesData, replica: &SeriesData) {
-    let coverage = Coverage::of(&data.stamps);
-    let uncovered = (0..replica.stamps.len()).filter(|at| coverage.covering(replica.stamps[*at]).is_none());
-    let filling = pick(replica, uncovered);
-    if !filling.stamps.is_empty() {
-        data.join(&filling);
     }
 }
 
@@ -114,7 +114,7 @@ fn classify(Series { range, data }: &Series, stored: &SeriesData) -> (Comparison
         next += 1;
     }
     others.extend_from_slice(&stored.stamps[next..within.end]);
-    let coverage = Coverage::of(&others);
+    let coverage = Coverage::of(&others, &data.stamps);
     absent.retain(|at| {
         let Some(other) = coverage.covering(data.stamps[*at]) else { return true };
         result.covered += 1;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
 use model::{Failure, LogIndex, NodeId};
-use storage::Subject;
 use storage::transfer::Piece;
+use storage::{SelectorTable, SeriesSelector, Subject};
 use tokio::sync::mpsc;
 
 use super::Replication;
@@ -67,6 +67,20 @@ impl Replication {
             (self.backup_key(BackupTrigger::Schedule.as_str())?, Some(last_backup.to_le_bytes().to_vec())),
         ];
         self.duties().change(Vec::new(), writes).await.map(drop)
+    }
+
+    /// The oldest timestamp that each retention rule keeps, and then the default. Changes that wait for the retention delay
+    /// count already: history that is imported now has to outlast them.
+    pub fn requested_floors(&self) -> SelectorTable {
+        const DAY_MS: i64 = 86_400_000;
+        let Ok(cluster) = self.parts.context.cluster() else { return SelectorTable::default() };
+        let now = self.agreed_clock().now_ms();
+        let floor =
+            |time: i64| if time == 0 || time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
+
+        let mut rules = self.parts.context.retention_rules.lock().0.clone();
+        rules.push((SeriesSelector::default(), cluster.settings.retention_ms().unwrap_or(0)));
+        SelectorTable(rules.into_iter().map(|(series, time)| (series, floor(time))).collect())
     }
 
     /// Records that a backup is complete now.

@@ -7,6 +7,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use super::progress::Progress;
+use super::retention::Retention;
 use super::source::{Source, target_of};
 
 /// The largest batch, as [`import::memory`] counts: 700,000 floats, or two hours of a target with 1,400 series at 15 s.
@@ -36,15 +37,17 @@ impl<'a> Pipeline<'a> {
         Self { runtime, concurrency, batch_bytes: MAX_BATCH_BYTES.min(max_request_bytes / 2) }
     }
 
-    /// Runs `request` for each batch of `range` and passes its result to `done`. Returns when all are done.
+    /// Runs `request` for each batch of `range` and passes its result to `done`. When all are done, returns the number
+    /// of samples that were left out because of the `retention`.
     pub(super) fn window<T: Send + 'static, F: Future<Output = Result<T, String>> + Send + 'static>(
         &self,
         source: &mut dyn Source,
         range: TimeRange,
+        retention: &Retention,
         progress: &mut Progress,
         request: impl Fn(Vec<Series>) -> F,
         done: impl FnMut(T),
-    ) -> Result<(), String> {
+    ) -> Result<u64, String> {
         let mut requests = Requests {
             pipeline: self,
             request,
@@ -54,12 +57,15 @@ impl<'a> Pipeline<'a> {
             bytes: 0,
             target: 0,
         };
-        source.read(range, &mut |data, work| {
+        let mut expired = 0;
+        source.read(range, &mut |mut data, work| {
             progress.advance(work, data.stamps.len());
+            expired += retention.remove_expired(&mut data);
             if data.stamps.is_empty() { Ok(()) } else { requests.push(range, data) }
         })?;
         requests.flush()?;
-        requests.wait(0)
+        requests.wait(0)?;
+        Ok(expired)
     }
 }
 

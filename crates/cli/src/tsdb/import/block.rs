@@ -6,20 +6,21 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use formats::import::join_overlapping;
 use formats::tsdb::{ChunkMeta, Index, MAX_DECODED_CHUNK, Segment, SeriesEntry, Tombstones};
+use model::TimeRange;
 use model::seam::SeriesData;
-use model::{Labels, TimeRange};
 
 use super::catalog::{Block, in_file};
-use super::selection::Selection;
+use super::merge::Replicas;
+use super::selection::{Relabeled, Selection, series_text};
 use super::source::intersection;
 
 /// The most chunk files of a block that stay open.
 const OPEN_SEGMENTS: usize = 32;
 
 pub(super) struct OpenBlock {
-    dir: PathBuf,
-    external: Labels,
+    block: Block,
     index_path: PathBuf,
     index: Index<File>,
     tombstones: Tombstones,
@@ -43,10 +44,8 @@ impl OpenBlock {
             Err(error) if error.kind() == ErrorKind::NotFound => Tombstones::default(),
             Err(error) => return Err(in_file(&path)(error)),
         };
-        let (dir, external) = (block.dir.clone(), block.external.clone());
         Ok(Self {
-            dir,
-            external,
+            block: block.clone(),
             index_path,
             index,
             tombstones,
@@ -66,35 +65,46 @@ impl OpenBlock {
         &mut self,
         range: TimeRange,
         selection: &Selection,
-        mut visit: impl FnMut(&SeriesEntry, &Labels) -> Result<(), String>,
+        mut visit: impl FnMut(&SeriesEntry, &Relabeled) -> Result<(), String>,
     ) -> Result<(), String> {
         let mut position = 0;
         while self.index.next_series(&mut position, &mut self.entry).map_err(in_file(&self.index_path))? {
             if self.entry.chunks.iter().any(|chunk| overlap(chunk, range).is_some()) {
-                let labels = self.labels(selection)?;
-                if selection.selector_of(&labels).is_some() {
-                    visit(&self.entry, &labels).map_err(in_file(&self.index_path))?;
+                let series = self.labels(selection)?;
+                if selection.selector_of(&series.labels).is_some() {
+                    visit(&self.entry, &series).map_err(in_file(&self.index_path))?;
                 }
             }
         }
         Ok(())
     }
 
-    fn labels(&mut self, selection: &Selection) -> Result<Labels, String> {
+    fn labels(&mut self, selection: &Selection) -> Result<Relabeled, String> {
         let own = self.index.labels(&self.entry).map_err(in_file(&self.index_path))?;
-        selection.relabel(own, &self.external)
+        selection.relabel(own, &self.block.external, &self.block.series_replica_labels)
     }
 
-    /// The samples of series `id` in `range` that are not deleted, and the number of chunks read.
+    /// The labels and chunks of series `id`.
+    pub(super) fn look_up(
+        &mut self,
+        id: u64,
+        selection: &Selection,
+    ) -> Result<(Relabeled, &[ChunkMeta]), String> {
+        self.index.series(id, &mut self.entry).map_err(in_file(&self.index_path))?;
+        Ok((self.labels(selection)?, &self.entry.chunks))
+    }
+
+    /// Adds the samples of series `id` in `range` that are not deleted to `replicas`.
     pub(super) fn read(
         &mut self,
         id: u64,
         range: TimeRange,
         selection: &Selection,
-    ) -> Result<(SeriesData, u64), String> {
-        self.index.series(id, &mut self.entry).map_err(in_file(&self.index_path))?;
-        let (mut data, mut chunks) =
-            (SeriesData { labels: self.labels(selection)?, ..SeriesData::default() }, 0);
+        replicas: &mut Replicas,
+    ) -> Result<(), String> {
+        let (series, _) = self.look_up(id, selection)?;
+        let mut data = SeriesData { labels: series.labels, ..SeriesData::default() };
+
         for chunk in self.entry.chunks.iter().filter(|chunk| overlap(chunk, range).is_some()) {
             if self.segments.len() >= OPEN_SEGMENTS && !self.segments.contains_key(&chunk.segment) {
                 self.segments.pop_first();
@@ -102,16 +112,33 @@ impl OpenBlock {
             let (path, segment) = match self.segments.entry(chunk.segment) {
                 Entry::Occupied(open) => open.into_mut(),
                 Entry::Vacant(vacant) => {
-                    let path = self.dir.join("chunks").join(format!("{:06}", u64::from(chunk.segment) + 1));
+                    let path =
+                        self.block.dir.join("chunks").join(format!("{:06}", u64::from(chunk.segment) + 1));
                     let segment =
                         Segment::open(File::open(&path).map_err(in_file(&path))?).map_err(in_file(&path))?;
                     vacant.insert((path, segment))
                 }
             };
+
             let keep = self.tombstones.survivors(id, range);
-            segment.read(chunk.offset, MAX_DECODED_CHUNK, &keep, &mut data).map_err(in_file(path))?;
-            chunks += 1;
+            let mut decode = |into: &mut SeriesData| {
+                let decoded = segment.read(chunk.offset, MAX_DECODED_CHUNK, &keep, into);
+                decoded.map_err(|error| {
+                    format!("{}: {error}, in the series {}", path.display(), series_text(&series.own))
+                })
+            };
+            // Prometheus and Thanos serve blocks whose chunks overlap or are out of order.
+            if data.stamps.last().is_some_and(|last| *last >= chunk.min_time) {
+                let mut overlapping = SeriesData::default();
+                decode(&mut overlapping)?;
+                replicas.conflicts += join_overlapping(&mut data, &overlapping);
+            } else {
+                decode(&mut data)?;
+            }
+            replicas.chunks += 1;
         }
-        Ok((data, chunks))
+
+        replicas.add(series.replica, self.block.replica.clone(), data);
+        Ok(())
     }
 }

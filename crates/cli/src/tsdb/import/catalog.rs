@@ -9,18 +9,9 @@ use formats::tsdb::Meta;
 use model::time::{format_duration, format_rfc3339};
 use model::{Labels, TimeRange};
 
+use super::label_policy::{LabelPolicy, REPLICA_LABELS};
 use super::selection::series_text;
 use super::source::intersection;
-
-/// The names that the guides of Thanos, Mimir and the Prometheus Operator give replica labels.
-pub(super) const REPLICA_LABELS: [&str; 6] = [
-    "replica",
-    "prometheus_replica",
-    "__replica__",
-    "receive_replica",
-    "rule_replica",
-    "thanos_ruler_replica",
-];
 
 const META: &str = "meta.json";
 const DELETION_MARK: &str = "deletion-mark.json";
@@ -34,6 +25,10 @@ pub(super) struct Block {
     pub(super) external: Labels,
     /// Its replica labels.
     pub(super) replica: Labels,
+    /// The names of the replica labels inside its series.
+    pub(super) series_replica_labels: Vec<String>,
+    /// See [`LabelPolicy::is_ambiguous`].
+    pub(super) is_replica_ambiguous: bool,
 }
 
 #[derive(Debug, Default)]
@@ -89,7 +84,7 @@ fn block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
 }
 
 /// The blocks of `source` that overlap `range`.
-pub(super) fn find(source: &Path, replica_labels: &[String], range: TimeRange) -> Result<Catalog, String> {
+pub(super) fn find(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Result<Catalog, String> {
     let mut catalog = Catalog::default();
     let (mut downsampled, mut newest) = (Vec::new(), None);
     let dirs = block_dirs(source)?;
@@ -97,11 +92,14 @@ pub(super) fn find(source: &Path, replica_labels: &[String], range: TimeRange) -
         // Mimir has a copy of each mark in one directory.
         let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", name(dir)));
         let is_marked = exists(&dir.join(DELETION_MARK))? || exists(&global_mark)?;
-        let block = if is_marked { None } else { Some(read_block(dir, replica_labels)?) };
+        let block = if is_marked { None } else { Some(read_block(dir, policy)?) };
         let Some(block) = block.filter(|block| !block.meta.is_deletable) else {
             catalog.notes.push(format!("skipping block {}: it is marked for deletion", name(dir)));
             continue;
         };
+        if !policy.is_selected(&block.meta) {
+            continue;
+        }
         newest = newest.max(Some(block.meta.max_time));
         if intersection(range, TimeRange::closed(block.meta.min_time, block.meta.max_time)).is_some() {
             if block.meta.resolution == 0 { &mut catalog.blocks } else { &mut downsampled }.push(block);
@@ -111,8 +109,10 @@ pub(super) fn find(source: &Path, replica_labels: &[String], range: TimeRange) -
     for block in &downsampled {
         catalog.skip_downsampled(block);
     }
-    catalog.check_tenants(source)?;
+    let metas: Vec<&Meta> = catalog.blocks.iter().map(|block| &block.meta).collect();
+    policy.check_tenants(&metas).map_err(in_file(source))?;
     catalog.note_labels();
+    catalog.warn_of_kept_labels(policy);
     if newest.is_none_or(|newest| newest <= range.until) {
         catalog.omissions.extend(head_warning(source, newest)?);
     }
@@ -122,7 +122,7 @@ pub(super) fn find(source: &Path, replica_labels: &[String], range: TimeRange) -
     Ok(catalog)
 }
 
-fn read_block(dir: &Path, replica_labels: &[String]) -> Result<Block, String> {
+fn read_block(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
     let path = dir.join(META);
     let json = std::fs::read(&path).map_err(|error| {
         format!(
@@ -132,10 +132,14 @@ fn read_block(dir: &Path, replica_labels: &[String]) -> Result<Block, String> {
     })?;
     let meta = Meta::parse(&json).map_err(in_file(&path))?;
     let labels = Labels::from_pairs(&meta.labels).map_err(in_file(&path))?;
-    let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
-    // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its series.
-    let external = labels.filtered(|name| !is_replica(name) && !name.starts_with("__"));
-    Ok(Block { dir: dir.to_owned(), meta, external, replica: labels.filtered(is_replica) })
+    Ok(Block {
+        dir: dir.to_owned(),
+        external: labels.filtered(|name| policy.is_added(name)),
+        replica: labels.filtered(|name| policy.is_block_replica(name)),
+        series_replica_labels: policy.series_replica_labels(&meta),
+        is_replica_ambiguous: policy.is_ambiguous(&meta),
+        meta,
+    })
 }
 
 impl Catalog {
@@ -162,15 +166,15 @@ impl Catalog {
         }
     }
 
-    fn check_tenants(&self, source: &Path) -> Result<(), String> {
-        let tenants: BTreeSet<&String> =
-            self.blocks.iter().filter_map(|block| block.meta.labels.get("__org_id__")).collect();
-        if tenants.len() > 1 {
-            return Err(in_file(source)(format!(
-                "blocks of several tenants, {tenants:?}: import each on its own"
-            )));
+    fn warn_of_kept_labels(&mut self, policy: &LabelPolicy) {
+        let replicas = REPLICA_LABELS.map(|name| (name, "--replica-label"));
+        for (name, flag) in replicas.into_iter().chain([(policy.tenant_label.as_str(), "--source.tenant")]) {
+            if self.blocks.iter().any(|block| block.external.get(name).is_some()) {
+                self.notes.push(format!(
+                    "warning: the external label {name} is added, which live writes may lack; see {flag}"
+                ));
+            }
         }
-        Ok(())
     }
 
     fn note_labels(&mut self) {

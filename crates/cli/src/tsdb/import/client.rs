@@ -11,9 +11,12 @@ use http::{HeaderName, HeaderValue, Method};
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret, StreamedResponse};
 use model::seam::SystemClock;
 use model::text::{beginning, without_passwords};
+use model::{MatchOp, Matcher};
 use promql::quote::printable;
 use serde_json::Value;
 use tokio::time::Instant;
+
+use super::retention::Retention;
 
 /// Longer than a server's default query timeout and the write timeouts of one batch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -88,6 +91,7 @@ impl Endpoint {
         let text = json["error"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
         Err(RequestError {
             message: format!("status {}: {}", response.status, beginning(text.trim(), 500)),
+            // Not 507: the import would exceed retention-size, which only the operator can change.
             is_retryable: matches!(response.status, 429 | 500 | 502..=504),
         })
     }
@@ -141,9 +145,10 @@ pub(in crate::tsdb) async fn read_body(
 /// What the server accepts.
 #[derive(Debug)]
 pub(super) struct Limits {
-    pub(super) retention: String,
-    /// The retention floor.
-    pub(super) oldest: Option<i64>,
+    pub(super) retention: Retention,
+    /// The labels that it removes from the writes of HA pairs.
+    pub(super) replica_labels: Vec<String>,
+    pub(super) has_tenants: bool,
     pub(super) max_request_bytes: usize,
 }
 
@@ -264,10 +269,28 @@ fn list<T>(data: &Value, length: usize, item: impl Fn(&Value) -> Option<T>) -> O
     data.as_array().filter(|all| all.len() == length)?.iter().map(item).collect()
 }
 
+fn parse_matcher(matcher: &Value) -> Option<Matcher> {
+    let operators = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
+    let operator = operators.into_iter().find(|operator| matcher["type"] == operator.as_str())?;
+    Matcher::new(matcher["name"].as_str()?, operator, matcher["value"].as_str()?).ok()
+}
+
+fn parse_rule(rule: &Value) -> Option<(Vec<Matcher>, i64)> {
+    let matchers = rule["matchers"].as_array()?.iter().map(parse_matcher).collect::<Option<_>>()?;
+    Some((matchers, rule["oldestTimestamp"].as_i64().unwrap_or(i64::MIN)))
+}
+
+/// Earlier versions state neither rules, replica labels nor tenancy.
 fn parse_limits(data: &Value) -> Option<Limits> {
+    let items = |name: &str| data[name].as_array().into_iter().flatten();
     Some(Limits {
-        retention: data["retention"].as_str()?.to_owned(),
-        oldest: data["oldestTimestamp"].as_i64(),
+        retention: Retention {
+            description: data["retention"].as_str()?.to_owned(),
+            oldest: data["oldestTimestamp"].as_i64(),
+            rules: items("retentionRules").map(parse_rule).collect::<Option<_>>()?,
+        },
+        replica_labels: items("replicaLabels").filter_map(Value::as_str).map(str::to_owned).collect(),
+        has_tenants: data["tenancy"].as_bool().unwrap_or(true),
         max_request_bytes: usize::try_from(data["maxRequestBytes"].as_u64()?).ok()?,
     })
 }

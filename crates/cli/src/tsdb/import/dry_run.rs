@@ -56,6 +56,9 @@ pub(super) fn run(source: &mut dyn Source, plan: &Plan) -> Result<(), String> {
     println!("samples:       {samples}, of which {histograms} are native histograms");
     println!("time range:    {} to {}", format_rfc3339(range.after + 1), format_rfc3339(range.until));
     println!("common labels: {}", series_text(&common));
+    for omission in source.take_report().omissions() {
+        eprintln!("warning: {omission}");
+    }
     Ok(())
 }
 

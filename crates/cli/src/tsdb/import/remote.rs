@@ -1,5 +1,7 @@
 //! A remote read endpoint as a source: one request for each window and selector.
 
+use std::collections::HashMap;
+
 use bytes::Bytes;
 use formats::remote_read::{self, ChunkedSeries};
 use formats::tsdb::MAX_DECODED_CHUNK;
@@ -11,9 +13,11 @@ use model::text::without_passwords;
 use model::{Labels, LabelsBuilder, MatchOp, Matcher, TimeRange};
 use tokio::runtime::Handle;
 
-use super::catalog::REPLICA_LABELS;
 use super::client::{Endpoint, RequestError, read_body};
-use super::selection::{Selection, series_text};
+use super::label_policy::REPLICA_LABELS;
+use super::progress::Progress;
+use super::retention::RetentionCheck;
+use super::selection::{Selection, collision_error, series_text};
 use super::source::{Emit, Plan, SeriesKey, Source, Survey};
 
 /// Chunks are collected up to this size, to send them by target.
@@ -26,12 +30,29 @@ pub(super) struct RemoteRead {
     url: String,
     selection: Selection,
     runtime: Handle,
+    replica_labels: Vec<String>,
     has_warned: bool,
+    /// During the survey: by the hash of the labels that a series of the window gets, the hash of those that it has.
+    origins: Option<HashMap<u128, u128>>,
 }
 
 impl RemoteRead {
-    pub(super) fn new(endpoint: Endpoint, url: &str, selection: Selection, runtime: Handle) -> Self {
-        Self { endpoint, url: url.to_owned(), selection, runtime, has_warned: false }
+    pub(super) fn new(
+        endpoint: Endpoint,
+        url: &str,
+        selection: Selection,
+        replica_labels: Vec<String>,
+        runtime: Handle,
+    ) -> Self {
+        Self {
+            endpoint,
+            url: url.to_owned(),
+            selection,
+            runtime,
+            replica_labels,
+            has_warned: false,
+            origins: None,
+        }
     }
 
     fn error(&self, problem: impl std::fmt::Display) -> String {
@@ -42,7 +63,9 @@ impl RemoteRead {
     fn matchers(&self, number: usize) -> Result<Vec<Matcher>, String> {
         let Selection { added, removed, selectors, .. } = &self.selection;
         let is_unchanged = |matcher: &&Matcher| {
-            added.get(matcher.name()).is_none() && removed.iter().all(|pair| pair.0 != matcher.name())
+            added.get(matcher.name()).is_none()
+                && removed.iter().all(|pair| pair.0 != matcher.name())
+                && self.replica_labels.iter().all(|name| name != matcher.name())
         };
         let mut matchers: Vec<Matcher> =
             selectors.get(number).into_iter().flatten().filter(is_unchanged).cloned().collect();
@@ -55,10 +78,16 @@ impl RemoteRead {
     }
 
     /// The labels to import a series with, unless it is not selected or an earlier selector than `number` has it.
-    fn select(&mut self, own: Labels, number: usize) -> Result<Option<Labels>, String> {
-        let labels = self.selection.relabel(own, &Labels::empty())?;
+    fn select(&mut self, own: &Labels, number: usize) -> Result<Option<Labels>, String> {
+        let labels = self.selection.relabel(own.clone(), &Labels::empty(), &self.replica_labels)?.labels;
         if self.selection.selector_of(&labels) != Some(number) {
             return Ok(None);
+        }
+        if let Some(origins) = &mut self.origins
+            && origins.insert(labels.hash128(), own.hash128()).is_some_and(|other| other != own.hash128())
+        {
+            let remedy = "Remote read cannot merge replicas: import blocks instead, or leave the series out with --match";
+            return Err(collision_error(&series_text(own), "another series", &labels, remedy));
         }
         if !self.has_warned
             && let Some((name, value)) = labels.iter().find(|(name, _)| REPLICA_LABELS.contains(name))
@@ -111,7 +140,7 @@ impl RemoteRead {
             {
                 at += length;
                 for mut series in frame {
-                    let Some(labels) = self.select(series.labels, number)? else { continue };
+                    let Some(labels) = self.select(&series.labels, number)? else { continue };
                     if let Some(last) = buffered.last_mut().filter(|last| last.labels == labels) {
                         last.chunks.append(&mut series.chunks);
                         continue;
@@ -170,7 +199,7 @@ impl RemoteRead {
         let (mut builder, mut selected) = (LabelsBuilder::new(), Vec::new());
         for series in &batch.series {
             let own = batch.labels(series, &mut builder).map_err(|error| self.error(error))?;
-            selected.extend(self.select(own, number)?.map(|labels| (labels, series)));
+            selected.extend(self.select(&own, number)?.map(|labels| (labels, series)));
         }
         selected.sort_by_cached_key(|(labels, _)| SeriesKey::of(labels));
         for (labels, series) in selected {
@@ -185,10 +214,33 @@ impl Source for RemoteRead {
         format!("{} {}", self.url, self.endpoint.identity())
     }
 
-    fn survey(&mut self) -> Result<Plan, String> {
+    fn survey(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
         let mut survey = Survey::default();
         survey.add(self.selection.range)?;
-        survey.finish()
+        let plan = survey.finish()?;
+
+        // There is no index, so the checks have to read the samples.
+        let can_collide = !(self.selection.added.is_empty()
+            && self.selection.removed.is_empty()
+            && self.replica_labels.is_empty());
+        let mut progress = Progress::new("checking labels", &plan);
+        for window in &plan.windows {
+            progress.begin(window);
+            if !can_collide && !retention.applies_to(window.range) {
+                continue;
+            }
+            self.origins = can_collide.then(HashMap::new);
+            self.read(window.range, &mut |data, work| {
+                progress.advance(work, data.stamps.len());
+                if let Some((first, last)) = data.stamps.first().zip(data.stamps.last()) {
+                    retention.add(&data.labels, TimeRange::closed(*first, *last));
+                }
+                Ok(())
+            })?;
+        }
+        progress.finish();
+        self.origins = None;
+        Ok(plan)
     }
 
     fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String> {

@@ -7,8 +7,19 @@ pub(super) struct Selection {
     pub(super) range: TimeRange,
     pub(super) added: Labels,
     pub(super) removed: Vec<(String, String)>,
+    /// Whether the external labels of a block replace a series' own.
+    pub(super) prefer_external: bool,
     /// A series must match one of them, if there are any.
     pub(super) selectors: Vec<Vec<Matcher>>,
+}
+
+/// The labels of a series before and after the import.
+pub(super) struct Relabeled {
+    /// Those that it gets.
+    pub(super) labels: Labels,
+    /// Those that it has in the source, without replica labels.
+    pub(super) own: Labels,
+    pub(super) replica: Labels,
 }
 
 /// Parses the value of `--label`.
@@ -22,28 +33,45 @@ pub(super) fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 impl Selection {
-    /// The labels that a series of a block with `external` labels gets. Its own labels win, as they do in remote write, so
+    /// Relabels a series of a block with `external` labels. By default its own labels win, as they do in remote write, so
     /// that its history and its live samples are one series.
-    pub(super) fn relabel(&self, own: Labels, external: &Labels) -> Result<Labels, String> {
+    pub(super) fn relabel(
+        &self,
+        mut own: Labels,
+        external: &Labels,
+        replica_labels: &[String],
+    ) -> Result<Relabeled, String> {
+        let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
+        let mut replica = Labels::empty();
+        if !replica_labels.is_empty() && own.iter().any(|(name, _)| is_replica(name)) {
+            replica = own.filtered(is_replica);
+            own = own.filtered(|name| !is_replica(name));
+        }
         if self.added.is_empty() && self.removed.is_empty() && external.is_empty() {
-            return Ok(own);
+            return Ok(Relabeled { labels: own.clone(), own, replica });
         }
+
         let mut builder = LabelsBuilder::from_labels(&self.added);
-        for (name, value) in external.iter().chain(&own) {
-            if !self.removed.iter().any(|pair| pair.0 == name && pair.1 == value) {
-                builder.set(name, value);
-            }
+        let layers = if self.prefer_external { [&own, external] } else { [external, &own] };
+        for (name, value) in
+            layers.into_iter().flatten().filter(|(name, value)| !self.is_removed(name, value))
+        {
+            builder.set(name, value);
         }
-        builder.build().map_err(|error| format!("series {own:?}: {error}"))
+        let labels = builder.build().map_err(|error| format!("series {own:?}: {error}"))?;
+        Ok(Relabeled { labels, own, replica })
+    }
+
+    pub(super) fn is_removed(&self, name: &str, value: &str) -> bool {
+        self.removed.iter().any(|pair| pair.0 == name && pair.1 == value)
     }
 
     /// The position of the first selector that `labels` match; 0 if there are no selectors.
     pub(super) fn selector_of(&self, labels: &Labels) -> Option<usize> {
-        let matches = |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or(""));
         if self.selectors.is_empty() {
             Some(0)
         } else {
-            self.selectors.iter().position(|all| all.iter().all(matches))
+            self.selectors.iter().position(|all| matches_all(all, labels))
         }
     }
 
@@ -51,8 +79,17 @@ impl Selection {
     pub(super) fn identity(&self) -> String {
         let describe = |all: &Vec<Matcher>| all.iter().map(Matcher::to_string).collect::<Vec<_>>();
         let selectors: Vec<_> = self.selectors.iter().map(describe).collect();
-        format!("{:?} {:?} {:?} {selectors:?}", self.range, self.added, self.removed)
+        format!("{:?} {:?} {:?} {} {selectors:?}", self.range, self.added, self.removed, self.prefer_external)
     }
+}
+
+pub(super) fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
+    matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or("")))
+}
+
+/// The error for two series of the source that would get the same `labels`.
+pub(super) fn collision_error(first: &str, second: &str, labels: &Labels, remedy: &str) -> String {
+    format!("{first} and {second} would both become {}. Nothing was written. {remedy}", series_text(labels))
 }
 
 /// `labels` as PromQL writes them.

@@ -10,6 +10,7 @@ use super::batches::Pipeline;
 use super::checkpoint::Checkpoint;
 use super::client::{Client, Stored};
 use super::progress::Progress;
+use super::retention::Retention;
 use super::source::{Plan, Source};
 
 pub(super) fn run(
@@ -17,6 +18,7 @@ pub(super) fn run(
     plan: &Plan,
     pipeline: &Pipeline<'_>,
     client: &Arc<Client>,
+    retention: &Retention,
     checkpoint: &Checkpoint,
 ) -> Result<(), String> {
     let Some(first) = plan.windows.first() else { return Ok(()) };
@@ -42,8 +44,13 @@ pub(super) fn run(
                 *rejected.entry(reason).or_default() += samples;
             }
         };
-        let sent = pipeline.window(source, window.range, &mut progress, request, done);
-        sent.map_err(|error| format!("{error}. The same command resumes the import"))?;
+        let sent = pipeline.window(source, window.range, retention, &mut progress, request, done);
+        sent.map_err(|error| {
+            format!(
+                "{}. Once that is fixed, the same command resumes the import",
+                error.trim_end_matches('.')
+            )
+        })?;
         checkpoint.save(window.range.until)?;
     }
     let seconds = progress.finish().as_secs_f64();

@@ -6,13 +6,17 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use model::seam::SeriesData;
 use model::{Labels, TimeRange};
 
+use super::merge::MergeReport;
+use super::retention::RetentionCheck;
+
 /// The range of Prometheus's smallest blocks. Windows are aligned, so none crosses midnight UTC.
 pub(super) const WINDOW_MS: i64 = 2 * super::HOUR_MS;
 
 /// The most windows of a chunk or a remote read: about a century.
 const MAX_WINDOWS: i64 = 500_000;
 
-pub(super) const NOTHING_SELECTED: &str = "the source has no samples that match --match, --start and --end";
+pub(super) const NOTHING_SELECTED: &str =
+    "the source has no samples that match --match, --start, --end and --source.tenant";
 
 /// Takes the samples of one series in a window, and the work of the plan that they account for.
 pub(super) type Emit<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
@@ -21,8 +25,14 @@ pub(super) trait Source {
     /// A text that differs between sources.
     fn identity(&self) -> String;
 
-    /// Finds the windows that may have selected samples. Comes before any read.
-    fn survey(&mut self) -> Result<Plan, String>;
+    /// Finds the windows that may have selected samples, and shows their series to `retention`. Fails if different series would
+    /// become one. Comes before any read.
+    fn survey(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
+
+    /// What the reads since the last call have left out.
+    fn take_report(&mut self) -> MergeReport {
+        MergeReport::default()
+    }
 
     /// Emits the selected series of `range`, those of a target one after the other.
     fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String>;

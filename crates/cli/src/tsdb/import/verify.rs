@@ -10,12 +10,13 @@ use formats::import::{Comparison, Digest, Series};
 use model::seam::SeriesData;
 use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
+use promql::quote::printable;
 
 use super::batches::Pipeline;
 use super::client::Client;
 use super::progress::Progress;
 use super::selection::series_text;
-use super::source::{NOTHING_SELECTED, Plan, Source, intersection};
+use super::source::{NOTHING_SELECTED, Plan, Source};
 
 const DAY_MS: i64 = 24 * super::HOUR_MS;
 
@@ -26,6 +27,17 @@ pub(super) enum Verdict {
     /// It has other samples than the source's, before `--live-since`.
     OtherSender,
     Missing,
+    /// It has what was imported, but the source has more.
+    Incomplete,
+}
+
+/// What the verdict depends on besides the comparison.
+pub(super) struct Scope {
+    pub(super) live_since: Option<i64>,
+    /// What the source has within the selection, and the import leaves out.
+    pub(super) omissions: Vec<String>,
+    /// The flags that select a part of the source.
+    pub(super) selecting_flags: Vec<&'static str>,
 }
 
 /// The result of a batch, a day or all days.
@@ -67,36 +79,39 @@ pub(super) fn run(
     plan: &Plan,
     pipeline: &Pipeline<'_>,
     client: &Arc<Client>,
-    live_since: Option<i64>,
+    mut scope: Scope,
 ) -> Result<Verdict, String> {
     let mut progress = Progress::new("verifying", plan);
-    let (mut days, mut expired) = (BTreeMap::<i64, Tally>::new(), None);
+    let mut days = BTreeMap::<i64, Tally>::new();
+    let mut expired = 0;
+    // The pass that wrote has counted the same samples.
+    source.take_report();
+
     for window in &plan.windows {
         progress.begin(window);
         // The retention goes on deleting during a long import.
-        let oldest = pipeline.runtime.block_on(client.limits())?.oldest.unwrap_or(i64::MIN);
-        let retained = intersection(window.range, TimeRange::closed(oldest, i64::MAX));
-        if retained != Some(window.range) {
-            expired = Some(oldest);
-        }
-        let Some(range) = retained else { continue };
-        let day = range.until.div_euclid(DAY_MS);
+        let retention = pipeline.runtime.block_on(client.limits())?.retention;
+        let day = window.range.until.div_euclid(DAY_MS);
         let request = |batch| check(Arc::clone(client), batch);
-        pipeline.window(source, range, &mut progress, request, |tally| {
+        expired += pipeline.window(source, window.range, &retention, &mut progress, request, |tally| {
             days.entry(day).or_default().add(&tally)
         })?;
     }
     progress.finish();
-    if let Some(oldest) = expired {
-        println!(
-            "not verified: the samples before {}, which are older than the retention",
-            format_rfc3339(oldest)
-        );
+    if days.is_empty() && expired == 0 {
+        return Err(NOTHING_SELECTED.to_owned());
     }
-    if days.is_empty() {
-        return Err(if expired.is_some() { "nothing is left to verify" } else { NOTHING_SELECTED }.to_owned());
+
+    let total = print_days(&days, scope.live_since);
+    let merged = source.take_report();
+    if merged.deduplicated > 0 {
+        println!("{} samples were left out in favour of another replica's.", merged.deduplicated);
     }
-    Ok(report(&days, live_since))
+    scope.omissions.extend(merged.omissions());
+    if expired > 0 {
+        scope.omissions.push(format!("{expired} samples are older than the server's retention"));
+    }
+    Ok(conclude(&total, &scope))
 }
 
 async fn check(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, String> {
@@ -130,15 +145,16 @@ async fn check(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, String>
     Ok(tally)
 }
 
-fn report(days: &BTreeMap<i64, Tally>, live_since: Option<i64>) -> Verdict {
+/// Returns the total.
+fn print_days(days: &BTreeMap<i64, Tally>, live_since: Option<i64>) -> Tally {
     println!("day (UTC)   source samples  source checksum   server samples  server checksum   result");
     let mut total = Tally::default();
     for (day, tally) in days {
         let result = match tally.verdict(live_since) {
             Verdict::Missing => "MISSING SAMPLES",
             Verdict::OtherSender => "OTHER SAMPLES",
-            Verdict::Equal if tally.comparison.first_other.is_some() => "overlaps live writes",
-            Verdict::Equal => "equal",
+            _ if tally.comparison.first_other.is_some() => "overlaps live writes",
+            _ => "equal",
         };
         let Tally { source, server, .. } = tally;
         let date = format_rfc3339(day * DAY_MS);
@@ -152,11 +168,10 @@ fn report(days: &BTreeMap<i64, Tally>, live_since: Option<i64>) -> Verdict {
         );
         total.add(tally);
     }
-    explain(&total, live_since);
-    total.verdict(live_since)
+    total
 }
 
-fn explain(total: &Tally, live_since: Option<i64>) {
+fn conclude(total: &Tally, scope: &Scope) -> Verdict {
     let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
         total.comparison;
     println!("{identical} of {} samples are identical on the server.", total.source.samples);
@@ -167,7 +182,15 @@ fn explain(total: &Tally, live_since: Option<i64>) {
             series_text(&total.other_example)
         );
     }
-    match (total.verdict(live_since), first_missing.or(first_other).map(format_rfc3339)) {
+    for omission in &scope.omissions {
+        println!("not verified: {}", printable(omission));
+    }
+
+    let verdict = match total.verdict(scope.live_since) {
+        Verdict::Equal if !scope.omissions.is_empty() => Verdict::Incomplete,
+        verdict => verdict,
+    };
+    match (verdict, first_missing.or(first_other).map(format_rfc3339)) {
         (Verdict::Missing, Some(first)) => println!(
             "FAILED: {missing} samples are missing, the first at {first} of {}. The same command sends them again.",
             series_text(&total.missing_example)
@@ -176,9 +199,16 @@ fn explain(total: &Tally, live_since: Option<i64>) {
             "DIFFERENT: there are no gaps, and everything before is identical. If live writes began at that time, this is \
              expected: --live-since={first} accepts it. Otherwise another sender or import uses the same labels: see --label."
         ),
+        (Verdict::Incomplete, _) => {
+            println!("INCOMPLETE: the source has samples that the server lacks. Keep it if you need them.")
+        }
         (_, Some(_)) => {
             println!("Verified: there are no gaps, and everything before the live writes is identical.")
         }
         (_, None) => println!("Verified."),
     }
+    if verdict == Verdict::Equal && !scope.selecting_flags.is_empty() {
+        println!("That covers only the samples selected by {}.", scope.selecting_flags.join(", "));
+    }
+    verdict
 }

@@ -141,7 +141,12 @@ fn runtime_info(
         let retention_floor =
             Some(configuration.replication.horizon().floor).filter(|floor| *floor > i64::MIN);
         let reload_error = configuration.state.error();
+        let floors = configuration.replication.requested_floors().0.into_iter();
+        let loaded = configuration.current.load();
+        let ha = &loaded.isobar.ha;
         RuntimeInfo {
+            series_floors: floors.map(|(series, floor)| (series.tenant, series.matchers, floor)).collect(),
+            replica_labels: ha.replica_labels().filter(|_| ha.enabled).map(str::to_owned).collect(),
             reload_success,
             reload_error,
             last_config_ms,

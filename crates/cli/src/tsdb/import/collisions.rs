@@ -1,0 +1,176 @@
+//! Finds different series of blocks that would get the same labels at the same time. Reads only indexes.
+//!
+//! Two series can collide only if the labels of one no longer show where they came from. Such *candidates* are usually few, so
+//! only they are held in memory, and all other series are looked up among them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{Labels, TimeRange};
+
+use super::block::{OpenBlock, overlap};
+use super::blocks::SYMBOL_CACHE_BYTES;
+use super::catalog::Block;
+use super::entries::{Entry, MAX_ENTRIES, SmallestEntries};
+use super::progress::Progress;
+use super::selection::{Relabeled, Selection, collision_error, series_text};
+use super::source::{Plan, Window, intersection};
+
+/// Recognises the candidates.
+pub(super) struct Candidates {
+    /// Of the labels that are added to some series.
+    added_names: BTreeSet<String>,
+    /// External labels that differ from those of other blocks only until the flags are applied.
+    merged_externals: BTreeSet<Labels>,
+}
+
+impl Candidates {
+    pub(super) fn new<'a>(
+        blocks: impl Iterator<Item = &'a Block>,
+        selection: &Selection,
+    ) -> Result<Self, String> {
+        let mut by_result: BTreeMap<Labels, BTreeSet<Labels>> = BTreeMap::new();
+        for block in blocks {
+            let result = selection.relabel(Labels::empty(), &block.external, &[])?.labels;
+            by_result.entry(result).or_default().insert(block.external.clone());
+        }
+        Ok(Self {
+            added_names: by_result.keys().flatten().map(|(name, _)| name.to_owned()).collect(),
+            merged_externals: by_result.into_values().filter(|all| all.len() > 1).flatten().collect(),
+        })
+    }
+
+    pub(super) fn contains(&self, block: &Block, series: &Relabeled, selection: &Selection) -> bool {
+        self.merged_externals.contains(&block.external)
+            || series
+                .own
+                .iter()
+                .any(|(name, value)| self.added_names.contains(name) || selection.is_removed(name, value))
+    }
+}
+
+/// A block with the range of its selected chunks.
+pub(super) struct SurveyedBlock<'a> {
+    pub(super) block: &'a Block,
+    pub(super) range: TimeRange,
+    pub(super) has_candidates: bool,
+}
+
+pub(super) fn check(
+    blocks: &[SurveyedBlock<'_>],
+    candidates: &Candidates,
+    selection: &Selection,
+) -> Result<(), String> {
+    let mut ranges: Vec<TimeRange> =
+        blocks.iter().filter(|block| block.has_candidates).map(|block| block.range).collect();
+    // Blocks of different senders cover nearly the same ranges, which are checked once.
+    ranges.sort_by_key(|range| range.after);
+    ranges.dedup_by(|next, range| {
+        let is_similar = next.after <= range.after.midpoint(range.until);
+        if is_similar {
+            range.until = range.until.max(next.until);
+        }
+        is_similar
+    });
+
+    let plan = Plan { windows: ranges.into_iter().map(|range| Window { range, work: 1 }).collect() };
+    let mut progress = Progress::new("checking labels", &plan);
+    for window in &plan.windows {
+        progress.begin(window);
+        let overlapping = blocks.iter().filter(|block| intersection(block.range, window.range).is_some());
+        let blocks = overlapping.map(|surveyed| surveyed.block).collect();
+        RangeCheck { blocks, range: window.range, selection }.run(candidates, &mut progress)?;
+    }
+    progress.finish();
+    Ok(())
+}
+
+struct RangeCheck<'a> {
+    blocks: Vec<&'a Block>,
+    range: TimeRange,
+    selection: &'a Selection,
+}
+
+impl RangeCheck<'_> {
+    fn run(&self, candidates: &Candidates, progress: &mut Progress) -> Result<(), String> {
+        let mut open: Vec<OpenBlock> =
+            self.blocks.iter().map(|block| OpenBlock::new(block)).collect::<Result<_, _>>()?;
+        open.iter_mut().for_each(|block| block.reset_caches(SYMBOL_CACHE_BYTES / self.blocks.len()));
+
+        let mut from = None;
+        loop {
+            let mut smallest = SmallestEntries::new(from, MAX_ENTRIES);
+            self.scan(&mut open, progress, |entry, block, series| {
+                if candidates.contains(block, series, self.selection) {
+                    smallest.push(entry);
+                }
+            })?;
+            let mut entries = smallest.entries;
+            entries.sort_unstable();
+
+            let mut others = Vec::new();
+            self.scan(&mut open, progress, |entry, block, series| {
+                if entries.binary_search_by_key(&entry.key, |known| known.key).is_ok()
+                    && !candidates.contains(block, series, self.selection)
+                {
+                    others.push(entry);
+                }
+            })?;
+            entries.append(&mut others);
+            entries.sort_unstable();
+
+            for same_labels in entries.chunk_by(|a, b| a.key == b.key).filter(|entries| entries.len() > 1) {
+                self.compare(&mut open, same_labels)?;
+            }
+            from = smallest.next;
+            if from.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn scan(
+        &self,
+        open: &mut [OpenBlock],
+        progress: &mut Progress,
+        mut visit: impl FnMut(Entry, &Block, &Relabeled),
+    ) -> Result<(), String> {
+        for (position, (block, open)) in self.blocks.iter().zip(open).enumerate() {
+            open.scan(self.range, self.selection, |entry, series| {
+                visit(Entry::new(position, entry, &series.labels)?, block, series);
+                Ok(())
+            })?;
+            progress.advance(0, 0);
+        }
+        Ok(())
+    }
+
+    /// Fails if chunks of different series among `entries` overlap.
+    fn compare(&self, open: &mut [OpenBlock], entries: &[Entry]) -> Result<(), String> {
+        let describe = |(own, external): &(Labels, &Labels)| {
+            format!("{} with the external labels {}", series_text(own), series_text(external))
+        };
+
+        let mut seen: BTreeMap<(Labels, &Labels), Vec<TimeRange>> = BTreeMap::new();
+        for entry in entries {
+            let (series, chunks) = open[entry.block as usize].look_up(entry.id.into(), self.selection)?;
+            let origin = (series.own, &self.blocks[entry.block as usize].external);
+            let ranges: Vec<TimeRange> =
+                chunks.iter().filter_map(|chunk| overlap(chunk, self.range)).collect();
+
+            for (other, other_ranges) in seen.iter().filter(|(other, _)| **other != origin) {
+                if ranges.iter().any(|a| other_ranges.iter().any(|b| intersection(*a, *b).is_some())) {
+                    let remedy = "If they are replicas, name the label with --replica-label. Otherwise keep them apart with \
+                                  --prefer-external-labels, or leave them out with --match";
+                    return Err(collision_error(
+                        &describe(other),
+                        &describe(&origin),
+                        &series.labels,
+                        remedy,
+                    ));
+                }
+            }
+            seen.entry(origin).or_default().extend(ranges);
+        }
+        Ok(())
+    }
+}

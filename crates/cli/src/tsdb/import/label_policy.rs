@@ -1,0 +1,99 @@
+//! Which labels of blocks and series name a replica or a tenant.
+
+use std::collections::BTreeSet;
+
+use formats::tsdb::Meta;
+
+/// Targets use this name too, for example for the replicas of a database.
+pub(super) const AMBIGUOUS_LABEL: &str = "replica";
+/// The names that the guides of Thanos, Mimir and the Prometheus Operator give replica labels.
+pub(super) const REPLICA_LABELS: [&str; 6] = [
+    AMBIGUOUS_LABEL,
+    "prometheus_replica",
+    "__replica__",
+    "receive_replica",
+    "rule_replica",
+    "thanos_ruler_replica",
+];
+const MIMIR_TENANT_LABEL: &str = "__org_id__";
+
+#[derive(Debug)]
+pub(super) struct LabelPolicy {
+    /// `--replica-label`, which replaces [`REPLICA_LABELS`].
+    pub(super) replica_labels: Vec<String>,
+    /// Those that the server removes from live writes.
+    pub(super) server_replica_labels: Vec<String>,
+    pub(super) tenant_label: String,
+    /// Only this tenant's blocks are imported.
+    pub(super) tenant: Option<String>,
+    pub(super) server_has_tenants: bool,
+}
+
+impl LabelPolicy {
+    /// The replica labels that the user or the server has named.
+    pub(super) fn named_replica_labels(&self) -> Vec<String> {
+        [&self.replica_labels[..], &self.server_replica_labels].concat()
+    }
+
+    pub(super) fn is_block_replica(&self, name: &str) -> bool {
+        self.named_replica_labels().iter().any(|label| label == name)
+            || self.replica_labels.is_empty() && REPLICA_LABELS.contains(&name)
+    }
+
+    /// Whether an external label is added to the series.
+    pub(super) fn is_added(&self, name: &str) -> bool {
+        // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its series.
+        !(self.is_block_replica(name)
+            || name.starts_with("__")
+            || self.tenant.is_some() && name == self.tenant_label)
+    }
+
+    /// Receive stores the external labels of its senders inside the series.
+    fn is_from_receive(&self, meta: &Meta) -> bool {
+        meta.labels.contains_key(&self.tenant_label) || meta.labels.contains_key("receive_replica")
+    }
+
+    /// The replica labels inside the series of a block.
+    pub(super) fn series_replica_labels(&self, meta: &Meta) -> Vec<String> {
+        let mut names = self.named_replica_labels();
+        if self.replica_labels.is_empty() && meta.labels.keys().any(|name| !name.starts_with("__")) {
+            names.extend(
+                REPLICA_LABELS.into_iter().filter(|name| *name != AMBIGUOUS_LABEL).map(str::to_owned),
+            );
+        }
+        // A sidecar names its replica in the block, so a label of that name inside a series is the target's.
+        names.retain(|name| self.is_from_receive(meta) || !meta.labels.contains_key(name));
+        names
+    }
+
+    /// Whether only the user can know what [`AMBIGUOUS_LABEL`] means inside the series of a block.
+    pub(super) fn is_ambiguous(&self, meta: &Meta) -> bool {
+        self.replica_labels.is_empty() && self.is_from_receive(meta)
+    }
+
+    /// Empty for a block without one.
+    fn tenant_of<'a>(&self, meta: &'a Meta) -> &'a str {
+        meta.labels
+            .get(&self.tenant_label)
+            .or_else(|| meta.labels.get(MIMIR_TENANT_LABEL))
+            .map_or("", String::as_str)
+    }
+
+    pub(super) fn is_selected(&self, meta: &Meta) -> bool {
+        self.tenant.as_ref().is_none_or(|tenant| tenant == self.tenant_of(meta))
+    }
+
+    /// Fails if one tenant would get the series of another. Without tenants on the server, Receive's label keeps them apart.
+    pub(super) fn check_tenants(&self, blocks: &[&Meta]) -> Result<(), String> {
+        let of_mimir: BTreeSet<_> =
+            blocks.iter().filter_map(|meta| meta.labels.get(MIMIR_TENANT_LABEL)).collect();
+        let of_receive: BTreeSet<_> = blocks.iter().map(|meta| meta.labels.get(&self.tenant_label)).collect();
+        if of_mimir.len() > 1 || self.server_has_tenants && of_receive.len() > 1 {
+            let tenants: BTreeSet<&str> = blocks.iter().map(|meta| self.tenant_of(meta)).collect();
+            return Err(format!(
+                "blocks of several tenants, {tenants:?}: import each on its own with --source.tenant=NAME"
+            ));
+        }
+        Ok(())
+    }
+}

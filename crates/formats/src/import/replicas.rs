@@ -1,0 +1,87 @@
+//! Merges the samples that several blocks or replicas have of one series.
+//!
+//! Replicas scrape at different times, so one is preferred and another only fills its gaps. What counts as a gap follows from
+//! the spacing of the neighbouring samples, so it holds for any scrape interval, and when the interval changes.
+
+use model::seam::SeriesData;
+
+use super::{is_stale_at, pick, value_key};
+
+/// Assumed when each replica has a single sample, ms.
+const UNKNOWN_INTERVAL: u64 = 2 * 3_600_000;
+/// Between replicas of the same writes, only samples that are this close are duplicates, ms.
+const SAME_WRITE_INTERVAL: u64 = 1000;
+
+/// Adds the samples of `other` to `data`. Returns how many are lost, because `data` has another value at their timestamp.
+pub fn join_overlapping(data: &mut SeriesData, other: &SeriesData) -> u64 {
+    let conflicts = shared_timestamps(data, other).filter(|is_equal| !is_equal).count();
+    data.join(other);
+    conflicts as u64
+}
+
+/// For each timestamp that both have, whether the values are equal.
+fn shared_timestamps(a: &SeriesData, b: &SeriesData) -> impl Iterator<Item = bool> {
+    b.stamps.iter().enumerate().filter_map(move |(in_b, timestamp)| {
+        let in_a = a.stamps.binary_search(timestamp).ok()?;
+        Some(value_key(a, in_a) == value_key(b, in_b))
+    })
+}
+
+/// The samples of `preferred`, and those of `other` in its gaps. A staleness marker stays only if the series ends on both.
+pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+    // The replicas of Thanos Receive hold the same writes, which need not be regular.
+    let identical = shared_timestamps(preferred, other).filter(|is_equal| *is_equal).count();
+    let has_same_writes = 2 * identical > preferred.stamps.len().min(other.stamps.len());
+    let max_interval = has_same_writes.then_some(SAME_WRITE_INTERVAL);
+
+    let values: Vec<usize> = (0..preferred.stamps.len()).filter(|at| !is_stale_at(preferred, *at)).collect();
+    let is_in_gap = |at: usize| {
+        let timestamp = other.stamps[at];
+        let next = values.partition_point(|value| preferred.stamps[*value] < timestamp);
+        let neighbours = [next.checked_sub(1).map(|before| values[before]), values.get(next).copied()];
+
+        let preferred_interval =
+            neighbours.iter().filter_map(|neighbour| spacing(preferred, (*neighbour)?)).max();
+        let intervals = [preferred_interval, spacing(other, at), max_interval];
+        let interval = intervals.into_iter().flatten().min().unwrap_or(UNKNOWN_INTERVAL);
+        is_gap(neighbours.map(|neighbour| Some(preferred.stamps[neighbour?].abs_diff(timestamp))), interval)
+    };
+
+    let kept = (0..preferred.stamps.len())
+        .filter(|at| !is_stale_at(preferred, *at) || !continues(other, preferred.stamps[*at]));
+    let added = (0..other.stamps.len()).filter(|at| match is_stale_at(other, *at) {
+        true => !continues(preferred, other.stamps[*at]),
+        false => is_in_gap(*at),
+    });
+    let mut merged = pick(preferred, kept);
+    merged.join(&pick(other, added));
+
+    let is_repeated_marker = |at: usize| at > 0 && is_stale_at(&merged, at) && is_stale_at(&merged, at - 1);
+    pick(&merged, (0..merged.stamps.len()).filter(|at| !is_repeated_marker(*at)))
+}
+
+/// Whether a sample is missing at a time with these distances to the previous and the next one.
+fn is_gap(distances: [Option<u64>; 2], interval: u64) -> bool {
+    let half = interval / 2;
+    match distances {
+        [Some(before), Some(after)] => {
+            before + after > interval.saturating_add(half) && before > half && after >= half
+        }
+        // The counterpart of a closer sample may be just outside the range that was read.
+        [Some(distance), None] | [None, Some(distance)] => distance >= interval,
+        [None, None] => true,
+    }
+}
+
+/// The distance of a sample to its nearest neighbour.
+fn spacing(data: &SeriesData, at: usize) -> Option<u64> {
+    let around = &data.stamps[at.saturating_sub(1)..data.stamps.len().min(at + 2)];
+    around.windows(2).map(|pair| pair[1].abs_diff(pair[0])).min()
+}
+
+/// Whether `data` goes on with a value after `timestamp`. If its next sample was not read, the previous one decides.
+fn continues(data: &SeriesData, timestamp: i64) -> bool {
+    let Some(last) = data.stamps.len().checked_sub(1) else { return false };
+    let at = data.stamps.partition_point(|other| *other < timestamp).min(last);
+    !is_stale_at(data, at) && data.stamps[at].abs_diff(timestamp) < spacing(data, at).unwrap_or(1)
+}
