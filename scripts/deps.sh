@@ -4,11 +4,17 @@
 set -euo pipefail
 
 stage=${1:?usage: scripts/deps.sh build|check|test|demo|kubernetes}
+# Debian's default PATH has these only for root.
+PATH=$PATH:/usr/sbin:/sbin
 missing=()
+optional=()
 want() { # want PACKAGE, when the command that follows fails
     local package=$1
     shift
     "$@" >/dev/null 2>&1 || missing+=("$package")
+}
+want_optional() { # like want, for a package whose tests are skipped without it
+    "${@:2}" >/dev/null 2>&1 || optional+=("$1")
 }
 
 command -v cargo >/dev/null 2>&1 || {
@@ -21,21 +27,21 @@ want ca-certificates test -d /usr/share/ca-certificates/mozilla
 if [ "$stage" = test ] || [ "$stage" = demo ]; then
     want curl command -v curl
 fi
-if [ "$stage" = check ]; then
+if [ "$stage" = check ] || [ "$stage" = test ]; then
     want python3 command -v python3
 fi
 if [ "$stage" = test ]; then
-    want e2fsprogs command -v mkfs.ext4
-    want strace command -v strace
-    want faketime command -v faketime
-    want iproute2 command -v ip
-    want nftables command -v nft
+    want_optional e2fsprogs command -v mkfs.ext4
+    want_optional strace command -v strace
+    want_optional faketime command -v faketime
+    want_optional iproute2 command -v ip
+    want_optional nftables command -v nft
     want shellcheck command -v shellcheck
-    want adduser command -v adduser
+    want_optional adduser command -v adduser
     want zstd command -v zstd
-    want chromium command -v chromium
+    want_optional chromium command -v chromium
     # Debian's Python cannot create virtual environments without it.
-    want python3-venv python3 -c 'import ensurepip, venv'
+    want_optional python3-venv python3 -c 'import ensurepip, venv'
 fi
 if [ "$stage" = kubernetes ]; then
     want iproute2 command -v ip
@@ -43,6 +49,11 @@ if [ "$stage" = kubernetes ]; then
     want procps command -v pgrep
     want python3 command -v python3
     want skopeo command -v skopeo
+fi
+if [ "$(id -u)" -eq 0 ]; then
+    missing+=("${optional[@]}")
+elif [ ${#optional[@]} -gt 0 ]; then
+    echo "some tests will be skipped; to install their tools:  sudo apt-get install -y ${optional[*]}" >&2
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 

@@ -1,5 +1,8 @@
-"""Tests of summary.py and words.py."""
+"""Tests of summary.py, words.py and deps.sh."""
 
+import shutil
+import subprocess
+import tempfile
 import unittest
 from pathlib import Path
 
@@ -30,6 +33,29 @@ skipped: tier tools: no strace
 
 test result: FAILED. 2 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; finished in 4.20s
 """
+
+
+class DepsTest(unittest.TestCase):
+    def run_as_ordinary_user(self, tools: list[str]) -> subprocess.CompletedProcess[str]:
+        with tempfile.TemporaryDirectory() as directory:
+            for tool in ["id", "cargo", "g++", "make", "curl", "python3", "shellcheck", *tools]:
+                mock = Path(directory, tool)
+                mock.write_text("#!/bin/sh\necho 1000\n")
+                mock.chmod(0o755)
+
+            command = [str(shutil.which("bash")), str(Path(__file__).with_name("deps.sh")), "test"]
+            return subprocess.run(command, env={"PATH": directory}, capture_output=True, text=True, check=False)
+
+    def test_tools_of_optional_tiers_are_only_reported(self) -> None:
+        result = self.run_as_ordinary_user(["zstd"])
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertIn("chromium", result.stderr)
+        self.assertNotEqual("e2fsprogs" in result.stderr, Path("/sbin/mkfs.ext4").exists())
+
+    def test_a_missing_required_tool_is_an_error(self) -> None:
+        result = self.run_as_ordinary_user([])
+        self.assertEqual(result.returncode, 1)
+        self.assertIn("missing: zstd", result.stderr)
 
 
 class Summary(unittest.TestCase):

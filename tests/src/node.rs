@@ -46,7 +46,9 @@ impl Ports {
 
     fn take() -> Result<Self> {
         for block in 0..60 {
-            let lock = File::create(std::env::temp_dir().join(format!("isobar-tests-ports-{block}")))?;
+            let path = std::env::temp_dir().join(format!("isobar-tests-ports-{block}"));
+            // A file that another user's run has left can be locked, but not written.
+            let lock = File::open(&path).or_else(|_| File::create(&path))?;
             if lock.try_lock().is_ok() {
                 return Ok(Self {
                     first: 20_000 + block * Self::COUNT,
