@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use tests::cluster::{PATIENCE, is_whole, spawn};
-use tests::node::Node;
+use tests::node::{Node, binary};
 
 const FLAGS: &[&str] = &["--config.file=/dev/null", "--storage.tsdb.retention.time=100y"];
 /// Of the stored clusters.
@@ -43,10 +43,14 @@ fn versions() -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+fn archive(results: &Path, kind: &str) -> Result<PathBuf> {
+    let version = results.file_stem().context("a file")?.to_string_lossy();
+    Ok(results.with_file_name(format!("{version}-{kind}.tar.zst")))
+}
+
 /// Unpacks the folders of a version's `kind` into `into`.
 fn unpack(answers: &Path, kind: &str, into: &Path) -> Result<()> {
-    let version = answers.file_stem().context("a file")?.to_string_lossy();
-    let archive = answers.with_file_name(format!("{version}-{kind}.tar.zst"));
+    let archive = archive(answers, kind)?;
     let output = Command::new("tar").arg("--zstd").arg("-xf").arg(&archive).arg("-C").arg(into).output()?;
     let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.success(), "unpacking {} (needs tar and zstd): {complaint}", archive.display());
@@ -113,10 +117,15 @@ fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
     for results in versions()? {
         let dir = tempfile::tempdir()?;
         unpack(&results, "one", dir.path())?;
+        if dir.path().join("data/db/days").try_exists()? {
+            // This version wrote day files itself.
+            continue;
+        }
         // A stop flushes what was only in the WAL, which otherwise takes five minutes.
         Node::start(&dir.path().join("data"), FLAGS)?.stop()?;
         nodes.push((Node::start(&dir.path().join("data"), FLAGS)?, results, dir));
     }
+    ensure!(!nodes.is_empty(), "no version needs a conversion");
     for (node, results, _) in &mut nodes {
         node.eventually(PATIENCE, "all samples are in day files", |node| {
             let (_, metrics) = node.get("/metrics")?;
@@ -126,6 +135,35 @@ fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
         })?;
         check(node, results)?;
     }
+    Ok(())
+}
+
+#[test]
+fn backups_of_earlier_versions_restore() -> Result<()> {
+    let mut restored = 0;
+    for results in versions()? {
+        if !archive(&results, "backup")?.try_exists()? {
+            continue;
+        }
+        let directory = tempfile::tempdir()?;
+        unpack(&results, "backup", directory.path())?;
+
+        let data = directory.path().join("data");
+        let output = Command::new(binary())
+            .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
+            .arg(format!("file://{}", directory.path().join("backup").display()))
+            .output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+        let node = Node::start(&data, FLAGS)?;
+        check(&node, &results)?;
+        ensure!(
+            node.value("count(last_over_time(late{n='now'}[100y]))", Some(4e9))?.is_some(),
+            "the unsealed day is missing"
+        );
+        restored += 1;
+    }
+    ensure!(restored > 0, "no version has a backup");
     Ok(())
 }
 
