@@ -11,6 +11,8 @@ mod dashboards;
 mod diagnosis;
 #[path = "pages/regions.rs"]
 mod regions;
+#[path = "pages/transformations.rs"]
+mod transformations;
 
 use std::path::Path;
 use std::time::Duration;

@@ -7,9 +7,9 @@ import { isPresent, reduce, supported, Unsupported } from "./reduce.js";
 import { formatValue, unitOf } from "./units.js";
 
 /** `/pattern/flags`, or else a pattern for the whole text. */
-export function regexOf(text) {
+export function regexOf(text, { keepGlobal = false } = {}) {
   const [, pattern, flags] = /^\/(.*)\/([gimsy]*)$/s.exec(text) ?? [];
-  return pattern === undefined ? new RegExp(`^${text}$`) : new RegExp(pattern, flags.replace(/[gy]/g, ""));
+  return pattern === undefined ? new RegExp(`^${text}$`) : new RegExp(pattern, flags.replace(keepGlobal ? /y/g : /[gy]/g, ""));
 }
 
 const MATCHERS = {

@@ -99,6 +99,11 @@ function filterFieldsByName(frame, { include, exclude }) {
   return frame.filter((field) => isListed(field, include, true) && !isListed(field, exclude));
 }
 
+function renameByRegex(frame, { regex, renamePattern }) {
+  const pattern = regexOf(regex, { keepGlobal: true });
+  return frame.map((field) => renamed(field, field.name.replace(pattern, renamePattern)));
+}
+
 function reduceSeries(frames, { mode, reducers = ["max"], labelsToFields: withLabels }) {
   if (mode === "reduceFields" || withLabels) throw new Unsupported("this mode of the transformation “reduce”");
   const fields = frames.flat().filter(({ type }) => type === "number");
@@ -123,7 +128,7 @@ const TRANSFORMATIONS = {
   filterFieldsByName: each(filterFieldsByName),
   sortBy: each((frame, { sort: [by] = [] }) => (by ? sortedBy(frame, by.field, by.desc) : frame)),
   limit: each((frame, { limitField = 10 }) => picked(frame, limitField < 0 ? rowsOf(frame).slice(limitField) : rowsOf(frame).slice(0, limitField))),
-  renameByRegex: each((frame, { regex, renamePattern }) => frame.map((field) => renamed(field, field.name.replace(regexOf(regex), renamePattern)))),
+  renameByRegex: each(renameByRegex),
 };
 
 /** A function that applies the transformations of a panel. Fails before any query if one is not supported. */
