@@ -43,8 +43,8 @@ const ROUNDS: u64 = 5;
 /// are busy.
 const REFUSAL: Duration = Duration::from_millis(2_500);
 
-/// Within which time a node ends that is told to, whatever hangs: 30 s, and what a busy machine needs.
-const STOP: Duration = Duration::from_secs(45);
+/// The documented time within which a node exits after SIGTERM, even without a quorum.
+const STOP: Duration = Duration::from_secs(30);
 
 /// What strace does for a disk whose every fsync takes 300 ms longer.
 const SLOW_FSYNC: &str = "fdatasync:delay_enter=300000";

@@ -179,6 +179,7 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
     };
     let mut cluster = Cluster::start(Options::new(12))?;
     let mut id = 1;
+    let mut exceeded = Vec::new();
     for (way, trials, limit) in [
         (Way::Killed, kills, Duration::from_secs(3)),
         (Way::KilledAtRest, kills.div_ceil(5), Duration::from_secs(3)),
@@ -190,10 +191,14 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
             all.extend(outages(&mut cluster, way, id)?);
             id += 8;
         }
-        let worst = all.iter().max().copied().unwrap_or_default();
-        let kept = if worst <= limit { "kept" } else { "NOT kept by the longest" };
-        println!("{} (promised {limit:?}: {kept})", figures(&format!("leader {way:?}"), trials, all));
+        let worst = all.iter().max().copied().context("no failover was measured")?;
+        let summary = format!("{} (limit {limit:?})", figures(&format!("leader {way:?}"), trials, all));
+        println!("{summary}");
+        if worst > limit {
+            exceeded.push(summary);
+        }
     }
+    ensure!(exceeded.is_empty(), "I12: failovers exceeded their limit: {exceeded:#?}");
     Ok(())
 }
 

@@ -48,11 +48,6 @@ fn f4_one_broken_link_i1_to_i6_i12() -> Result<()> {
 }
 
 #[test]
-fn f18_a_leader_that_nobody_answers_is_terminated_i1_to_i6_i11() -> Result<()> {
-    run("f18-stuck", Options::new(181), &[Fault::TerminateStuck])
-}
-
-#[test]
 fn f16_giant_scrapes_requests_and_deletions_i1_to_i6_i11_i25() -> Result<()> {
     run("f16-giants", Options::new(161), &[Fault::GiantScrape, Fault::GiantWrites, Fault::MassDelete])
 }
@@ -194,11 +189,11 @@ fn f18_a_configuration_is_rolled_out_and_back_i22_to_i24() -> Result<()> {
     run("f18-rollout", Options { alerts: true, ..Options::new(182) }, &[Fault::RollingConfiguration])
 }
 
-/// The faults that have latency bounds. Other scenarios run them too, but share the cores and assert no duration.
+/// The faults that have latency bounds. Other scenarios run most of them too, but share the cores and assert no duration.
 #[test]
-fn timed_rejections_handovers_and_deletions_i11_i13_i15() -> Result<()> {
+fn timed_rejections_shutdown_handovers_and_deletions_i11_i13_i15() -> Result<()> {
     let disks = options(201, &[Need::Disks]);
-    let mut faults = vec![Fault::KillTwo, Fault::IsolateLeader];
+    let mut faults = vec![Fault::KillTwo, Fault::IsolateLeader, Fault::TerminateStuck];
     if disks.is_some() {
         faults.push(Fault::FullDiskLeader);
     }

@@ -1,5 +1,5 @@
 //! Random queries of the whole language over random data of every kind, evaluated by Isobar and by a
-//! Prometheus 3 that is given as `ISOBAR_PROMETHEUS` (Debian's is too old): the same series, points,
+//! Prometheus 3 (the pinned version, or `ISOBAR_PROMETHEUS`): the same series, points,
 //! histograms, kinds of errors and annotations.
 //!
 //! Each hundred queries have data of their own, and so a Prometheus of their own. `ISOBAR_DIFF_QUERIES` and
@@ -14,7 +14,7 @@ use benches::http::{Client, encoded};
 use model::Labels;
 use serde_json::Value;
 use tests::node::Node;
-use tests::peer::start_prometheus;
+use tests::peer::{of_prometheus3, start_prometheus};
 use tests::random_query::{Queries, Random, TIMES, series};
 use tests::remote_write::{Series, Version, body_v2, send, series_of};
 
@@ -207,10 +207,12 @@ fn difference(ours: &Answer, theirs: &Answer) -> Option<String> {
 #[test]
 #[allow(clippy::print_stdout, reason = "a conformance run prints its counts")]
 fn random_queries_answer_as_prometheus_3_does() -> Result<()> {
-    let Some(program) = environment("ISOBAR_PROMETHEUS") else {
-        tests::tier("prometheus3", Some("ISOBAR_PROMETHEUS does not name a Prometheus 3 binary".to_owned()));
+    let found = environment("ISOBAR_PROMETHEUS").map_or_else(|| of_prometheus3("prometheus"), Ok);
+    if !tests::tier("peers", found.as_ref().err().cloned()) {
         return Ok(());
-    };
+    }
+    let program = found.map_err(anyhow::Error::msg)?;
+
     let asked = |name, default| environment(name).map_or(Ok(default), |text| text.parse::<u64>());
     let (count, first) = (asked("ISOBAR_DIFF_QUERIES", 400)?, asked("ISOBAR_DIFF_SEED", 1)?);
     let folder = tempfile::tempdir()?;

@@ -6,7 +6,6 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, encoded};
@@ -103,17 +102,31 @@ pub(super) fn scrape(s: &mut Scenario, at: usize) -> Result<u64> {
     resumes(s)?;
     target.ended.store(true, Ordering::SeqCst);
     until(s, "the series that is missing has ended", |s| all_show(s, SERIES - 1))?;
-    // No other series got a staleness marker in place of a sample. Only successful scrapes count, because one can time out on a
-    // busy machine; the latest ones may be partly committed.
-    let window = 4 * INTERVAL;
-    let successes = format!("scalar(sum_over_time(up{{job=\"giant\"}}[{window}s]))");
-    s.load.run_for(Duration::from_secs(window as u64));
-    let gaps = count(s, at, &format!("count(count_over_time(giant[{window}s]) < {successes} - 2)"))?;
-    ensure!(gaps == 0, "{gaps} series have gaps");
+    check_scrapes_are_complete(s, at)?;
     until(s, "all other series continue", |s| all_show(s, SERIES - 1))?;
     s.cluster.configure(at, "")?;
     resumes(s)?;
     Ok(target.scrapes.load(Ordering::SeqCst))
+}
+
+/// Requires that the next successful scrapes store a sample of every remaining series, not a staleness marker.
+fn check_scrapes_are_complete(s: &Scenario, at: usize) -> Result<()> {
+    let since = s.clock.now_ms() as f64 / 1000.0;
+    let mut times: Vec<f64> = Vec::new();
+    until(s, "two more scrapes succeed", |s| {
+        let up = s.cluster.node(at)?.query("up{job=\"giant\"}[1m]", None)?;
+        // A scrape can time out on a busy machine, and the newest one may be partly committed.
+        let committed = up[0]["values"].as_array().into_iter().flatten().rev().skip(1);
+        let successful = committed.filter(|sample| sample[1] == "1");
+        times = successful.filter_map(|sample| sample[0].as_f64()).filter(|time| *time > since).collect();
+        Ok(times.len() >= 2)
+    })?;
+
+    for time in times {
+        let stored = count(s, at, &format!("count(count_over_time(giant[10ms] @ {time}))"))?;
+        ensure!(stored == SERIES - 1, "the scrape at {time} stored {stored} of {} series", SERIES - 1);
+    }
+    Ok(())
 }
 
 /// Each node is sent a giant request and acknowledges it; gives how many bytes that were.
