@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -13,10 +14,11 @@ use tempfile::TempDir;
 
 use crate::alerts::Alerts;
 use crate::clock::Clocks;
-use crate::node::{Launch, Node, binary};
+use crate::node::{Launch, Node, binary, free_address};
 use crate::packets::Packets;
 use crate::power::Disk;
 use crate::proxy::{End, Proxy};
+use crate::tls::Security;
 
 /// Longest wait for a cluster to be as it should.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -25,7 +27,7 @@ pub const SHARDS: u32 = 3;
 /// How long a node may take to tell what it sees of the cluster.
 const STATUS_PATIENCE: Duration = Duration::from_secs(5);
 /// Names of nodes, by number.
-const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 /// The flags of a node of a cluster of `expect` nodes.
 pub fn flags(name: &str, expect: usize, more: &[String]) -> Vec<String> {
@@ -97,8 +99,16 @@ pub fn command(node: &Node, args: &[&str]) -> Result<String> {
 /// What a cluster is made of.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Nodes: 3 to 5.
+    /// Nodes: 3 to 6.
     pub nodes: usize,
+    /// Number of zones, to which the nodes are assigned in turn.
+    pub zones: Option<usize>,
+    /// Number of shards.
+    pub shards: u32,
+    /// TLS and authentication on both ports. Traffic then bypasses the proxy, which cannot identify encrypted peers.
+    pub security: Option<Arc<Security>>,
+    /// The initial configuration file of every node.
+    pub config: String,
     /// Where jitter comes from.
     pub seed: u64,
     /// Megabytes of the disk that each node gets for itself (needs root); `None` = folders on a common one.
@@ -121,6 +131,10 @@ impl Options {
     pub fn new(seed: u64) -> Self {
         Self {
             nodes: 3,
+            zones: None,
+            shards: SHARDS,
+            security: None,
+            config: String::new(),
             seed,
             disk_megabytes: None,
             clocks: false,
@@ -138,6 +152,8 @@ pub struct Cluster {
     pub proxy: Proxy,
     /// Where clients reach the nodes, whoever runs there just now.
     pub addresses: Vec<String>,
+    /// The nodes' HTTPS addresses, with [`Options::security`]; `addresses` are then gateways to these.
+    pub https_addresses: Vec<String>,
     /// The nodes' disks, if they have their own.
     pub disks: Vec<Disk>,
     /// The nodes' wall clocks, if they have their own.
@@ -162,9 +178,16 @@ impl Cluster {
         let proxy = Proxy::new(options.seed)?;
         let count = options.nodes;
         let packets = options.namespaces.then(|| Packets::new(count)).transpose()?;
-        let (addresses, advertised) = match &packets {
-            Some(packets) => (0..count).map(|at| packets.addresses(at)).unzip(),
-            None => {
+        let mut https_addresses = Vec::new();
+        let (addresses, advertised) = match (&packets, &options.security) {
+            (Some(packets), _) => (0..count).map(|at| packets.addresses(at)).unzip(),
+            (None, Some(security)) => {
+                let free_addresses = || (0..count).map(|_| free_address()).collect::<Result<Vec<_>>>();
+                https_addresses = free_addresses()?;
+                let gateways = https_addresses.iter().map(|address| security.start_gateway(address));
+                (gateways.collect::<Result<_>>()?, free_addresses()?)
+            }
+            (None, None) => {
                 let clients = (0..count).map(|at| proxy.client_address(at));
                 let peers = (0..count).map(|at| proxy.peer_address(at));
                 (clients.collect::<Result<_>>()?, peers.collect::<Result<_>>()?)
@@ -172,6 +195,7 @@ impl Cluster {
         };
         let mut cluster = Self {
             addresses,
+            https_addresses,
             advertised,
             clocks: options.clocks.then(|| Clocks::new(count)).transpose()?,
             packets,
@@ -183,7 +207,7 @@ impl Cluster {
             folder: tempfile::tempdir()?,
             proxy,
             nodes: (0..count).map(|_| None).collect(),
-            ids: Vec::new(),
+            ids: vec![String::new(); count],
             ended: Vec::new(),
             options,
         };
@@ -192,12 +216,41 @@ impl Cluster {
         }
         cluster.wait_until_ready()?;
         for at in 0..count {
-            let id = status(cluster.node(at)?)?["node"].as_str().context("a node id")?.to_owned();
-            cluster.proxy.name(u64::from_str_radix(&id, 16).context("a node id in hex")?, at);
-            cluster.ids.push(id);
+            cluster.record_id(at)?;
         }
         cluster.wait_whole(PATIENCE)?;
         Ok(cluster)
+    }
+
+    fn record_id(&mut self, at: usize) -> Result<()> {
+        let id = status(self.node(at)?)?["node"].as_str().context("a node id")?.to_owned();
+        self.proxy.name(u64::from_str_radix(&id, 16).context("a node id in hex")?, at);
+        self.ids[at] = id;
+        Ok(())
+    }
+
+    /// The name of a node.
+    pub fn name(&self, at: usize) -> &'static str {
+        NAMES[at]
+    }
+
+    /// The zone of a node, if the cluster has zones.
+    pub fn zone(&self, at: usize) -> Option<usize> {
+        self.options.zones.map(|zones| at % zones)
+    }
+
+    /// Deletes the data of a stopped node, starts its replacement and waits until that is ready.
+    pub fn replace(&mut self, at: usize) -> Result<()> {
+        ensure!(self.nodes[at].is_none(), "node {} is still running", NAMES[at]);
+        std::fs::remove_dir_all(self.data(at))?;
+
+        self.options.flags.push("--cluster.replace".to_owned());
+        let spawned = self.spawn(at);
+        self.options.flags.pop();
+        spawned?;
+
+        self.wait_until_ready()?;
+        self.record_id(at)
     }
 
     /// The time allowed for something that is promised within `limit`: that limit if [`Options::timed`] is set, otherwise a
@@ -289,18 +342,30 @@ impl Cluster {
             // Faults strike at lines of the log.
             more.push("--log.level=debug".to_owned());
         }
+        more.extend(self.zone(at).map(|zone| format!("--node.zone=zone-{zone}")));
+        let mut how = how.clone();
+        if let Some(security) = &self.options.security {
+            more.extend(security.flags());
+            how.listen = Some((self.https_addresses[at].clone(), self.advertised[at].clone()));
+        }
         more.extend_from_slice(&self.options.flags);
         let mut flags = flags(NAMES[at], self.len(), &more);
         let config = self.config(at);
         if !config.try_exists()? {
-            std::fs::write(&config, self.common())?;
+            std::fs::write(&config, self.common() + &self.options.config)?;
         }
         for flag in flags.iter_mut().filter(|flag| *flag == "--config.file=/dev/null") {
             *flag = format!("--config.file={}", config.display());
         }
-        let (mut node, peer) = launch(&self.data(at), &flags, how)?;
+        if let Some(flag) = flags.iter_mut().find(|flag| flag.starts_with("--cluster.shards=")) {
+            *flag = format!("--cluster.shards={}", self.options.shards);
+        }
+
+        let (mut node, peer) = launch(&self.data(at), &flags, &how)?;
         node.wait_for_http()?;
-        if self.packets.is_none() {
+        if self.options.security.is_some() {
+            node.address.clone_from(&self.addresses[at]);
+        } else if self.packets.is_none() {
             self.proxy.set_upstream(at, &peer, &node.address)?;
         }
         self.nodes[at] = Some(node);

@@ -69,7 +69,7 @@ impl Shape {
     }
 
     /// The sum of a round's values.
-    fn sum(&self, round: u64) -> f64 {
+    pub(crate) fn sum(&self, round: u64) -> f64 {
         (0..self.series).map(|series| self.value(round, series)).sum()
     }
 }

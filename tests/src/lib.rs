@@ -13,6 +13,8 @@
 //! `random_query` makes queries and series, `naive` evaluates slowly what it can. Tests that need root or a
 //! tool say so through [`tier`]: they print why they are skipped, and fail instead where `REQUIRE_TIERS`
 //! names the tier.
+//!
+//! `production` runs six nodes with all features enabled, which `tls` secures.
 
 pub mod alerts;
 pub mod clock;
@@ -39,6 +41,7 @@ pub mod sink;
 pub mod spread;
 pub mod stubs;
 pub mod three;
+pub mod tls;
 pub mod trace;
 pub mod wire;
 

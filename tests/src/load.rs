@@ -44,7 +44,19 @@ struct Progress {
     leader_changes: u64,
 }
 
+/// How much load there is.
+#[derive(Clone, Copy, Debug)]
+pub struct Intensity {
+    /// Number of writers, at most one for each node.
+    pub writers: usize,
+    /// Number of readers.
+    pub readers: usize,
+    /// The factor by which all intervals between requests are longer than at full speed.
+    pub slowdown: u32,
+}
+
 struct Shared {
+    slowdown: u32,
     clock: Arc<dyn Clock>,
     /// Where clients reach the nodes.
     addresses: Vec<String>,
@@ -107,8 +119,21 @@ impl Load {
         first_id: u64,
         readers: usize,
     ) -> Result<Self> {
-        let count = addresses.len();
+        let intensity = Intensity { writers: addresses.len(), readers, slowdown: 1 };
+        Self::start_with(addresses, clock, seed, first_id, intensity)
+    }
+
+    /// Like [`Load::start`], with the given intensity.
+    pub fn start_with(
+        addresses: &[String],
+        clock: &Arc<dyn Clock>,
+        seed: u64,
+        first_id: u64,
+        intensity: Intensity,
+    ) -> Result<Self> {
+        let Intensity { writers: count, readers, slowdown } = intensity;
         let shared = Arc::new(Shared {
+            slowdown,
             clock: Arc::clone(clock),
             addresses: addresses.to_vec(),
             progress: Mutex::new(Progress { acked: vec![0; count], ..Progress::default() }),
@@ -215,7 +240,7 @@ fn write(shared: &Shared, mut writer: Writer, at: usize) -> Writer {
         drop(progress);
         shared.changed.notify_all();
         let full = writer.log().rounds.len() as u64 >= crate::history::MOST_ROUNDS;
-        if !writer.log().refused.is_empty() || full || shared.pause(PACE) {
+        if !writer.log().refused.is_empty() || full || shared.pause(PACE * shared.slowdown) {
             return writer;
         }
     }
@@ -240,7 +265,7 @@ fn read(shared: &Shared, mut reader: Reader, shapes: &[Shape], mut random: Rando
             shared.progress.lock().reads += 1;
             shared.changed.notify_all();
         }
-        if shared.pause(READ_PACE) {
+        if shared.pause(READ_PACE * shared.slowdown) {
             return reader;
         }
     }
@@ -251,7 +276,7 @@ fn watch(shared: &Shared) {
     let mut known: BTreeMap<(usize, u64), String> = BTreeMap::new();
     let mut changes = vec![0; shared.addresses.len()];
     let mut node = 0;
-    while !shared.pause(LOOK) {
+    while !shared.pause(LOOK * shared.slowdown) {
         node = (node + 1) % shared.addresses.len();
         // A node that does not answer just now is asked again later.
         let Ok(leaders) = leaders_at(&shared.addresses[node]) else { continue };

@@ -106,7 +106,19 @@ impl Disk {
         Ok(file.metadata()?.len())
     }
 
-    /// Gives back what [`Disk::fill`] took.
+    /// Allocates all free space but `remaining` bytes.
+    pub fn fill_except(&self, remaining: u64) -> Result<()> {
+        let output =
+            Command::new("df").args(["--block-size=1", "--output=avail"]).arg(self.root()).output()?;
+        let output = String::from_utf8(output.stdout)?;
+        let free: u64 = output.split_whitespace().last().context("df printed nothing")?.parse()?;
+
+        let bytes = free.saturating_sub(remaining);
+        let filler = self.root().join(FILLER);
+        run("fallocate", &["--length", &bytes.to_string(), filler.to_str().context("a path in UTF-8")?])
+    }
+
+    /// Releases the space that [`Disk::fill`] or [`Disk::fill_except`] took.
     pub fn free(&self) -> Result<()> {
         std::fs::remove_file(self.root().join(FILLER)).context("removing what filled the disk")
     }

@@ -187,7 +187,7 @@ fn with_broken_promises(error: anyhow::Error, load: Load, mut reads: Vec<Read>) 
 }
 
 /// Fails with the first promises that were broken.
-fn broken_promises(writers: &[Writer], reads: &[Read]) -> Result<()> {
+pub(crate) fn broken_promises(writers: &[Writer], reads: &[Read]) -> Result<()> {
     let wrong: Vec<String> = writers
         .iter()
         .flat_map(|writer| history::check(writer.log(), reads))
@@ -199,7 +199,7 @@ fn broken_promises(writers: &[Writer], reads: &[Read]) -> Result<()> {
 }
 
 /// Keeps the logs of a run that failed.
-fn keep(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
+pub(crate) fn keep(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
     let place = std::env::temp_dir().join(format!("isobar-{name}-{seed}.log"));
     std::fs::write(&place, logs).with_context(|| format!("writing {}", place.display()))?;
     Ok(place)
