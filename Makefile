@@ -44,13 +44,13 @@ test-kubernetes: image ## the chart and the release image on a one-node Kubernet
 	@scripts/deps.sh kubernetes
 	@python3 -B tests/kubernetes/run.py $(SUITES)
 
-soak: deps ## long fault runs (MINUTES=30 SEED=N) and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults or what=failover selects one
+soak: deps ## long fault runs (MINUTES=30 SEED=N) and failover measurements (KILLS=50, BUSY=10 minutes of CPU load); what=faults, production or failover selects one
 	@scripts/deps.sh test
 	@scripts/soak.sh $(what)
 
-seeded-bugs: deps ## build the binary with seeded bugs and verify that the fault scenarios detect each one
+seeded-bugs: deps ## build the binary with seeded bugs and verify that the fault scenarios detect each one (BUGS="a b" selects)
 	@scripts/deps.sh test
-	@scripts/seeded-bugs.sh
+	@scripts/seeded-bugs.sh $(BUGS)
 
 upgrade: quick ## rolling upgrade of three nodes under load from an earlier version (RELEASED=COMMIT), then a rollback
 	@scripts/upgrade.sh

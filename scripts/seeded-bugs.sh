@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# bug, test binary, test, and what its failure must say (dots for spaces)
+# bug, test binary, test, and what its failure must say (dots for spaces). For `production`, the test is a list of actions.
 bugs=(
     "unsynced-append faults f2_f6_power I1.lost|I9.sums|I6.shrunk"
     "early-flushed faults f2_f6_power I1.lost|I9.sums|I6.shrunk"
@@ -17,6 +17,9 @@ bugs=(
     "unlogged-outcome faults f13_nodes_die_and_freeze_while_people I24[:,]"
     "cut-at-damage damage salvage_gives_up served.damage"
     "unchecked-fence scrape_shards three_nodes_share I22.doubled"
+    "repair-ignores-size-limit production zone-loss I1.lost.history"
+    "throttle-overrides-zones production drain I26.zones"
+    "restore-enforces-size-limit production restore I1.lost.history"
     "unsynced-append lib simulated_clusters I1.lost|I8|log.reversion"
     "early-flushed lib simulated_clusters I1.lost|I8|log.reversion"
     "early-purge lib simulated_clusters I1.lost|I8|panic|all.nodes.are.ready"
@@ -26,6 +29,12 @@ bugs=(
     "unsynced-vote lib simulated_clusters I8.vote|I8.election.safety"
     "unproven-reads lib simulated_clusters I5.stale"
 )
+for bug in "$@"; do
+    if [[ " ${bugs[*]%% *} " != *" $bug "* ]]; then
+        echo "unknown bug $bug; expected one of: ${bugs[*]%% *}" >&2
+        exit 2
+    fi
+done
 tries=${TRIES:-5}
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -34,13 +43,19 @@ target=${CARGO_TARGET_DIR:-target}
 
 # One build for all: a test without a bug chosen runs the product's code, with the feature too.
 build=(--locked --quiet --workspace --features server/seeded_bugs)
-cargo build "${build[@]}"
+# With a test target, dependencies get the same features as in the test runs and are compiled once.
+cargo build "${build[@]}" --bin isobar --test production
 cp "$target/debug/isobar" "$folder/isobar"
 export ISOBAR_BIN=$folder/isobar REQUIRE_TIERS=root,tools
 run() { # run BUG BINARY TEST SEED: output in a file; the simulation runs a hundred of its own seeds, with the bug in it
     if [ "$2" = lib ]; then
         ISOBAR_SEEDED_BUG=$1 ISOBAR_SIM_FIRST=$(($4 * 100)) \
             cargo test "${build[@]}" --lib -- "$3" --nocapture >"$folder/out" 2>&1
+        return
+    fi
+    if [ "$2" = production ]; then
+        ISOBAR_SEEDED_BUG=$1 ISOBAR_FAULTS_SEED=$4 ISOBAR_PRODUCTION_ACTIONS=$3 \
+            cargo test "${build[@]}" --test production -- --nocapture >"$folder/out" 2>&1
         return
     fi
     ISOBAR_SEEDED_BUG=$1 ISOBAR_FAULTS_SEED=$4 \

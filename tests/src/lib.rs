@@ -31,6 +31,7 @@ pub mod packets;
 pub mod peer;
 pub mod pods;
 pub mod power;
+pub mod production;
 pub mod promqltest;
 pub mod proxy;
 pub mod random_query;

@@ -1,0 +1,183 @@
+//! The production scenario: six nodes in three zones with all features enabled, under faults and operator actions.
+//!
+//! A feature joins as a [`workloads::Workload`], which configures it, sends its input and checks its results. A fault or
+//! an operator's procedure joins as an entry of [`ACTIONS`]. Every workload is checked during and after every action.
+
+mod actions;
+mod backups;
+mod client;
+mod config;
+mod placement;
+mod sender;
+mod size_limit;
+mod wait;
+mod workloads;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use model::seam::{Clock as _, SystemClock};
+
+use crate::cluster::{Cluster, Options};
+use crate::random_query::Random;
+use crate::tls::Security;
+
+pub use actions::{ACTIONS, Action};
+use client::Api;
+use config::Config;
+use size_limit::SizeLimit;
+use wait::{now_ms, wait_for};
+use workloads::Workload;
+
+const NODES: usize = 6;
+const ZONES: usize = 3;
+/// Gives each node three replicas, one more than can be transferred to a node at once.
+const SHARDS: u32 = 6;
+
+/// What a run does.
+pub struct Plan {
+    /// Determines the order of the actions and the nodes that they affect.
+    pub seed: u64,
+    /// Each runs at least once, after the initial rolling restart.
+    pub actions: Vec<Action>,
+    /// The actions are repeated until this time has passed.
+    pub duration: Duration,
+    /// A Prometheus binary that writes to the cluster.
+    pub prometheus: Option<String>,
+}
+
+/// A run in progress.
+struct Production {
+    workloads: Vec<Box<dyn Workload>>,
+    cluster: Cluster,
+    config: Config,
+    security: Arc<Security>,
+    size_limit: SizeLimit,
+    random: Random,
+    clock: SystemClock,
+}
+
+/// Runs the scenario and prints its progress. An error has the seed and the path of the nodes' logs.
+pub fn run(plan: &Plan) -> Result<()> {
+    let mut production = Production::start(plan).context("starting the cluster")?;
+    let Err(error) = production.run_schedule(plan) else { return Ok(()) };
+
+    let logs = crate::scenario::keep("production", plan.seed, &production.cluster.logs())?;
+    Err(error.context(format!("production with seed {}; the logs are in {}", plan.seed, logs.display())))
+}
+
+impl Production {
+    fn start(plan: &Plan) -> Result<Self> {
+        let clock = SystemClock::new();
+        let security = Arc::new(Security::new()?);
+        let workloads = workloads::all(plan, &security)?;
+
+        let mut config = Config::new()?;
+        backups::configure(&mut config);
+        for workload in &workloads {
+            workload.configure(&mut config)?;
+        }
+
+        let cluster = Cluster::start(Options {
+            nodes: NODES,
+            zones: Some(ZONES),
+            shards: SHARDS,
+            security: Some(Arc::clone(&security)),
+            config: config.document.to_string(),
+            disk_megabytes: plan.actions.iter().any(|action| action.needs_disks).then_some(1_000),
+            flags: ["--cluster.repair-after=10s", "--cluster.round-trip=500ms"].map(str::to_owned).into(),
+            ..Options::new(plan.seed)
+        })?;
+        Ok(Self {
+            workloads,
+            cluster,
+            config,
+            security,
+            size_limit: SizeLimit::default(),
+            random: Random::new(plan.seed),
+            clock,
+        })
+    }
+
+    fn run_schedule(&mut self, plan: &Plan) -> Result<()> {
+        self.report(&format!("starting the workloads with seed {}", plan.seed));
+        self.size_limit.relax(&self.cluster)?;
+        for workload in &mut self.workloads {
+            workload.start(&self.cluster)?;
+        }
+        // Without a restart, past days are sealed only after ten minutes without writes.
+        self.run_action(actions::ROLLING_RESTART)?;
+
+        let mut remaining = Vec::new();
+        let mut completed = 0;
+        while completed < plan.actions.len() || self.clock.monotonic() < plan.duration {
+            if remaining.is_empty() {
+                ensure!(!plan.actions.is_empty(), "no action is selected");
+                remaining.clone_from(&plan.actions);
+            }
+            let action = remaining.swap_remove(self.random.below(remaining.len()));
+            self.run_action(action)?;
+            completed += 1;
+        }
+
+        self.finish()?;
+        self.report(&format!("passed {} actions", completed + 1));
+        Ok(())
+    }
+
+    fn run_action(&mut self, action: Action) -> Result<()> {
+        self.report(action.name);
+        (action.run)(self).with_context(|| format!("during {}", action.name))?;
+        self.check_recovery().with_context(|| format!("after {}", action.name))
+    }
+
+    fn check_recovery(&mut self) -> Result<()> {
+        placement::wait_until_balanced(&self.api())?;
+        wait_for("the history is sealed", || workloads::history::check_sealed(&self.cluster))?;
+        self.size_limit.tighten(&self.cluster)?;
+
+        self.checkpoint()?;
+        backups::check_newest_restores(&self.config)
+    }
+
+    /// Requires that all workloads make progress and that their results are correct. Actions call this during their fault.
+    fn checkpoint(&mut self) -> Result<()> {
+        let api = self.api();
+        for workload in &mut self.workloads {
+            workload.advance(&api)?;
+        }
+        self.check_workloads(&api, now_ms())
+    }
+
+    fn check_workloads(&mut self, api: &Api, as_of_ms: i64) -> Result<()> {
+        let panics = self.cluster.panics();
+        ensure!(panics.is_empty(), "panics: {panics:#?}");
+        self.workloads.iter().try_for_each(|workload| workload.check(api, as_of_ms))
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        let api = self.api();
+        for index in 0..self.workloads.len() {
+            let summary = self.workloads[index].finish(&api)?;
+            self.report(&summary);
+        }
+
+        for node in 0..NODES {
+            self.check_workloads(&Api::of(&self.cluster, node), now_ms())
+                .with_context(|| format!("in the final check of node {}", self.cluster.name(node)))?;
+        }
+        Ok(())
+    }
+
+    /// The API of a random running node.
+    fn api(&mut self) -> Api {
+        let running = self.cluster.running();
+        Api::of(&self.cluster, running[self.random.below(running.len())])
+    }
+
+    #[allow(clippy::print_stdout, reason = "a long run shows its progress")]
+    fn report(&self, text: &str) {
+        println!("{:>5} s  {text}", self.clock.monotonic().as_secs());
+    }
+}

@@ -1,0 +1,114 @@
+//! Scheduled backups, and restores of the newest one while the cluster keeps running.
+
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use model::time::format_rfc3339;
+use serde_json::json;
+
+use super::Production;
+use super::client::Api;
+use super::config::{Config, merge};
+use super::size_limit::{RETENTION_INTERVAL_MS, list_files};
+use super::wait::{now_ms, observe_until, wait_for};
+use crate::node::{Node, binary};
+
+const REPOSITORY: &str = "backup";
+
+fn file_url(path: &Path) -> String {
+    format!("file://{}", path.display())
+}
+
+pub(super) fn configure(config: &mut Config) {
+    let destination = file_url(&config.path(REPOSITORY));
+    config.add(json!({"isobar": {"backup": {"destination": destination, "interval": "8s", "keep": 2}}}));
+}
+
+/// The date and time, to the second, at the start of a timestamp or of a backup's name.
+fn time_digits(text: &str) -> String {
+    text.chars().filter(char::is_ascii_digit).take("YYYYMMDDhhmmss".len()).collect()
+}
+
+fn wait_for_backup_after(config: &Config, time_ms: i64) -> Result<()> {
+    wait_for("a new scheduled backup is complete", || {
+        let (newest, _) =
+            list_files(&config.path(REPOSITORY).join("backups"), "json")?.pop().context("no backup")?;
+        let name = newest.file_name().context("no file name")?.to_string_lossy();
+        ensure!(time_digits(&name) > time_digits(&format_rfc3339(time_ms)), "the newest is {name}");
+        Ok(())
+    })
+}
+
+fn restore(config: &Config, data: &Path, flags: &[&str]) -> Result<()> {
+    let output = Command::new(binary())
+        .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
+        .args(flags)
+        .arg(file_url(&config.path(REPOSITORY)))
+        .output()?;
+    ensure!(output.status.success(), "I28 restore: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// Requires a backup from the last minute whose objects are all present and intact.
+pub(super) fn check_newest_restores(config: &Config) -> Result<()> {
+    wait_for_backup_after(config, now_ms() - 60_000)?;
+    restore(config, &tempfile::tempdir()?.path().join("data"), &[])
+}
+
+/// Starts a node on the newest backup. It must have all data, and must not notify, forward or back up.
+pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
+    let as_of_ms = now_ms().max(production.size_limit.effective_ms());
+    wait_for_backup_after(&production.config, as_of_ms)?;
+
+    let directory = tempfile::tempdir()?;
+    let data = directory.path().join("data");
+    restore(&production.config, &data, &["--drill"])?;
+
+    let endpoint = TcpListener::bind("127.0.0.1:0")?;
+    endpoint.set_nonblocking(true)?;
+    let repository = directory.path().join(REPOSITORY);
+    let mut node = start_restored_node(production, &data, &endpoint, &repository)?;
+    let api = Api::new(&production.security.start_gateway(&node.address)?);
+
+    let started_ms = now_ms();
+    production.checkpoint()?;
+    observe_until(started_ms + RETENTION_INTERVAL_MS + 2_000);
+    production
+        .check_workloads(&api, as_of_ms)
+        .with_context(|| format!("on the restored node, whose log is:\n{}", node.log().join("\n")))?;
+
+    let is_unused = endpoint.accept().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+    ensure!(is_unused, "I28 drill: the restored node forwarded samples");
+    ensure!(!repository.try_exists()?, "I28 drill: the restored node started a backup");
+    node.kill()
+}
+
+/// Uses the cluster's configuration, with an alert, a remote write endpoint and a backup destination that only this node has.
+fn start_restored_node(
+    production: &Production,
+    data: &Path,
+    endpoint: &TcpListener,
+    repository: &Path,
+) -> Result<Node> {
+    let config = &production.config;
+    let rule = json!({"alert": "RestoredNodeNotifies", "expr": "vector(1)"});
+    let rules = json!({"groups": [{"name": "drill", "interval": "1s", "rules": [rule]}]});
+
+    let mut document = config.document.clone();
+    merge(
+        &mut document,
+        json!({
+            "rule_files": [config.write_file("drill-rules.yml", &rules)?],
+            "remote_write": [{"url": format!("http://{}/api/v1/write", endpoint.local_addr()?)}],
+            "isobar": {"backup": {"destination": file_url(repository)}},
+        }),
+    );
+
+    let mut flags = production.security.flags();
+    flags.push("--cluster.name=eu".to_owned());
+    flags.push(format!("--config.file={}", config.write_file("drill.yml", &document)?.display()));
+    Node::start(data, &flags.iter().map(String::as_str).collect::<Vec<_>>())
+}

@@ -1,0 +1,148 @@
+//! Authenticated requests to one node. Broken connections and 5xx responses are retried, as real clients do.
+
+use anyhow::{Context as _, Result, ensure};
+use benches::http::{Client, encoded};
+use serde_json::Value;
+
+use super::wait::wait_for;
+use crate::cluster::Cluster;
+use crate::remote_write::{Series, body_v1};
+use crate::tls::User;
+
+pub(super) struct Request {
+    method: &'static str,
+    path: String,
+    headers: Vec<(&'static str, &'static str)>,
+    body: Vec<u8>,
+}
+
+impl Request {
+    pub(super) fn get(path: &str) -> Self {
+        Self { method: "GET", path: path.to_owned(), headers: Vec::new(), body: Vec::new() }
+    }
+
+    pub(super) fn post(path: &str, content_type: &'static str, body: Vec<u8>) -> Self {
+        Self { method: "POST", path: path.to_owned(), headers: vec![("Content-Type", content_type)], body }
+    }
+
+    pub(super) fn remote_write(series: &[Series]) -> Result<Self> {
+        let body = snap::raw::Encoder::new().compress_vec(&body_v1(series))?;
+        let mut request = Self::post("/api/v1/write", "application/x-protobuf", body);
+        request.headers.push(("Content-Encoding", "snappy"));
+        Ok(request)
+    }
+}
+
+/// A series in a query result.
+#[derive(Debug, PartialEq)]
+pub(super) struct ResultSeries {
+    pub(super) labels: Value,
+    /// Timestamps in milliseconds, and values.
+    pub(super) samples: Vec<(i64, f64)>,
+}
+
+#[derive(Clone)]
+pub(super) struct Api {
+    pub(super) address: String,
+    user: User,
+}
+
+impl Api {
+    pub(super) fn new(address: &str) -> Self {
+        Self { address: address.to_owned(), user: User::Operator }
+    }
+
+    pub(super) fn of(cluster: &Cluster, node: usize) -> Self {
+        Self::new(&cluster.addresses[node])
+    }
+
+    pub(super) fn with_user(&self, user: User) -> Self {
+        Self { user, ..self.clone() }
+    }
+
+    /// Makes one attempt and returns the status and the body. Every error is retryable.
+    pub(super) fn try_send(&self, request: &Request) -> Result<(u16, String)> {
+        let mut headers = request.headers.clone();
+        headers.push(("Authorization", self.user.authorization()));
+
+        let (status, body) =
+            Client::new(&self.address).request(request.method, &request.path, &headers, &request.body)?;
+        let body = String::from_utf8_lossy(&body).into_owned();
+        ensure!(status < 500, "{status} {body}");
+        Ok((status, body))
+    }
+
+    /// Returns the first final response, which may be a rejection.
+    pub(super) fn exchange(&self, request: &Request) -> Result<(u16, String)> {
+        wait_for(&format!("{} gets a final response", request.path), || self.try_send(request))
+    }
+
+    /// Sends a valid request and returns the body of the response.
+    pub(super) fn send(&self, request: &Request) -> Result<String> {
+        let (status, body) = self.exchange(request)?;
+        ensure!(status < 300, "I4 rejected: {}: {status} {body}", request.path);
+        Ok(body)
+    }
+
+    pub(super) fn write(&self, series: &[Series]) -> Result<()> {
+        self.send(&Request::remote_write(series)?).map(drop)
+    }
+
+    fn data(&self, request: &Request) -> Result<Value> {
+        let mut response: Value = serde_json::from_str(&self.send(request)?)?;
+        Ok(response["data"].take())
+    }
+
+    pub(super) fn post(&self, path: &str) -> Result<Value> {
+        self.data(&Request::post(path, "application/x-www-form-urlencoded", Vec::new()))
+    }
+
+    pub(super) fn status(&self) -> Result<Value> {
+        self.data(&Request::get("/api/v1/cluster/status"))
+    }
+
+    /// One of the node's own metrics.
+    pub(super) fn metric(&self, name: &str) -> Result<f64> {
+        let text = self.send(&Request::get("/metrics"))?;
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)
+    }
+
+    /// Evaluates an instant query that returns a vector or a matrix.
+    pub(super) fn query(&self, expression: &str, time_ms: i64) -> Result<Vec<ResultSeries>> {
+        let path = format!("/api/v1/query?query={}&time={}", encoded(expression), time_ms as f64 / 1000.0);
+        let data = self.data(&Request::get(&path))?;
+
+        let mut result = Vec::new();
+        for series in data["result"].as_array().context("no result")? {
+            let samples = items(&series["values"]).iter().chain(series.get("value")).map(parse_sample);
+            result.push(ResultSeries {
+                labels: series["metric"].clone(),
+                samples: samples.collect::<Result<_>>()?,
+            });
+        }
+        result.sort_by_cached_key(|series| series.labels.to_string());
+        Ok(result)
+    }
+
+    /// The samples of a query that returns at most one series.
+    pub(super) fn samples(&self, expression: &str, time_ms: i64) -> Result<Vec<(i64, f64)>> {
+        let mut result = self.query(expression, time_ms)?;
+        ensure!(result.len() <= 1, "I2 doubled: {expression} returns {} series", result.len());
+        Ok(result.pop().map(|series| series.samples).unwrap_or_default())
+    }
+
+    pub(super) fn value(&self, expression: &str, time_ms: i64) -> Result<Option<f64>> {
+        Ok(self.samples(expression, time_ms)?.pop().map(|(_, value)| value))
+    }
+}
+
+fn parse_sample(pair: &Value) -> Result<(i64, f64)> {
+    let seconds = pair[0].as_f64().context("no timestamp")?;
+    Ok(((seconds * 1000.0).round() as i64, pair[1].as_str().context("no value")?.parse()?))
+}
+
+/// The elements of a JSON array; none for other values.
+pub(super) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}

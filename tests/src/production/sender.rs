@@ -1,0 +1,155 @@
+//! A thread that sends one round of samples per interval through all nodes in turn, and records the acknowledgements.
+//!
+//! Like a remote write queue, it repeats a failed request and then sends its backlog in order.
+
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use anyhow::{Result, bail, ensure};
+use parking_lot::Mutex;
+
+use super::client::{Api, Request};
+use super::wait::{POLL_INTERVAL, now_ms, wait_for};
+use crate::cluster::Cluster;
+use crate::tls::User;
+
+pub(super) const INTERVAL_MS: i64 = 2_000;
+
+#[derive(Clone, Copy)]
+pub(super) struct Round {
+    /// Counts from 0.
+    pub(super) number: usize,
+    pub(super) time_ms: i64,
+}
+
+#[derive(Default)]
+struct Progress {
+    sent: usize,
+    /// The time of each round's acknowledgement.
+    acknowledged_ms: Vec<i64>,
+    is_stopped: bool,
+    failure: Option<String>,
+}
+
+/// The thread ends when this is dropped.
+#[derive(Default)]
+pub(super) struct Sender {
+    start_ms: i64,
+    progress: Arc<Mutex<Progress>>,
+    rounds_at_checkpoint: usize,
+}
+
+impl Sender {
+    pub(super) fn start(
+        cluster: &Cluster,
+        user: User,
+        start_ms: i64,
+        encode: impl Fn(&[Round]) -> Result<Request> + Send + 'static,
+    ) -> Self {
+        let sender = Self { start_ms, ..Self::default() };
+        let nodes: Vec<Api> = (0..cluster.len()).map(|node| Api::of(cluster, node).with_user(user)).collect();
+        let progress = Arc::downgrade(&sender.progress);
+
+        std::thread::spawn(move || {
+            if let Err(error) = send_rounds(&nodes, start_ms, &progress, encode)
+                && let Some(progress) = progress.upgrade()
+            {
+                progress.lock().failure = Some(format!("{error:#}"));
+            }
+        });
+        sender
+    }
+
+    /// The rounds that may be stored.
+    pub(super) fn sent(&self) -> Vec<Round> {
+        rounds(self.start_ms, 0..self.progress.lock().sent)
+    }
+
+    /// The rounds that must be stored since `time_ms`.
+    pub(super) fn acknowledged_before(&self, time_ms: i64) -> Vec<Round> {
+        rounds(self.start_ms, 0..self.progress.lock().acknowledged_ms.partition_point(|time| *time < time_ms))
+    }
+
+    /// Waits until a round has been acknowledged since the previous call.
+    pub(super) fn wait_for_progress(&mut self) -> Result<()> {
+        self.rounds_at_checkpoint = self.wait_for_rounds(self.rounds_at_checkpoint + 1)?;
+        Ok(())
+    }
+
+    /// Starts no further round, waits for the acknowledgement of all others, and returns their number.
+    pub(super) fn stop(&self) -> Result<usize> {
+        self.progress.lock().is_stopped = true;
+        self.wait_for_rounds(self.sent().len())
+    }
+
+    fn wait_for_rounds(&self, count: usize) -> Result<usize> {
+        wait_for("writes are acknowledged", || {
+            let progress = self.progress.lock();
+            ensure!(progress.failure.is_some() || progress.acknowledged_ms.len() >= count);
+            Ok(())
+        })?;
+
+        let progress = self.progress.lock();
+        match &progress.failure {
+            Some(failure) => bail!("{failure}"),
+            None => Ok(progress.acknowledged_ms.len()),
+        }
+    }
+
+    /// Requires that a series has exactly one sample for each round, with that round's `value`.
+    pub(super) fn check_series(
+        &self,
+        api: &Api,
+        selector: &str,
+        as_of_ms: i64,
+        value: impl Fn(usize) -> f64,
+    ) -> Result<()> {
+        let stored = api.samples(&format!("{selector}[1d]"), now_ms())?;
+        let required = self.acknowledged_before(as_of_ms).len();
+        ensure!(stored.len() >= required, "I1 lost: {selector} has {} of {required} samples", stored.len());
+
+        let mut sent = self.sent().into_iter().map(|round| (round.time_ms, value(round.number)));
+        for sample in stored {
+            let expected = sent.next();
+            ensure!(
+                Some(sample) == expected,
+                "I2 wrong sample: {selector} has {sample:?} instead of {expected:?}"
+            );
+        }
+        Ok(())
+    }
+}
+
+fn rounds(start_ms: i64, numbers: Range<usize>) -> Vec<Round> {
+    numbers.map(|number| Round { number, time_ms: start_ms + number as i64 * INTERVAL_MS }).collect()
+}
+
+fn send_rounds(
+    nodes: &[Api],
+    start_ms: i64,
+    progress: &Weak<Mutex<Progress>>,
+    encode: impl Fn(&[Round]) -> Result<Request>,
+) -> Result<()> {
+    let mut attempts = 0;
+    while let Some(progress) = progress.upgrade() {
+        let pending = {
+            let mut progress = progress.lock();
+            if progress.sent == progress.acknowledged_ms.len() && !progress.is_stopped {
+                let due = (now_ms() - start_ms).div_euclid(INTERVAL_MS) + 1;
+                progress.sent = progress.sent.max(due.max(0) as usize);
+            }
+            progress.acknowledged_ms.len()..progress.sent
+        };
+
+        if !pending.is_empty() {
+            let request = encode(&rounds(start_ms, pending.clone()))?;
+            attempts += 1;
+            if let Ok((status, body)) = nodes[attempts % nodes.len()].try_send(&request) {
+                ensure!(status < 300, "I4 rejected: rounds {pending:?}: {status} {body}");
+                progress.lock().acknowledged_ms.resize(pending.end, now_ms());
+            }
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Keeps `retention-size` just above the data of the fullest node.
+//!
+//! What the workloads send always fits, so every deletion by size is a bug. The replicas of a lost zone do not fit, and
+//! neither does the whole cluster on a restored node.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+
+use super::client::Api;
+use super::wait::{now_ms, wait_for};
+use crate::cluster::Cluster;
+
+/// Slightly more than the interval at which nodes apply the retention settings.
+pub(super) const RETENTION_INTERVAL_MS: i64 = 11_000;
+const HEADROOM_PERCENT: u64 = 30;
+
+#[derive(Default)]
+pub(super) struct SizeLimit {
+    /// `None` while there is ample space.
+    tightened_ms: Option<i64>,
+    is_measured: bool,
+}
+
+impl SizeLimit {
+    pub(super) fn tighten(&mut self, cluster: &Cluster) -> Result<()> {
+        let mut fullest = 0;
+        for node in 0..cluster.len() {
+            // A compaction can delete a file between the listing and the reading of its size.
+            fullest = fullest.max(wait_for("the data is measured", || {
+                data_bytes(&cluster.data(node), !self.is_measured)
+            })?);
+        }
+
+        let kibibytes = fullest * (100 + HEADROOM_PERCENT) / 100 / 1024;
+        Api::of(cluster, 0).post(&format!("/api/v1/cluster/settings?retention-size={kibibytes}KiB"))?;
+        self.is_measured = true;
+        self.tightened_ms.get_or_insert_with(now_ms);
+        Ok(())
+    }
+
+    /// Sets the chart's default, which has room for all replicas on one node.
+    pub(super) fn relax(&mut self, cluster: &Cluster) -> Result<()> {
+        self.tightened_ms = None;
+        Api::of(cluster, 0).post("/api/v1/cluster/settings?retention-size=80%25").map(drop)
+    }
+
+    /// The time by which the tight limit is expected to be in force.
+    pub(super) fn effective_ms(&self) -> i64 {
+        self.tightened_ms.map_or(0, |time| time + RETENTION_INTERVAL_MS)
+    }
+}
+
+/// An upper bound of what counts against the limit. At the first measurement, the history has only just been sealed.
+fn data_bytes(data: &Path, is_first: bool) -> Result<u64> {
+    let total = |directory: &str, extension: &str| -> Result<u64> {
+        Ok(list_files(&data.join(directory), extension)?.iter().map(|(_, bytes)| bytes).sum())
+    };
+    let tables = total("db", "sst")?;
+    let days = total("db/days", "day")?;
+
+    ensure!(
+        !is_first || tables < days / 4,
+        "sealed pages are not reclaimed: {tables} bytes beside {days} in day files"
+    );
+    Ok(tables + days)
+}
+
+/// The sorted paths and the sizes of the files with an extension.
+pub(super) fn list_files(directory: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.path().extension().is_some_and(|found| found == extension) {
+            files.push((entry.path(), entry.metadata()?.len()));
+        }
+    }
+    files.sort();
+    Ok(files)
+}

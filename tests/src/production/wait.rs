@@ -1,0 +1,35 @@
+//! Waiting for states, with a timeout that only detects a hang.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use model::seam::{Clock as _, SystemClock};
+
+use crate::cluster::PATIENCE;
+
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) fn now_ms() -> i64 {
+    SystemClock::new().now_ms()
+}
+
+/// Repeats `attempt` until it succeeds. Not for invariants, whose first violation must fail the run.
+pub(super) fn wait_for<T>(state: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let clock = SystemClock::new();
+    loop {
+        match attempt() {
+            Ok(value) => return Ok(value),
+            Err(error) if clock.monotonic() > PATIENCE => {
+                return Err(error.context(format!("timed out waiting until {state}")));
+            }
+            Err(_) => std::thread::park_timeout(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Gives something that must not happen the time to happen. On a slow machine this can miss a bug, but cannot fail a run.
+pub(super) fn observe_until(time_ms: i64) {
+    while now_ms() < time_ms {
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,189 @@
+//! Incidents that begin and end at checkpoints. Each pages once and resolves once, and never resolves while it lasts.
+//!
+//! They alternate between a rule file and a tenant's stored rule group. Both alert on the output of a recording rule.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+
+use super::Workload;
+use super::slo;
+use crate::cluster::Cluster;
+use crate::production::client::{Api, Request};
+use crate::production::config::Config;
+use crate::production::wait::{now_ms, wait_for};
+use crate::receivers::{Received, Receivers};
+use crate::remote_write::Series;
+use crate::tls::User;
+
+const PATH: &str = "/pager";
+/// An incident lasts for this many checkpoints, so that some span each fault.
+const OPEN_INCIDENTS: usize = 3;
+
+pub(super) struct Alerting {
+    receivers: Receivers,
+    /// For each incident, the time at which it ended.
+    ended_ms: Vec<Option<i64>>,
+}
+
+fn rule_group() -> Value {
+    json!({"name": "incidents", "interval": "4s", "rules": [
+        {"record": "incident:active", "expr": "last_over_time(incident_active[1h]) == 1"},
+        {"alert": "Incident", "expr": "incident:active", "for": "4s"},
+    ]})
+}
+
+fn write_state(api: &Api, incident: usize, value: f64) -> Result<()> {
+    let series = Series::of(&[
+        ("__name__", "incident_active"),
+        ("instance", &incident.to_string()),
+        ("job", "incidents"),
+    ]);
+    let user = [User::Operator, User::Shop][incident % 2];
+    api.with_user(user).write(&[series.float(now_ms(), value)])
+}
+
+/// The number of the notification's incident, or else the name of its alert.
+fn subject(notification: &Received) -> &str {
+    let labels = &notification.body["commonLabels"];
+    labels["instance"].as_str().or(labels["alertname"].as_str()).unwrap_or_default()
+}
+
+impl Alerting {
+    pub(super) fn new() -> Result<Self> {
+        Ok(Self { receivers: Receivers::start()?, ended_ms: Vec::new() })
+    }
+
+    fn wait_for_notification(&self, wanted: &str, status: &str) -> Result<()> {
+        wait_for("the receiver is notified", || {
+            let received = self.receivers.got(PATH);
+            let is_received =
+                received.iter().any(|one| subject(one) == wanted && one.body["status"] == status);
+            ensure!(is_received, "I24 lost: incident {wanted} is {status}");
+            Ok(())
+        })
+    }
+
+    fn end_incident(&mut self, api: &Api, incident: usize) -> Result<()> {
+        self.wait_for_notification(&incident.to_string(), "firing")?;
+        self.ended_ms[incident] = Some(now_ms());
+        write_state(api, incident, 0.0)
+    }
+}
+
+impl Workload for Alerting {
+    fn configure(&self, config: &mut Config) -> Result<()> {
+        let rules = config.write_file("rules.yml", &json!({"groups": [rule_group()]}))?;
+        let routing = json!({
+            "route": {
+                "receiver": "pager",
+                "group_by": ["..."],
+                "group_wait": "0s",
+                "group_interval": "1s",
+                "repeat_interval": "1d",
+                // A node that a busy machine stalls is right to send this alert.
+                "routes": [{"matchers": ["alertname=IsobarQuorumLost"], "receiver": "none"}],
+            },
+            "receivers": [
+                {"name": "pager", "webhook_configs": [{"url": format!("http://{}{PATH}", self.receivers.address)}]},
+                {"name": "none"},
+            ],
+        });
+        let routing = config.write_file("alertmanager.yml", &routing)?;
+        config.add(json!({"rule_files": [rules], "isobar": {"alertmanager_file": routing}}));
+        Ok(())
+    }
+
+    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+        let group = rule_group().to_string().into_bytes();
+        let request = Request::post("/prometheus/config/v1/rules/production", "application/yaml", group);
+        Api::of(cluster, 0).with_user(User::Shop).send(&request).map(drop)
+    }
+
+    fn advance(&mut self, api: &Api) -> Result<()> {
+        let next = self.ended_ms.len();
+        self.ended_ms.push(None);
+        write_state(api, next, 1.0)?;
+
+        if let Some(oldest) = next.checked_sub(OPEN_INCIDENTS) {
+            self.end_incident(api, oldest)?;
+        }
+        if let Some(ended) = next.checked_sub(OPEN_INCIDENTS + 1) {
+            self.wait_for_notification(&ended.to_string(), "resolved")?;
+        }
+        Ok(())
+    }
+
+    fn check(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
+        check_notifications(&self.receivers.got(PATH), &self.ended_ms)
+    }
+
+    fn finish(&mut self, api: &Api) -> Result<String> {
+        let count = self.ended_ms.len();
+        for incident in count.saturating_sub(OPEN_INCIDENTS)..count {
+            self.end_incident(api, incident)?;
+        }
+        for incident in 0..count {
+            self.wait_for_notification(&incident.to_string(), "resolved")?;
+        }
+        self.wait_for_notification(slo::ALERT, "firing")?;
+        Ok(format!(
+            "alerting: {count} incidents and one SLO page in {} notifications",
+            self.receivers.got(PATH).len()
+        ))
+    }
+}
+
+fn check_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Result<()> {
+    let mut deliveries = BTreeMap::<_, Vec<_>>::new();
+    for notification in received {
+        let Received { body, at, headers, .. } = notification;
+        let ended_ms = match subject(notification) {
+            slo::ALERT => None,
+            other => {
+                let incident = other.parse::<usize>().ok().and_then(|number| ended_ms.get(number));
+                *incident.with_context(|| format!("I23 false page: {body}"))?
+            }
+        };
+        let is_resolved = body["status"] == "resolved";
+        ensure!(
+            !is_resolved || ended_ms.is_some_and(|end| end <= *at),
+            "I23 resolved during the incident, at {at}: {body}"
+        );
+
+        // A notification that is in flight when its node fails is repeated with the same key.
+        let keys = deliveries.entry((subject(notification), is_resolved)).or_default();
+        keys.push(headers.get("idempotency-key").context("no idempotency key")?);
+        ensure!(
+            keys.len() <= 2 && keys.first() == keys.last(),
+            "I24 duplicate at {at}, with the keys {keys:?}: {body}"
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn false_duplicate_and_premature_notifications_are_detected() {
+        let notification = |incident: &str, status: &str, key: &str, at| Received {
+            body: json!({"status": status, "commonLabels": {"instance": incident}}),
+            headers: [("idempotency-key".to_owned(), key.to_owned())].into(),
+            at,
+            ..Received::default()
+        };
+        let passes = |second| {
+            check_notifications(&[notification("0", "firing", "a", 1), second], &[Some(10), None]).is_ok()
+        };
+
+        assert!(passes(notification("0", "resolved", "b", 11)));
+        assert!(passes(notification("0", "firing", "a", 2)));
+        assert!(!passes(notification("0", "firing", "b", 2)));
+        assert!(!passes(notification("0", "resolved", "b", 9)));
+        assert!(!passes(notification("1", "resolved", "b", 11)));
+        assert!(!passes(notification("2", "firing", "b", 11)));
+    }
+}

@@ -1,0 +1,89 @@
+//! A real Prometheus that writes to one node over TLS. The cluster ends up with exactly the samples of its local storage.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::Workload;
+use super::scrapes::scrape_config;
+use crate::cluster::Cluster;
+use crate::peer::{Helper, start_prometheus};
+use crate::production::client::{Api, Request};
+use crate::production::wait::{now_ms, wait_for};
+use crate::stubs::{METRIC, Stubs};
+use crate::tls::{PASSWORD, Security, User};
+
+const TARGETS: usize = 20;
+
+pub(super) struct Prometheus {
+    _process: Helper,
+    api: Api,
+    directory: TempDir,
+    ca_file: PathBuf,
+    stubs: Stubs,
+}
+
+impl Prometheus {
+    pub(super) fn new(binary: &str, security: &Security) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let (process, address) = start_prometheus(binary, directory.path(), "--web.enable-lifecycle")?;
+        Ok(Self {
+            _process: process,
+            api: Api::new(&address),
+            directory,
+            ca_file: security.ca_file(),
+            stubs: Stubs::start()?,
+        })
+    }
+
+    fn reload(&self, config: &serde_json::Value) -> Result<()> {
+        std::fs::write(self.directory.path().join("prometheus.yml"), config.to_string())?;
+        self.api.send(&Request::post("/-/reload", "text/plain", Vec::new())).map(drop)
+    }
+}
+
+impl Workload for Prometheus {
+    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+        self.reload(&json!({
+            "scrape_configs": [scrape_config(&self.stubs, TARGETS)],
+            "remote_write": [{
+                "url": format!("https://{}/api/v1/write", cluster.https_addresses[0]),
+                "tls_config": {"ca_file": self.ca_file},
+                "basic_auth": {"username": "shop", "password": PASSWORD},
+                "queue_config": {"batch_send_deadline": "1s"},
+            }],
+        }))
+    }
+
+    /// Prometheus sends each series in order, so a series may lag but never has a gap.
+    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+        let query = format!("{METRIC}[5m]");
+        let stored = api.with_user(User::Shop).query(&query, as_of_ms)?;
+        let scraped = self.api.query(&query, as_of_ms)?;
+
+        for series in stored {
+            let original = scraped.iter().find(|original| original.labels == series.labels);
+            let original =
+                original.with_context(|| format!("I3 phantom: Prometheus lacks {}", series.labels))?;
+            ensure!(original.samples.starts_with(&series.samples), "I1 lost: {original:?} became {series:?}");
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, api: &Api) -> Result<String> {
+        let query = "{job='stubs'}[1d]";
+        let end_ms = now_ms();
+        let samples: usize = wait_for("the cluster has all samples of Prometheus", || {
+            let scraped = self.api.query(query, end_ms)?;
+            ensure!(scraped.len() >= TARGETS, "Prometheus has only {} series", scraped.len());
+            ensure!(
+                api.with_user(User::Shop).query(query, end_ms)? == scraped,
+                "I1 lost: the samples differ"
+            );
+            Ok(scraped.iter().map(|series| series.samples.len()).sum())
+        })?;
+        Ok(format!("Prometheus: all {samples} samples arrived"))
+    }
+}

@@ -1,0 +1,108 @@
+//! The load of the other fault scenarios, at a low rate: floats and native histograms, with concurrent reads (I1 to I6, I9).
+
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use model::seam::{Clock, SystemClock};
+
+use super::Workload;
+use crate::cluster::{Cluster, PATIENCE};
+use crate::load::{Intensity, Load, Mark};
+use crate::oracle::{Reader, Writer};
+use crate::production::client::Api;
+use crate::production::wait::{now_ms, wait_for};
+use crate::scenario::broken_promises;
+
+const INTENSITY: Intensity = Intensity { writers: 1, readers: 1, slowdown: 25 };
+
+/// Each checkpoint replaces the writer, which bounds the size of reads and adds series churn.
+pub(super) struct Samples {
+    seed: u64,
+    clock: Arc<dyn Clock>,
+    addresses: Vec<String>,
+    load: Option<Load>,
+    /// Earlier writers, each with the time by which all its rounds were acknowledged.
+    finished: Vec<(Writer, i64)>,
+    reads: usize,
+}
+
+impl Samples {
+    pub(super) fn new(seed: u64) -> Self {
+        let clock = Arc::new(SystemClock::new());
+        Self { seed, clock, addresses: Vec::new(), load: None, finished: Vec::new(), reads: 0 }
+    }
+
+    fn start_load(&mut self) -> Result<()> {
+        let id = self.finished.len() as u64 + 1;
+        self.addresses.rotate_left(1);
+        self.load = Some(Load::start_with(&self.addresses, &self.clock, self.seed ^ id, id, INTENSITY)?);
+        Ok(())
+    }
+
+    fn finish_load(&mut self, api: &Api) -> Result<()> {
+        let Some(load) = self.load.take() else { return Ok(()) };
+        let progressed = load.wait(&Mark { acked: vec![0; INTENSITY.writers], reads: 0 }, 1, 0, PATIENCE);
+        let mut done = load.finish()?;
+
+        let mut reader = Reader::new(INTENSITY.readers, Arc::clone(&self.clock));
+        for writer in &mut done.writers {
+            wait_for("all rounds are acknowledged and read", || {
+                writer.retry_unknown(&api.address)?;
+                ensure!(writer.unknown() == 0, "{writer:?}");
+                reader.samples(writer.shape(), 0, &api.address)
+            })?;
+        }
+
+        let reads: Vec<_> =
+            done.readers.into_iter().chain([reader]).flat_map(|reader| reader.reads).collect();
+        broken_promises(&done.writers, &reads)?;
+        self.reads += reads.len();
+        self.finished.extend(done.writers.into_iter().map(|writer| (writer, now_ms())));
+        progressed
+    }
+}
+
+impl Workload for Samples {
+    fn start(&mut self, cluster: &Cluster) -> Result<()> {
+        self.addresses.clone_from(&cluster.addresses);
+        self.start_load()
+    }
+
+    fn advance(&mut self, api: &Api) -> Result<()> {
+        self.finish_load(api)?;
+        self.start_load()
+    }
+
+    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+        // Every sample has a different value, so one query covers all earlier writers.
+        let query =
+            "sum by (writer) (sum_over_time(oracle[1d]) or histogram_sum(sum_over_time(oracle_native[1d])))";
+        let stored = api.query(query, now_ms())?;
+
+        for (writer, _) in self.finished.iter().filter(|(_, finished_ms)| *finished_ms <= as_of_ms) {
+            let shape = writer.shape();
+            let id = shape.id.to_string();
+            let expected: f64 = (0..writer.acked() as u64).map(|round| shape.sum(round)).sum();
+            let sum =
+                stored.iter().find(|series| series.labels["writer"] == id).map(|series| series.samples[0].1);
+            ensure!(sum == Some(expected), "I9 sums: writer {id} has {sum:?} instead of {expected}");
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, api: &Api) -> Result<String> {
+        self.finish_load(api)?;
+        let samples: u64 =
+            self.finished.iter().map(|(writer, _)| writer.acked() as u64 * writer.shape().series).sum();
+        Ok(format!("remote write: {samples} samples acknowledged, {} reads checked", self.reads))
+    }
+}
+
+impl Drop for Samples {
+    fn drop(&mut self) {
+        if let Some(load) = self.load.take() {
+            // The run has failed already; this only stops the threads.
+            let _ = load.finish();
+        }
+    }
+}

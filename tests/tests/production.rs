@@ -1,0 +1,51 @@
+//! The production scenario of docs/internals/faults.md: each action once, or repeatedly for `ISOBAR_SOAK_MINUTES`.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use tests::faults::Need;
+use tests::peer::of_prometheus3;
+use tests::production::{self, ACTIONS, Action, Plan};
+
+#[allow(clippy::disallowed_methods, reason = "the environment selects the form of the run")]
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn number(name: &str) -> Result<Option<u64>> {
+    variable(name).map(|value| value.parse().with_context(|| format!("invalid {name}"))).transpose()
+}
+
+fn find_action(name: &str) -> Result<Action> {
+    ACTIONS.iter().find(|action| action.name == name).copied().with_context(|| {
+        let known: Vec<&str> = ACTIONS.iter().map(|action| action.name).collect();
+        format!("unknown action {name:?} in ISOBAR_PRODUCTION_ACTIONS; expected one of {}", known.join(", "))
+    })
+}
+
+/// It asserts no duration, but runs alone: six unoptimised nodes would starve other clusters, and their rules would fall behind.
+#[test]
+fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()> {
+    let minutes = number("ISOBAR_SOAK_MINUTES")?;
+    let is_soak = minutes.is_some();
+    let seed = number(if is_soak { "ISOBAR_SOAK_SEED" } else { "ISOBAR_FAULTS_SEED" })?.unwrap_or(0);
+
+    let mut actions: Vec<Action> = match variable("ISOBAR_PRODUCTION_ACTIONS") {
+        Some(names) => names.split(',').map(find_action).collect::<Result<_>>()?,
+        None => ACTIONS.iter().filter(|action| is_soak || !action.soak_only).copied().collect(),
+    };
+    actions.retain(|action| !action.needs_disks || Need::Disks.met());
+
+    let prometheus = is_soak
+        .then(|| variable("ISOBAR_PROMETHEUS").map_or_else(|| of_prometheus3("prometheus"), Ok))
+        .transpose()
+        .map_err(anyhow::Error::msg)
+        .context("a long run needs Prometheus 3")?;
+
+    production::run(&Plan {
+        seed,
+        actions,
+        duration: Duration::from_secs(60 * minutes.unwrap_or(0)),
+        prometheus,
+    })
+}
