@@ -69,6 +69,9 @@ pub(crate) struct Metrics {
     pub(crate) damaged: Gauge,
     pub(crate) scrubbed: Counter,
     pub(crate) members: Gauge,
+    pub(crate) zones: Gauge,
+    pub(crate) quorum_in_one_zone: Gauge,
+    pub(crate) waiting_for_space: Gauge,
     pub(crate) settings_drift: Gauge,
     pub(crate) leads: Gauge,
     pub(crate) leaderless: Gauge,
@@ -112,6 +115,9 @@ impl Metrics {
             damaged: Gauge::default(),
             scrubbed: Counter::default(),
             members: Gauge::default(),
+            zones: Gauge::default(),
+            quorum_in_one_zone: Gauge::default(),
+            waiting_for_space: Gauge::default(),
             settings_drift: Gauge::default(),
             leads: Gauge::default(),
             leaderless: Gauge::default(),
@@ -272,6 +278,21 @@ impl Metrics {
         );
         let r = registry.sub_registry_with_prefix("isobar_cluster");
         r.register("members", "Nodes in the cluster", metrics.members.clone());
+        r.register(
+            "zones",
+            "Zones with storage nodes that are not drained; a node without a zone counts as one",
+            metrics.zones.clone(),
+        );
+        r.register(
+            "shards_with_quorum_in_one_zone",
+            "Replicated shards that have a quorum in one of several zones",
+            metrics.quorum_in_one_zone.clone(),
+        );
+        r.register(
+            "shards_waiting_for_space",
+            "Shards that need a new replica for which no node has room",
+            metrics.waiting_for_space.clone(),
+        );
         r.register(
             "settings_drift",
             "Settings in which this node's flags or configuration differ from the cluster's",

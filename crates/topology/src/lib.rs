@@ -5,7 +5,8 @@
 //! crate knows neither Raft nor the network.
 //!
 //! Reading order: [`placement`] (labels to key), [`shard_map`] (key and time to shard), [`encoding`] (the map as
-//! bytes), [`replicas`] (shards to nodes), [`moves`] (to other nodes), [`buckets`] (scrape targets to nodes).
+//! bytes), [`replicas`] (shards to nodes), [`moves`] (to other nodes), [`space`] (room for them),
+//! [`buckets`] (scrape targets to nodes).
 
 pub mod buckets;
 pub mod encoding;
@@ -13,6 +14,7 @@ pub mod moves;
 pub mod placement;
 pub mod replicas;
 pub mod shard_map;
+pub mod space;
 
 pub use placement::{Placement, SourceKey, family_key, place, placement_key, source_key};
 pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of};

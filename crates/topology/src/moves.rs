@@ -1,14 +1,16 @@
 //! Plans the next replica moves, in this order: replicas of lost nodes, surplus replicas, replicas on drained nodes,
 //! replicas that needlessly share a zone, and load balancing.
 //!
-//! Pure functions of a [`Layout`]; zones take precedence over load. Each balancing step reduces the spread by more than a
-//! tenth of a node's share, so balancing terminates even while loads fluctuate.
+//! Pure functions of a [`Layout`]; a move waits for space or a free transfer in the best zone, and never takes a
+//! worse zone instead. Each balancing step reduces the spread by more than a tenth of a node's share,
+//! so balancing terminates even while loads fluctuate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{NodeId, ShardId};
 
 use crate::replicas::Site;
+use crate::space::Space;
 
 /// Steps for balance narrow the spread of loads by at least so much of what a node has on average.
 const SLACK: f64 = 0.1;
@@ -73,6 +75,8 @@ pub struct Layout {
     pub arriving: BTreeMap<NodeId, usize>,
     /// How many may be on their way to one.
     pub at_once: usize,
+    /// The sizes of nodes and shards; `None` plans without regard to them.
+    pub space: Option<Space>,
 }
 
 impl Layout {
@@ -118,20 +122,138 @@ impl Layout {
         loads
     }
 
-    /// The best node for a copy of a shard in the place of that on node `from`, where nodes have these `loads`.
-    fn target(&self, copies: &ShardReplicas, from: NodeId, loads: &Loads) -> Option<NodeId> {
-        let others = without(&copies.on, from);
-        let free = self.nodes.iter().filter(|(node, (_, room))| {
-            let arriving = self.arriving.get(node).copied().unwrap_or(0);
-            *room == NodeCapacity::Open && !copies.on.contains(node) && arriving < self.at_once
+    fn has_free_transfer(&self, node: NodeId) -> bool {
+        self.arriving.get(&node).copied().unwrap_or(0) < self.at_once
+    }
+
+    /// Whether `node` is open and has room for `shard`. A replica that is still there needs none.
+    pub fn accepts(&self, shard: ShardId, node: NodeId) -> bool {
+        let is_there = self.shards.get(&shard).is_some_and(|replicas| replicas.leaving.contains(&node));
+
+        self.room(node) == NodeCapacity::Open
+            && (is_there || self.space.as_ref().is_none_or(|space| space.fits(shard, node)))
+    }
+
+    /// The nodes in the best zones for a replica that joins those `on` other nodes, or replaces the one on `from`. Includes
+    /// nodes that cannot take it now.
+    fn candidates(&self, on: &BTreeSet<NodeId>, from: Option<NodeId>) -> Vec<NodeId> {
+        let others = on.iter().copied().filter(|node| Some(*node) != from).collect();
+        let ranked: Vec<(usize, NodeId)> = self
+            .nodes
+            .iter()
+            .filter(|(node, (_, capacity))| *capacity < NodeCapacity::Drained && !on.contains(node))
+            .map(|(node, _)| (self.crowd(*node, &others), *node))
+            .collect();
+
+        let best = ranked.iter().map(|(crowd, _)| *crowd).min();
+        ranked.into_iter().filter(|(crowd, _)| Some(*crowd) == best).map(|(_, node)| node).collect()
+    }
+
+    /// The node that can take the replica of `shard` from node `from` now.
+    fn target(&self, shard: ShardId, from: NodeId, loads: &Loads) -> Option<NodeId> {
+        let replicas = self.shards.get(&shard)?;
+        let needs_transfer = |node: &NodeId| !replicas.leaving.contains(node);
+
+        self.candidates(&replicas.on, Some(from))
+            .into_iter()
+            .filter(|node| self.has_free_transfer(*node) && self.accepts(shard, *node))
+            .min_by(|a, b| needs_transfer(a).cmp(&needs_transfer(b)).then(loads[a].total_cmp(&loads[b])))
+    }
+
+    /// Whether a shard has too few replicas although there are enough nodes. Its moves end first.
+    fn lacks_replicas(&self, replicas: &ShardReplicas) -> bool {
+        let usable = self.nodes.values().filter(|(_, capacity)| *capacity < NodeCapacity::Drained);
+
+        replicas.on.len() < self.factor
+            && !replicas.moves()
+            && !replicas.stuck
+            && usable.count() >= self.factor
+    }
+
+    /// The nodes for all missing replicas of `shard`, or `None`: two voters are less available than one.
+    fn targets_for_missing(&self, shard: ShardId) -> Option<Vec<NodeId>> {
+        let loads = self.loads();
+        let mut on = self.shards.get(&shard)?.on.clone();
+        let mut targets = Vec::new();
+
+        while on.len() < self.factor {
+            let accepting = self.candidates(&on, None).into_iter().filter(|node| self.accepts(shard, *node));
+            let target = accepting.min_by(|a, b| loads[a].total_cmp(&loads[b]))?;
+            on.insert(target);
+            targets.push(target);
+        }
+        Some(targets)
+    }
+
+    /// Adds the missing replicas for which there is room, and returns them. Shards with the fewest replicas come first.
+    pub fn add_missing(&mut self) -> Vec<(ShardId, NodeId)> {
+        let lacking = self.shards.iter().filter(|(_, replicas)| self.lacks_replicas(replicas));
+        let lacking: BTreeSet<_> = lacking.map(|(shard, replicas)| (replicas.on.len(), *shard)).collect();
+
+        let mut added = Vec::new();
+        for (_, shard) in lacking {
+            for node in self.targets_for_missing(shard).unwrap_or_default() {
+                self.apply(&ReplicaChange { shard, from: None, to: Some(node) }, false);
+                added.push((shard, node));
+            }
+        }
+        added
+    }
+
+    /// Whether any shard has too few or too many replicas, or one that must move and has a node to move to.
+    pub fn needs_changes(&self) -> bool {
+        self.shards.values().any(|replicas| {
+            self.lacks_replicas(replicas)
+                || replicas.on.len() > self.factor
+                || !self.candidates_for_eviction(replicas).is_empty()
+        })
+    }
+
+    /// The shards that need a new replica for which no node in the best zones is known to have room.
+    pub fn waiting_for_space(&self) -> Vec<ShardId> {
+        let waiting = self.shards.iter().filter(|(shard, replicas)| {
+            if self.lacks_replicas(replicas) {
+                return self.targets_for_missing(**shard).is_none();
+            }
+            let candidates = self.candidates_for_eviction(replicas);
+            !replicas.stuck
+                && !candidates.is_empty()
+                && !candidates.iter().any(|node| self.accepts(**shard, *node))
         });
-        let (node, _) = free.min_by(|(a, _), (b, _)| {
-            // Who still has it need not get it.
-            let lacks = |node| !copies.leaving.contains(node);
-            let zones = self.crowd(**a, &others).cmp(&self.crowd(**b, &others));
-            lacks(a).cmp(&lacks(b)).then(zones).then(loads[a].total_cmp(&loads[b])).then(a.cmp(b))
-        })?;
-        Some(*node)
+        waiting.map(|(shard, _)| *shard).collect()
+    }
+
+    /// The lost or drained node whose replica moves next.
+    fn next_eviction(&self, replicas: &ShardReplicas) -> Option<NodeId> {
+        let least = if replicas.moves() { NodeCapacity::Lost } else { NodeCapacity::Drained };
+        replicas
+            .on
+            .iter()
+            .copied()
+            .filter(|node| self.room(*node) >= least)
+            .max_by_key(|node| self.room(*node))
+    }
+
+    fn candidates_for_eviction(&self, replicas: &ShardReplicas) -> Vec<NodeId> {
+        self.next_eviction(replicas).map(|from| self.candidates(&replicas.on, Some(from))).unwrap_or_default()
+    }
+
+    /// The number of zones with nodes that are not drained. A node without a zone counts as one.
+    pub fn zones(&self) -> usize {
+        let in_use = self.nodes.values().filter(|(_, capacity)| *capacity != NodeCapacity::Drained);
+        in_use.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The replicated shards that have a quorum in one of several zones, and so fail with that zone.
+    pub fn with_quorum_in_one_zone(&self) -> Vec<ShardId> {
+        if self.zones() < 2 {
+            return Vec::new();
+        }
+
+        let exposed = self.shards.iter().filter(|(_, ShardReplicas { on, .. })| {
+            on.len() > 1 && on.iter().any(|node| (self.crowd(*node, on) + 1) * 2 > on.len())
+        });
+        exposed.map(|(shard, _)| *shard).collect()
     }
 
     /// The next changes that do not wait for quiet times, all of one shard: shards with the fewest copies left first.
@@ -170,10 +292,8 @@ impl Layout {
             }
             return gone;
         }
-        let least = if copies.moves() { NodeCapacity::Lost } else { NodeCapacity::Drained };
-        let leaves = copies.on.iter().copied().filter(|node| self.room(*node) >= least);
-        let Some(from) = leaves.max_by_key(|node| self.room(*node)) else { return Vec::new() };
-        self.target(copies, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
+        let Some(from) = self.next_eviction(copies) else { return Vec::new() };
+        self.target(shard, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
     }
 
     /// The next copy that moves for the sake of zones or balance; `None` when all is well. While a node is not open for lack of
@@ -197,7 +317,7 @@ impl Layout {
             {
                 return None;
             }
-            let (to, others) = (self.target(copies, from, &loads)?, without(&copies.on, from));
+            let (to, others) = (self.target(*shard, from, &loads)?, without(&copies.on, from));
             let better = self.crowd(to, &others) < self.crowd(from, &others);
             better.then_some(ReplicaChange { shard: *shard, from: Some(from), to: Some(to) })
         })
@@ -211,7 +331,7 @@ impl Layout {
         nodes.sort_by(|a, b| a.1.total_cmp(&b.1).then(a.0.cmp(&b.0)));
         let slack = SLACK * nodes.iter().map(|(_, load)| load).sum::<f64>() / nodes.len().max(1) as f64;
         for (to, least) in &nodes {
-            if self.arriving.get(to).copied().unwrap_or(0) >= self.at_once {
+            if !self.has_free_transfer(*to) {
                 continue;
             }
             for (from, most) in nodes.iter().rev() {
@@ -219,11 +339,12 @@ impl Layout {
                 if apart <= slack {
                     break;
                 }
-                let may = self.shards.iter().filter(|(_, copies)| {
+                let may = self.shards.iter().filter(|(shard, copies)| {
                     let fits = copies.on.contains(from)
                         && !copies.on.contains(to)
                         && !(copies.moves() || copies.stuck)
-                        && copies.weight + slack < apart;
+                        && copies.weight + slack < apart
+                        && self.accepts(**shard, *to);
                     let others = || without(&copies.on, *from);
                     fits && self.crowd(*to, &others()) <= self.crowd(*from, &others())
                 });
@@ -241,6 +362,15 @@ impl Layout {
     /// As it is once `change` is under way; or once it is done, if `done`.
     pub fn apply(&mut self, change: &ReplicaChange, done: bool) {
         let Some(copies) = self.shards.get_mut(&change.shard) else { return };
+        if let Some(space) = &mut self.space {
+            if let Some(to) = change.to.filter(|to| !copies.leaving.contains(to)) {
+                space.reserve(change.shard, to);
+            }
+            if let Some(from) = change.from.filter(|_| done) {
+                space.release(change.shard, from);
+            }
+        }
+
         if let Some(from) = change.from {
             copies.on.remove(&from);
             copies.leaving.extend((!done).then_some(from));
@@ -275,7 +405,10 @@ impl Layout {
     /// All changes that are to come, in order, as if each were done before the next one: what is due, then balance.
     pub fn plan(mut self) -> Vec<ReplicaChange> {
         self.at_once = usize::MAX;
-        for copies in self.shards.values_mut() {
+        for (shard, copies) in &mut self.shards {
+            if let Some(space) = &mut self.space {
+                copies.leaving.iter().for_each(|node| space.release(*shard, *node));
+            }
             copies.leaving.clear();
             copies.stuck = false;
         }
@@ -331,6 +464,7 @@ fn without(nodes: &BTreeSet<NodeId>, one: NodeId) -> BTreeSet<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::space::{HEADROOM, NodeSpace};
 
     /// Nodes 1, 2, … in these zones, and shards with `factor` copies each, spread as a new cluster spreads them.
     fn spread(zones: &[&str], weights: &[u64], factor: usize) -> Layout {
@@ -449,6 +583,92 @@ mod tests {
         let one = after(&layout, &layout.clone().plan());
         assert!(one.shards.values().all(|copies| copies.on.len() == 1 && !copies.on.contains(&NodeId(3))));
         assert!(one.loads().values().all(|load| *load < 0.51), "{one:?}");
+    }
+
+    const SIX: [&str; 6] = ["a", "b", "c", "a", "b", "c"];
+
+    fn set_capacity(layout: &mut Layout, node: u64, capacity: NodeCapacity) {
+        layout.nodes.get_mut(&NodeId(node)).unwrap().1 = capacity;
+    }
+
+    /// Gives every shard 100 bytes, and every node this disk and limit.
+    fn with_sizes(layout: &Layout, capacity: u64, limit: Option<u64>) -> Layout {
+        let empty = NodeSpace { used: 0, capacity, limit, headroom: HEADROOM };
+        let mut space = Space {
+            nodes: layout.nodes.keys().map(|node| (*node, empty)).collect(),
+            shards: layout.shards.keys().map(|shard| (*shard, 100)).collect(),
+        };
+        for (shard, replicas) in &layout.shards {
+            replicas.on.iter().for_each(|node| space.reserve(*shard, *node));
+        }
+        space.reduce_headroom_to_fullest_node();
+        Layout { space: Some(space), ..layout.clone() }
+    }
+
+    #[test]
+    fn a_move_waits_for_a_busy_or_closed_node_in_its_zone() {
+        for capacity in [NodeCapacity::Drained, NodeCapacity::Lost] {
+            let mut layout = spread(&SIX, &[1; 24], 3);
+            set_capacity(&mut layout, 1, capacity);
+            set_capacity(&mut layout, 4, NodeCapacity::Closed);
+            assert_eq!(layout.begin(false), []);
+
+            set_capacity(&mut layout, 4, NodeCapacity::Open);
+            let targets: Vec<_> = layout.begin(false).iter().map(|change| change.to).collect();
+            assert_eq!(targets, [Some(NodeId(4)); 2]);
+            assert_eq!(layout.waiting_for_space(), []);
+            assert_eq!(layout.with_quorum_in_one_zone(), []);
+        }
+    }
+
+    #[test]
+    fn repair_counts_moves_in_flight_and_keeps_headroom() {
+        // Each node has 400 bytes.
+        let mut layout = spread(&SIX, &[1; 8], 3);
+        set_capacity(&mut layout, 3, NodeCapacity::Lost);
+        set_capacity(&mut layout, 6, NodeCapacity::Lost);
+
+        for (capacity, limit, moves) in
+            [(9000, Some(500), 0), (9000, Some(600), 4), (520, None, 0), (600, None, 4), (9000, None, 8)]
+        {
+            let mut layout = with_sizes(&layout, capacity, limit);
+            assert_eq!(layout.begin(true).len(), moves, "{capacity} {limit:?}");
+            assert_eq!(layout.waiting_for_space().len(), 8 - moves);
+            assert_eq!(layout.with_quorum_in_one_zone().len(), moves);
+        }
+    }
+
+    #[test]
+    fn unknown_sizes_are_no_room() {
+        let mut layout = spread(&SIX, &[1; 8], 3);
+        set_capacity(&mut layout, 1, NodeCapacity::Lost);
+        let Space { nodes, shards } = with_sizes(&layout, 9000, None).space.unwrap();
+
+        for space in [Space { nodes, ..Space::default() }, Space { shards, ..Space::default() }] {
+            layout.space = Some(space);
+            assert_eq!(layout.begin(true), []);
+            assert_eq!(layout.waiting_for_space().len(), 4);
+        }
+    }
+
+    #[test]
+    fn a_cluster_at_its_limit_fills_an_empty_node() {
+        let mut layout = spread(&SIX[..3], &[1; 8], 3);
+        join(&mut layout, 4, "a");
+        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan().len(), 4);
+
+        set_capacity(&mut layout, 1, NodeCapacity::Drained);
+        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan().len(), 8);
+    }
+
+    #[test]
+    fn a_higher_replication_factor_waits_for_space() {
+        let layout = Layout { factor: 3, ..spread(&SIX[..3], &[1; 6], 1) };
+        assert_eq!(with_sizes(&layout, 9000, None).add_missing().len(), 12);
+
+        let mut layout = with_sizes(&layout, 9000, Some(500));
+        assert_eq!(layout.add_missing().len(), 6);
+        assert_eq!(layout.waiting_for_space().len(), 3);
     }
 
     #[test]

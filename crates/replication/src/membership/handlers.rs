@@ -7,7 +7,7 @@ use rpc::Identity as PeerIdentity;
 
 use super::bootstrap_state::may_agree;
 use super::hello::KNOWN;
-use super::{ANSWER, CHECK_INTERVAL, heal};
+use super::{ANSWER, CHECK_INTERVAL, heal, replacement};
 use crate::context::COMMITTED_ANSWER;
 use crate::data_dir::{BootstrapAgreement, MembershipState};
 use crate::error::RETRY;
@@ -150,6 +150,12 @@ pub(crate) async fn join(
                 if let Err(reason) = allowed {
                     return Ok(Response::Refused(reason));
                 }
+                if let Err(reason) = replacement::check_quorums(local, &cluster, *lost).await {
+                    return Ok(Response::Refused(reason));
+                }
+                if let Err(reason) = replacement::check_space(local, &cluster, *lost, candidate).await {
+                    return Ok(Response::Refused(reason));
+                }
                 tracing::warn!(name = %candidate.name, before = %lost, now = %candidate.node, "a node is replacing a lost node");
                 meta::take_over(&cluster, *lost, candidate, facts)
             }
@@ -253,6 +259,9 @@ pub(crate) async fn replace_node(local: &Arc<LocalShards>, node: &str) -> Result
         let cluster = local.context.cluster()?;
         let lost = cluster.named(node)?;
         may_replace(local, &cluster, lost, true).await.map_err(Failure::invalid)?;
+        replacement::check_quorums(local, &cluster, lost)
+            .await
+            .map_err(|reason| Failure::unavailable(reason, RETRY))?;
         if local.context.command(&meta::mark_lost(lost, &cluster.members[&lost])).await? {
             return Ok(());
         }

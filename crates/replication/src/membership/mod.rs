@@ -12,7 +12,7 @@
 //!
 //! Submodules: `bootstrap` (a node without a cluster), `hello` (addresses), `handlers` (requests of joining nodes),
 //! `stale_dir` (whether the data directory is current), `heal` (corrupt replicas), `follow` (the meta state), `leave`
-//! (replicas that left this node), `notes` (notes for operators).
+//! (replicas that left this node), `replacement` (its preconditions), `notes` (notes for operators).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -45,6 +45,7 @@ pub(crate) mod heal;
 mod hello;
 mod leave;
 mod notes;
+mod replacement;
 mod stale_dir;
 
 /// Pause between two looks for other nodes.

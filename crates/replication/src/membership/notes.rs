@@ -6,6 +6,7 @@ use model::time::format_rfc3339;
 
 use crate::context::Context;
 use crate::membership::Membership;
+use crate::shard::placement_report;
 
 /// How long before a certificate runs out that is said.
 const MONTH_S: i64 = 30 * 86_400;
@@ -41,6 +42,7 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
             member.name
         ));
     }
+    notes.extend(placement_report::notes(context, &cluster));
     let (factor, nodes) = (cluster.settings.replication_factor(), cluster.sites().len());
     let possible = context.config.replication_factor.filter(|flag| (3..=nodes).contains(flag)).unwrap_or(3);
     if factor < possible && possible <= nodes {

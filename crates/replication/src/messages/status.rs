@@ -17,6 +17,18 @@ const POORLY_CONNECTED: u8 = 1 << 7 | FAILED;
 /// State of a shard that comes: the shard, bytes that have come, all; and, in the next row, seconds left.
 const ARRIVING: u8 = 1 << 6 | 1 << 7 | FAILED;
 const ARRIVES_IN: u8 = ARRIVING | 1;
+/// The node's disk: 0, its size, its free space.
+const DISK: u8 = ARRIVING | 2;
+/// A corrupt replica: 0, its shard, 0.
+const CORRUPT: u8 = ARRIVING | 3;
+
+/// The file system of a data directory, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskSpace {
+    pub(crate) total: u64,
+    /// Beyond `--storage.min-free`.
+    pub(crate) free: u64,
+}
 
 /// What a node sees of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +41,10 @@ pub(crate) struct OwnStatus {
     pub(crate) poorly_connected: bool,
     /// State that comes to it, by shard.
     pub(crate) arriving: BTreeMap<ShardId, IncomingSnapshot>,
+    /// `None` if it is unknown, or the node's version does not report it.
+    pub(crate) disk: Option<DiskSpace>,
+    /// The shards whose replica on this node has corrupt data.
+    pub(crate) corrupt: BTreeSet<ShardId>,
 }
 
 impl OwnStatus {
@@ -40,6 +56,12 @@ impl OwnStatus {
                 numbers.into_iter().for_each(|number| out.number(number));
                 out.byte(flags);
             }
+        }
+        let disk = self.disk.map(|disk| ([0, disk.total, disk.free], DISK));
+        let corrupt = self.corrupt.iter().map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
+        for (numbers, flags) in corrupt.chain(disk) {
+            numbers.into_iter().for_each(|number| out.number(number));
+            out.byte(flags);
         }
         let mut row = |what: u64, flags: u8| {
             for number in [what, 0, 0] {
@@ -88,6 +110,14 @@ impl OwnStatus {
                 own.reached.get_or_insert_default().extend((replica != 0).then_some(NodeId(replica)));
                 continue;
             }
+            if flags == DISK {
+                own.disk = Some(DiskSpace { total: applied, free: committed });
+                continue;
+            }
+            if flags == CORRUPT {
+                own.corrupt.insert(ShardId(u32::try_from(applied).ok()?));
+                continue;
+            }
             if flags == POORLY_CONNECTED {
                 own.poorly_connected = true;
                 continue;
@@ -132,7 +162,9 @@ mod tests {
         let reached = Some(BTreeSet::from([NodeId(7), NodeId(u64::MAX)]));
         let some = IncomingSnapshot { bytes: 1 << 40, total: 1 << 41, seconds_left: 300 };
         let arriving = BTreeMap::from([(ShardId(3), some), (ShardId(9), IncomingSnapshot::default())]);
-        let status = OwnStatus { replicas, reached, poorly_connected: true, arriving };
+        let disk = Some(DiskSpace { total: 9, free: 5 });
+        let corrupt = BTreeSet::from([ShardId(2)]);
+        let status = OwnStatus { replicas, reached, poorly_connected: true, arriving, disk, corrupt };
         let bytes = status.encode();
         assert_eq!(OwnStatus::decode(&bytes), Some(status));
         assert_eq!(OwnStatus::decode(&bytes[..bytes.len() - 1]), None);

@@ -209,37 +209,22 @@ pub(crate) fn announce(cluster: &Cluster, candidate: &Candidate, facts: NodeFact
     Some(command)
 }
 
-/// The command that places the replicas that are missing; `None` when none is.
-pub(crate) fn place_missing(cluster: &Cluster) -> Option<Command> {
-    // Where copies leave, that ends first: their nodes can have no other one of the same shard.
-    let shards = cluster.map.all_shards().into_iter().filter(|shard| {
-        cluster.replicas.get(shard).is_none_or(|of_shard| of_shard.values().all(|placed| !placed.leaving))
-    });
-    let placed: BTreeMap<ShardId, Vec<NodeId>> =
-        shards.map(|shard| (shard, cluster.staying(shard).map(|(_, p)| p.node).collect())).collect();
-    let factor = cluster.settings.replication_factor();
-    // All at once or not at all: a shard goes from one copy to three by one change of its voters.
-    let sites: Vec<Site> =
-        cluster.sites().into_iter().filter(|site| !cluster.lost.contains(&site.node)).collect();
-    if sites.len() < factor {
-        return None;
-    }
-    let missing = missing_replicas(&sites, &placed, factor);
+/// The command that adds replicas of shards to nodes; `None` if there are none.
+pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> Option<Command> {
     if missing.is_empty() {
         return None;
     }
     let mut writes = Vec::new();
     let mut replica = cluster.next_replica;
-    for (shard, node) in missing {
+    for &(shard, node) in missing {
         let value = encode_placed(PlacedReplica { node, founder: false, leaving: false });
         writes.push(MetaWrite::Put { key: replica_key(shard, ReplicaId(replica)), value });
         replica += 1;
     }
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: replica.to_le_bytes().to_vec() });
-    let expect = vec![
-        (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec())),
-        (SETTINGS.to_vec(), Some(cluster.settings.encode())),
-    ];
+    let mut expect = vec![no_new_copies(cluster), (SETTINGS.to_vec(), Some(cluster.settings.encode()))];
+    let targets: BTreeSet<NodeId> = missing.iter().map(|(_, node)| *node).collect();
+    expect.extend(targets.into_iter().map(|node| (removed_key(node), None)));
     Some(Command { expect, writes })
 }
 

@@ -38,7 +38,7 @@ pub mod settings;
 pub(crate) mod tests;
 
 pub(crate) use commands::{
-    BootstrapSpec, announce, end_replica, form, join, mark_lost, place_missing, rearrange, remove_empty,
+    BootstrapSpec, add_replicas, announce, end_replica, form, join, mark_lost, rearrange, remove_empty,
     remove_member, renew_replica, set_drained, set_settings, sole_member, take_over,
 };
 

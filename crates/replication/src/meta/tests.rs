@@ -49,6 +49,10 @@ pub(crate) fn cluster_of(nodes: u64, factor: u32) -> Cluster {
     read(store.meta()).unwrap().unwrap()
 }
 
+fn place_missing(cluster: &Cluster) -> Option<Command> {
+    add_replicas(cluster, &crate::shard::placement::layout(cluster).add_missing())
+}
+
 #[test]
 fn an_entry_of_a_newer_version_is_neither_skipped_nor_taken_for_damage() {
     let (_dir, store, mut run) = table();

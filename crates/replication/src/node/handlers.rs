@@ -8,11 +8,11 @@ use rpc::{AdmissionKind, Identity as PeerIdentity};
 
 use crate::membership;
 use crate::messages::{Request, Response};
-use crate::node::{NodeParts, hibernate, moves, snapshot};
+use crate::node::{NodeParts, hibernate, snapshot};
 use crate::raft::command::Command;
 use crate::raft::group::LeadError;
 use crate::shard::leader::carry_out_led;
-use crate::shard::{LocalShards, compare, contents, status};
+use crate::shard::{LocalShards, compare, contents, placement, status};
 
 /// Answers a question of the node `from` about the cluster.
 pub(crate) async fn answer(parts: &NodeParts, from: &PeerIdentity, body: &Bytes) -> Result<Vec<u8>, Failure> {
@@ -64,7 +64,7 @@ async fn answer_member(
         request @ (Request::Transfer { .. } | Request::Delete { .. } | Request::Fence { .. }) => {
             carry_out_led(local, &request).await?
         }
-        Request::Loads => Response::Loads(moves::loads_here(&local.context).await),
+        Request::Loads => Response::Loads(placement::loads_here(&local.context).await),
         Request::Compare(replicas) => compare::answer(&local.context, &replicas).await,
         Request::Digests(days) => contents::answer(local, &days),
         Request::Differs { replica, day, hash, from } => {

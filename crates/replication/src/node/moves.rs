@@ -8,26 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
 use model::seam::{MoveStatus, PlannedMove};
-use model::{Failure, NodeId, ReplicaId, ShardId};
-use topology::moves::{Layout, NodeCapacity, ReplicaChange, ShardReplicas};
-use topology::replicas::Site;
+use model::{Failure, NodeId, ShardId};
+use topology::moves::{NodeCapacity, ReplicaChange, ShardReplicas};
 
 use crate::context::Context;
 use crate::error::RETRY;
 use crate::messages::status::OwnStatus;
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
-use crate::raft::target::Target;
-use crate::shard::LocalShards;
+use crate::shard::placement::{layout, survey};
+use crate::shard::{LocalShards, placement_report};
 
-/// Copies that may be on their way to one node.
-const AT_ONCE: usize = 2;
 /// Between two looks at who has what.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long a node may take to say what its shards cost.
-const ANSWER: Duration = Duration::from_secs(2);
 /// How often a change is tried again that others got ahead of.
 const TRIES: usize = 10;
 
@@ -49,16 +43,23 @@ impl Mover {
     pub(super) async fn look(&mut self, local: &LocalShards, cluster: &Cluster) -> Result<(), Failure> {
         let context = &local.context;
         let now = context.clock.monotonic();
-        if !cluster.knows_moves() || self.looked.is_some_and(|at| now.saturating_sub(at) < LOOK) {
+        if self.looked.is_some_and(|at| now.saturating_sub(at) < LOOK) {
             return Ok(());
         }
         self.looked = Some(now);
-        let balances = self.is_quiet(context, cluster, now);
-        if !balances && layout(cluster).due().is_empty() {
-            return Ok(());
+
+        let balances = cluster.knows_moves() && self.is_quiet(context, cluster, now);
+        if !balances && !layout(cluster).needs_changes() {
+            return placement_report::publish_waiting(context, &[]).await;
         }
+
         let mut layout = survey(local, cluster).await.0;
-        let begun = layout.begin(balances);
+        if let Some(command) = meta::add_replicas(cluster, &layout.add_missing()) {
+            return context.command(&command).await.map(|_| ());
+        }
+
+        let begun = if cluster.knows_moves() { layout.begin(balances) } else { Vec::new() };
+        placement_report::publish_waiting(context, &layout.waiting_for_space()).await?;
         if begun.is_empty() {
             let moves = layout.shards.values().any(ShardReplicas::moves);
             self.even = (balances && !moves).then_some(now);
@@ -121,92 +122,6 @@ impl Mover {
 /// Whether an operator asked that nothing moves by itself.
 fn is_maintained(context: &Context, cluster: &Cluster) -> bool {
     cluster.settings.maintenance_until() > context.clock.now_ms()
-}
-
-/// Who has what, as the meta state says.
-fn layout(cluster: &Cluster) -> Layout {
-    let nodes = cluster.storing().map(|(node, member)| {
-        let room = match () {
-            () if cluster.lost.contains(&node) => NodeCapacity::Lost,
-            () if cluster.drained.contains(&node) => NodeCapacity::Drained,
-            () => NodeCapacity::Open,
-        };
-        (node, (Site { node, zone: member.zone.clone() }, room))
-    });
-    let mut layout = Layout {
-        nodes: nodes.collect(),
-        factor: cluster.settings.replication_factor(),
-        at_once: AT_ONCE,
-        ..Layout::default()
-    };
-    for (shard, of_shard) in &cluster.replicas {
-        let leaving: BTreeSet<NodeId> =
-            of_shard.values().filter(|placed| placed.leaving).map(|placed| placed.node).collect();
-        // The one that was placed last is on its way.
-        if let (false, Some((_, placed))) = (leaving.is_empty(), cluster.staying(*shard).last()) {
-            *layout.arriving.entry(placed.node).or_default() += 1;
-        }
-        let on = cluster.staying(*shard).map(|(_, placed)| placed.node).collect();
-        layout.shards.insert(*shard, ShardReplicas { on, leaving, ..ShardReplicas::default() });
-    }
-    layout.weigh(&BTreeMap::new());
-    layout
-}
-
-/// By shard: bytes on a disk, and series in memory.
-type Loads = BTreeMap<ShardId, (u64, u64)>;
-
-/// Who has what, with what the nodes say of themselves and of what it costs.
-async fn survey(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
-    let (told, loads) = futures::future::join(local.statuses(), loads(local, cluster)).await;
-    let mut layout = layout(cluster);
-    for (node, (_, room)) in &mut layout.nodes {
-        if *room == NodeCapacity::Open && told.get(node).is_none_or(OwnStatus::is_full) {
-            *room = NodeCapacity::Closed;
-        }
-    }
-    let leads = |(replica, placed): (&ReplicaId, &meta::PlacedReplica)| {
-        let view = told.get(&placed.node).and_then(|own| own.replicas.get(&replica.0));
-        view.is_some_and(|view| view.leads)
-    };
-    for (shard, copies) in &mut layout.shards {
-        copies.stuck = !cluster.replicas[shard].iter().any(leads);
-    }
-    layout.weigh(&loads);
-    (layout, loads)
-}
-
-async fn loads(local: &LocalShards, cluster: &Cluster) -> Loads {
-    let asked = cluster.storing().map(|(node, _)| async move {
-        if node == local.context.node {
-            return loads_here(&local.context).await;
-        }
-        match local.context.request(node, &Request::Loads, ANSWER).await {
-            Ok(Response::Loads(loads)) => loads,
-            // Its shards are on other nodes too, or weigh as much as any.
-            _ => Vec::new(),
-        }
-    });
-    let mut all = Loads::new();
-    for (shard, bytes, series) in join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten() {
-        let load = all.entry(shard).or_default();
-        *load = (load.0.max(bytes), load.1.max(series));
-    }
-    all
-}
-
-/// What this node's replicas cost it.
-pub(crate) async fn loads_here(context: &Context) -> Vec<(ShardId, u64, u64)> {
-    let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.target() {
-        Target::Shard(shard) => Some((id, std::sync::Arc::clone(shard))),
-        Target::Meta(_) => None,
-    });
-    let shards: Vec<_> = shards.collect();
-    let weigh = move || {
-        let loads = shards.iter().map(|(id, shard)| (*id, shard.load()));
-        loads.map(|(id, (bytes, series))| (id, bytes, series)).collect()
-    };
-    context.raft.pool.run_blocking(weigh).await.unwrap_or_default()
 }
 
 /// The copies that are on their way, as the meta state and the nodes that get them say; `told` = what nodes see of themselves.
@@ -286,7 +201,7 @@ pub(crate) async fn move_copy(
     for _ in 0..TRIES {
         let cluster = movable(&local.context)?;
         let nodes = (cluster.named(from)?, cluster.named(to)?);
-        let layout = survey(local, &cluster).await.0;
+        let mut layout = survey(local, &cluster).await.0;
         let copies = layout.shards.get(&shard);
         let copies = copies.ok_or_else(|| Failure::invalid(format!("there is no shard {shard}")))?;
         if !copies.on.contains(&nodes.0) {
@@ -315,6 +230,18 @@ pub(crate) async fn move_copy(
         if copies.stuck {
             return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY));
         }
+
+        // The operator has chosen this node, so only the limit itself applies.
+        if let Some(target) = layout.space.as_mut().and_then(|space| space.nodes.get_mut(&nodes.1)) {
+            target.headroom = 0.0;
+        }
+        if !layout.accepts(shard, nodes.1) {
+            let reason = format!(
+                "node {to} is not known to have room for shard {shard} on its disk and within retention-size"
+            );
+            return Err(Failure::unavailable(reason, RETRY));
+        }
+
         let change = ReplicaChange { shard, from: Some(nodes.0), to: Some(nodes.1) };
         if begin(&local.context, &cluster, &[change]).await? {
             return Ok(());
@@ -373,6 +300,7 @@ pub(crate) async fn rebalance(local: &LocalShards, dry_run: bool) -> Result<Vec<
 
 #[cfg(test)]
 mod tests {
+    use model::ReplicaId;
     use model::seam::ReplicaView;
 
     use super::*;

@@ -116,10 +116,7 @@ async fn look(
             );
             context.command(&meta::remove_member(*node, member)).await?;
         }
-        match meta::place_missing(cluster) {
-            Some(command) => drop(context.command(&command).await?),
-            None => mover.look(local, cluster).await?,
-        }
+        mover.look(local, cluster).await?;
     }
     let reconciled = context.running_shards().into_iter().filter_map(|(shard, group)| {
         group.leading()?;

@@ -8,6 +8,7 @@ use model::seam::SeriesSource;
 use model::seam::fake::MemorySource;
 use openraft::rt::WatchReceiver as _;
 use storage::log::{SeededBug, Wal};
+use topology::moves::{Layout, NodeCapacity};
 
 use crate::raft::log_store::place;
 use crate::raft::machine::Raft;
@@ -36,5 +37,23 @@ pub(crate) fn purge_applied(log: &Wal, group: storage::log::GroupId, target: &Ta
     {
         // A bug does not look at errors either.
         let _ = log.purge(group, place(&applied), Box::new(|_| {}));
+    }
+}
+
+/// `RepairIgnoresSizeLimit` and `ThrottleOverridesZones`: hides sizes or zones from placement.
+pub(crate) fn distort_layout(log: &Wal, layout: &mut Layout) {
+    match log.seeded_bug() {
+        Some(SeededBug::RepairIgnoresSizeLimit) => layout.space = None,
+        Some(SeededBug::ThrottleOverridesZones) => {
+            // The first transfers occupy the best zone; the following ones take any open node.
+            let mut throttled = layout.clone();
+            throttled.begin(false);
+            throttled.at_once = usize::MAX;
+            if !throttled.due().is_empty() {
+                let open = layout.nodes.values_mut().filter(|(_, capacity)| *capacity == NodeCapacity::Open);
+                open.for_each(|(site, _)| site.zone.clear());
+            }
+        }
+        _ => {}
     }
 }

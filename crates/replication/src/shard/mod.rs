@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`leader`] (other leader
 //! operations), [`catch_up`] (snapshot transfer), [`compare`], [`contents`] and [`quarantine`] (consistency), [`corruption`],
-//! [`status`], [`tsdb_status`], [`ready`], [`restarts`].
+//! [`status`], [`tsdb_status`], [`ready`], [`restarts`], [`placement`] and [`placement_report`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +31,8 @@ pub(crate) mod compare;
 pub(crate) mod contents;
 pub(crate) mod corruption;
 pub(crate) mod leader;
+pub(crate) mod placement;
+pub(crate) mod placement_report;
 pub(crate) mod quarantine;
 pub(crate) mod ready;
 pub(crate) mod restarts;

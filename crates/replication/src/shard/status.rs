@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::messages::status::OwnStatus;
 use crate::messages::{Request, Response};
 use crate::metrics::ShardLabel;
-use crate::shard::{LocalShards, ShardState};
+use crate::shard::{LocalShards, ShardState, placement, placement_report};
 
 /// What this node knows of whom others reach, and of what they last said.
 #[derive(Debug, Default)]
@@ -94,6 +94,8 @@ pub(crate) fn own(local: &LocalShards) -> OwnStatus {
         reached: Some(local.context.fully_reached()),
         poorly_connected: local.connectivity.is_poorly_connected(),
         arriving: local.context.fetching.all(),
+        disk: placement::disk_space(&local.context),
+        corrupt: local.damages.all().into_iter().map(|(_, corrupt)| corrupt.shard).collect(),
     }
 }
 
@@ -128,6 +130,7 @@ pub(crate) fn measure(local: &LocalShards) {
     metrics.leads.set(gauge(leads));
     metrics.leaderless.set(gauge(leaderless));
     metrics.short.set(gauge(short));
+    placement_report::measure(context, &cluster);
 }
 
 impl LocalShards {

@@ -140,12 +140,16 @@ pub enum SeededBug {
     RetryAppendsTwice,
     /// A scraper may write what it finds after another one has taken its targets over.
     UncheckedFence,
+    /// Replicas move to nodes that have no room for them.
+    RepairIgnoresSizeLimit,
+    /// A replica moves to another zone while the nodes of its own are busy with transfers.
+    ThrottleOverridesZones,
 }
 
 #[cfg(feature = "seeded_bugs")]
 impl SeededBug {
     /// All of them, with the names that choose them.
-    pub const ALL: [(&'static str, Self); 11] = [
+    pub const ALL: [(&'static str, Self); 13] = [
         ("unsynced-append", Self::UnsyncedAppend),
         ("unsynced-vote", Self::UnsyncedVote),
         ("early-flushed", Self::EarlyFlushed),
@@ -157,6 +161,8 @@ impl SeededBug {
         ("half-written-batch", Self::HalfWrittenBatch),
         ("retry-appends-twice", Self::RetryAppendsTwice),
         ("unchecked-fence", Self::UncheckedFence),
+        ("repair-ignores-size-limit", Self::RepairIgnoresSizeLimit),
+        ("throttle-overrides-zones", Self::ThrottleOverridesZones),
     ];
 
     /// The bug of that name.

@@ -293,7 +293,9 @@ impl Writer {
                 | SeededBug::ClockInApply
                 | SeededBug::HalfWrittenBatch
                 | SeededBug::RetryAppendsTwice
-                | SeededBug::UncheckedFence,
+                | SeededBug::UncheckedFence
+                | SeededBug::RepairIgnoresSizeLimit
+                | SeededBug::ThrottleOverridesZones,
             ) => true,
         }
     }

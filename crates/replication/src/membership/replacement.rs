@@ -1,0 +1,85 @@
+//! Rejects the replacement of a node if it would cost data. A replacement is final: the old node can never return.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use model::{NodeId, size};
+use topology::space::NodeSpace;
+
+use super::ANSWER;
+use crate::context::COMMITTED_ANSWER;
+use crate::messages::status::OwnStatus;
+use crate::messages::{Request, Response};
+use crate::meta::Cluster;
+use crate::meta::members::Candidate;
+use crate::shard::placement_report::list_shards;
+use crate::shard::{LocalShards, placement};
+
+/// Fails unless every shard of the unreachable node `lost` proves that it has a quorum. Without one it could neither add the
+/// new replica nor get the old one back.
+pub(super) async fn check_quorums(
+    local: &Arc<LocalShards>,
+    cluster: &Cluster,
+    lost: NodeId,
+) -> Result<(), String> {
+    let probes = cluster.replicas_on(lost).into_iter().map(|(shard, ..)| async move {
+        let confirmed = tokio::time::timeout(COMMITTED_ANSWER / 2, local.read_index(shard)).await;
+        (!matches!(confirmed, Ok(Ok(_)))).then_some(shard)
+    });
+    let unavailable: Vec<_> = join_all(probes.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+    if unavailable.is_empty() {
+        return Ok(());
+    }
+
+    Err(format!(
+        "shards {} have no quorum without node {:?}, and replacing it could make that final: start one of the unreachable \
+         nodes with its data, or run `isobar cluster recover --lost=NODE,NODE` if they are permanently lost",
+        list_shards(&unavailable),
+        cluster.called(lost)
+    ))
+}
+
+/// Fails unless `candidate` has room for the replicas of node `lost`.
+pub(super) async fn check_space(
+    local: &LocalShards,
+    cluster: &Cluster,
+    lost: NodeId,
+    candidate: &Candidate,
+) -> Result<(), String> {
+    let context = &local.context;
+    let mut replicas = cluster.replicas_on(lost);
+    replicas.retain(|(.., placed)| !placed.leaving);
+    if replicas.is_empty() {
+        return Ok(());
+    }
+
+    let disk = match context.request_at(&candidate.address, &Request::Status, ANSWER).await {
+        Ok(Response::Status(bytes)) => OwnStatus::decode(&bytes).and_then(|status| status.disk),
+        Ok(_) => None,
+        Err(error) => return Err(format!("failed to get the disk space of the new node: {error}")),
+    };
+    let disk = disk.ok_or("the new node does not report its disk space: upgrade it")?;
+
+    let (layout, loads) = placement::survey(local, cluster).await;
+    let mut needed = 0;
+    for (shard, ..) in replicas {
+        needed += loads.get(&shard).ok_or_else(|| format!("the size of shard {shard} is not known yet"))?.0;
+    }
+
+    // In a cluster that is bounded by size, the estimate can exceed the limit under which the old node held the same replicas.
+    // Only a lower limit than that of the other nodes, from a percentage of a smaller disk, would delete more than before.
+    let others = layout.space.iter().flat_map(|space| space.nodes.values());
+    let highest_limit = others.filter_map(|space| space.limit).max().unwrap_or(u64::MAX);
+    let limit = placement::size_limit(context, cluster, disk).filter(|limit| *limit < highest_limit);
+
+    let space = NodeSpace { capacity: disk.free, limit, ..NodeSpace::default() };
+    if space.fits(needed) {
+        return Ok(());
+    }
+    Err(format!(
+        "the replacement of node {:?} is waiting for space: its replicas need about {}, and do not fit on the new disk or \
+         within retention-size; enlarge the disk or raise retention-size",
+        candidate.name,
+        size::format(needed.next_multiple_of(1 << 20))
+    ))
+}

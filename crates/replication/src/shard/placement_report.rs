@@ -1,0 +1,76 @@
+//! Reports shards that wait for space, and shards whose quorum lies in one zone, in the status and as metrics.
+
+use model::{Failure, ShardId};
+use storage::MetaWrite;
+
+use crate::context::Context;
+use crate::meta::Cluster;
+use crate::raft::command::Command;
+use crate::shard::placement::layout;
+
+/// The meta group's leader lists the waiting shards under this key, so that every node can report them.
+const WAITING_KEY: &[u8] = b"waiting-for-space";
+
+/// Shard numbers for a message: `1, 4, 7`.
+pub(crate) fn list_shards(shards: &[ShardId]) -> String {
+    shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn read_waiting(context: &Context) -> Result<String, Failure> {
+    let stored = context.store.meta().get(WAITING_KEY)?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&stored).into_owned())
+}
+
+/// Records the shards that wait for space, if they have changed.
+pub(crate) async fn publish_waiting(context: &Context, shards: &[ShardId]) -> Result<(), Failure> {
+    let shards = list_shards(shards);
+    if shards == read_waiting(context)? {
+        return Ok(());
+    }
+
+    let key = WAITING_KEY.to_vec();
+    let write = if shards.is_empty() {
+        tracing::info!("no shard is waiting for space any more");
+        MetaWrite::Delete { key }
+    } else {
+        tracing::warn!(%shards, "shards are waiting for space for a new replica");
+        MetaWrite::Put { key, value: shards.into_bytes() }
+    };
+    context.command(&Command { expect: Vec::new(), writes: vec![write] }).await.map(|_| ())
+}
+
+/// The notes for the cluster status.
+pub(crate) fn notes(context: &Context, cluster: &Cluster) -> Vec<String> {
+    let mut notes = Vec::new();
+    match read_waiting(context) {
+        Ok(shards) if shards.is_empty() => {}
+        Ok(shards) => notes.push(format!(
+            "shards {shards} are waiting for space: no node in the zone that needs a new replica reports enough room on its \
+             disk and within retention-size; add a node, enlarge the disks or raise retention-size"
+        )),
+        Err(failure) => notes.push(format!("failed to read which shards are waiting for space: {failure}")),
+    }
+
+    let exposed = layout(cluster).with_quorum_in_one_zone();
+    if !exposed.is_empty() {
+        notes.push(format!(
+            "shards {} have their quorum in one zone and become unavailable if it fails; rebalancing corrects this once \
+             three zones have nodes with room",
+            list_shards(&exposed)
+        ));
+    }
+    notes
+}
+
+/// Updates the metrics.
+pub(super) fn measure(context: &Context, cluster: &Cluster) {
+    let metrics = &context.metrics;
+    let layout = layout(cluster);
+    metrics.zones.set(layout.zones() as i64);
+    metrics.quorum_in_one_zone.set(layout.with_quorum_in_one_zone().len() as i64);
+
+    // After a failure, which the status reports, the last value stays.
+    if let Ok(shards) = read_waiting(context) {
+        metrics.waiting_for_space.set(shards.split_terminator(',').count() as i64);
+    }
+}
