@@ -4,7 +4,7 @@
 //! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) → [`cache`](mod@cache) (hash to shard
 //! and ref) → [`validate`](mod@validate) (only on a cache miss) → [`plan`](mod@plan) (one part per shard) →
 //! [`send`](mod@send) (until each part is committed) → [`report`](mod@report). A scrape with the same series as the previous
-//! one reuses its plan ([`scrape_plan`]).
+//! one reuses its plan ([`scrape_plan`]). Only the shards with its samples can hold it up ([`scrapes`]).
 //!
 //! Not here: wire formats, HTTP, storage, consensus. Values that could differ between replicas ("now", the retention floor)
 //! are fixed in the parts. The shard's leader decides on out-of-bounds, out-of-order and duplicate samples.
@@ -18,6 +18,7 @@ mod part;
 mod plan;
 mod report;
 mod scrape_plan;
+mod scrapes;
 mod send;
 mod targets;
 mod text;
@@ -33,7 +34,7 @@ use arc_swap::ArcSwap;
 use model::seam::{
     BoxFuture, Clock, HaConfig, HaPairStatus, SampleSink, ShardWriter, WriteBatch, WriteReport,
 };
-use model::{Failure, Labels, LimitTable, ShardId, TenantId};
+use model::{Failure, Labels, LimitTable, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use topology::ShardMap;
@@ -55,6 +56,7 @@ pub struct Ingest {
     fingerprints: Fingerprints,
     cache: Mutex<Cache>,
     targets: Mutex<Targets>,
+    skipped: scrapes::SkippedShards,
     retries: send::RetryMemory,
     /// Apart from the retries, so that waiting standbys of HA pairs cannot crowd out other writes.
     standbys: send::RetryMemory,
@@ -115,6 +117,7 @@ impl Ingest {
             fingerprints: Fingerprints::new(),
             cache: Mutex::new(Cache::new(limits.cache_bytes)),
             targets: Mutex::new(Targets::default()),
+            skipped: scrapes::SkippedShards::default(),
             retries: send::RetryMemory::default(),
             standbys: send::RetryMemory::default(),
             unmerged: unmerged::UnmergedReplicas::default(),
@@ -164,19 +167,18 @@ impl Ingest {
         self.unmerged.list()
     }
 
-    async fn write_batch(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
+    async fn write_batch(&self, mut batch: WriteBatch) -> Result<WriteReport, Failure> {
+        if let Some(mark) = batch.scrape {
+            self.targets.lock().add_deferred_metadata(&batch.tenant, mark.target, &mut batch.metadata);
+        }
+
         let rules = self.rules.load_full();
         let mut outcome = WriteOutcome::default();
         let parts = self.plan(&batch, &rules, &mut outcome)?;
-        let with_series = |part: &&part::Part| !part.origins.is_empty();
-        let written: Vec<ShardId> = parts.iter().filter(with_series).map(|part| part.shard).collect();
-        if let Some(mark) = batch.scrape {
-            self.targets.lock().begin(&batch.tenant, mark.target, &written);
-        }
-        let result = self.send_all(&batch, &rules, parts, &mut outcome).await;
-        if let (Some(mark), Ok(())) = (batch.scrape, &result) {
-            self.targets.lock().committed(&batch.tenant, mark.target, written);
-        }
+        let result = match batch.scrape {
+            Some(mark) => self.send_scrape(&batch, mark.target, &rules, parts, &mut outcome).await,
+            None => self.send_all(&batch, &rules, parts, &mut outcome).await,
+        };
         self.metrics.count(&outcome, result.is_ok());
         result?;
         Ok(outcome.into_report())

@@ -9,6 +9,7 @@
 //! | `isobar_ingest_cache_entries` | series (label spellings, more exactly) in the cache |
 //! | `isobar_ingest_cache_evictions` | entries that made room for others, since the start |
 //! | `isobar_ingest_retries_total{cause}` | parts sent again: `unknown_refs`, `wrong_owner`, `unavailable`, `ha_standby` |
+//! | `isobar_ingest_deferred_parts_total` | marks and metadata of scrapes that an unavailable shard gets later |
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
@@ -77,6 +78,7 @@ pub(crate) struct Metrics {
     entries: Gauge,
     evictions: Gauge,
     retries: Family<CauseLabels, Counter>,
+    pub(crate) deferred: Counter,
 }
 
 impl Metrics {
@@ -106,6 +108,12 @@ impl Metrics {
             evictions.clone(),
         );
         registry.register("isobar_ingest_retries", "Write parts that were retried", retries.clone());
+        let deferred = Counter::default();
+        registry.register(
+            "isobar_ingest_deferred_parts",
+            "Parts of scrapes without samples that were deferred because their shard was unavailable",
+            deferred.clone(),
+        );
         let kind = |kind| samples.get_or_create(&KindLabels { kind }).clone();
         let write = |result| writes.get_or_create(&ResultLabels { result }).clone();
         let lookup = |result| lookups.get_or_create(&ResultLabels { result }).clone();
@@ -123,6 +131,7 @@ impl Metrics {
             entries,
             evictions,
             retries,
+            deferred,
         }
     }
 

@@ -71,7 +71,7 @@ impl Ingest {
     }
 
     /// Commits the parts of one shard, the last of `work` first; each may become several on the way.
-    async fn send(
+    pub(crate) async fn send(
         &self,
         batch: &WriteBatch,
         rules: &Rules,

@@ -57,3 +57,29 @@ async fn a_large_batch_goes_in_bounded_parts_and_in_order_also_when_one_has_to_w
     let most = MAX_PART_SERIES;
     assert_eq!(sent, [(0, most), (0, most), (most, most), (2 * most, 1)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_unavailable_shard_gets_its_mark_and_metadata_with_a_later_scrape() {
+    let world = World::new(Limits::default());
+    let labels = target("up", "a");
+    let foreign = shard_of(&ShardMap::initial(4), &labels, NOW) % 4 + 1;
+    let scrape = |timestamp: i64| WriteBatch {
+        scrape: Some(ScrapeMark { target: 7, timestamp }),
+        ..batch(&[(labels.clone(), &[(timestamp, 1.0)][..])])
+    };
+    let received = || world.shards.shards.lock()[&ShardId(foreign)].writes.clone();
+
+    world.fail(foreign, [Fault::Hang]);
+    let metadata = (0..40).map(|n| MetricMetadata { family: format!("m{n}"), ..MetricMetadata::default() });
+    let first = WriteBatch { metadata: metadata.collect(), ..scrape(NOW) };
+    assert_eq!(world.write(first).await.unwrap().written.samples, 1);
+    assert_eq!(world.write(scrape(NOW + 1)).await.unwrap().written.samples, 1);
+    assert_eq!(received().len(), 1, "the shard is skipped");
+
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    world.write(scrape(NOW + 2)).await.unwrap();
+    world.write(scrape(NOW + 3)).await.unwrap();
+    let [failed, repeated] = &received()[..] else { panic!("{:?}", received()) };
+    assert_eq!(repeated.scrape.map(|mark| mark.timestamp), Some(NOW + 2));
+    assert!(!failed.metadata.is_empty() && repeated.metadata == failed.metadata);
+}
