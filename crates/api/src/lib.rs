@@ -41,6 +41,6 @@ pub use metrics::ApiMetrics;
 pub use router::{endpoints, router};
 pub use state::{
     AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, Namespaces,
-    PoolConfigFn, Readiness, ReadyState, ReloadFn, RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict,
-    UnreadyFn, WritePermits,
+    PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo,
+    Settings, TenancyConflict, UnreadyFn, WritePermits,
 };

@@ -26,7 +26,7 @@ use crate::http::{guard, layers};
 use crate::state::{ApiState, Settings};
 use parameters::{
     BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, ID, INSTANT, JOURNAL, LIMIT, METADATA,
-    MOVE, NAMES, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RELABEL, ROUTES, RULES, SEARCH,
+    MOVE, NAMES, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RECOVER, RELABEL, ROUTES, RULES, SEARCH,
     SEARCH_VALUES, SELECT, SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER, VALUES,
 };
 
@@ -639,6 +639,14 @@ fn cluster_paths(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             "Rebalances replicas now, or lists the planned moves (--web.enable-admin-api)",
             post(cluster::rebalance),
+        )
+        .add(
+            "/api/v1/cluster/recover",
+            POST,
+            RECOVER,
+            ResponseMedia::Json,
+            "Removes lost nodes and recovers shards without a quorum (--web.enable-admin-api)",
+            post(cluster::recover),
         )
         .add(
             "/api/v1/cluster/remove",

@@ -38,6 +38,21 @@ pub type UnreadyFn = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// Loads the configuration again; the error is shown to whoever asked.
 pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
+/// A request to recover from the permanent loss of nodes.
+#[derive(Clone, Debug)]
+pub struct RecoverRequest {
+    /// The names or ids of the lost nodes.
+    pub lost: Vec<String>,
+    /// Without this, nothing is changed.
+    pub accept_data_loss: bool,
+    /// Whether shards without a surviving replica start again without data.
+    pub allow_empty_shards: bool,
+}
+
+/// Carries out a recovery, and returns a line for each step.
+pub type RecoverFn =
+    Arc<dyn Fn(RecoverRequest) -> BoxFuture<'static, Result<Vec<String>, model::Failure>> + Send + Sync>;
+
 /// What the paths work on.
 #[derive(Clone)]
 pub struct ApiState {
@@ -57,6 +72,8 @@ pub struct ApiState {
     pub cardinality: Option<Arc<dyn CardinalitySource>>,
     /// The cluster that the node belongs to.
     pub cluster: Arc<dyn ClusterView>,
+    /// Recovers the cluster; `None` in a process that belongs to none.
+    pub recover: Option<RecoverFn>,
     /// Rules and alerting, where the node has them.
     pub rules: Option<Rules>,
     /// What `/metrics` shows.

@@ -1,5 +1,6 @@
 //! `isobar cluster status|targets|settings|move|drain|rebalance|…`: manages a cluster through a node's HTTP API.
-//! `isobar cluster recover` works on the data directory of a stopped node. Exit codes: 0 success, 1 failure, 2 usage error.
+//! `isobar cluster recover` without `--lost` works on the data directory of a stopped node.
+//! Exit codes: 0 success, 1 failure, 2 usage error.
 //!
 //! This module has the command line and the requests. `cluster/render.rs` and `cluster/targets.rs` format responses, and
 //! `cluster/moves.rs` waits for replica moves.
@@ -142,9 +143,19 @@ enum What {
         /// Name or ID of the node.
         node: String,
     },
-    /// Turn a stopped node into a single-node cluster when the other nodes are permanently lost. Data that only they had is lost.
+    /// Recover from the permanent loss of nodes. With --lost, the running cluster continues from its surviving replicas; without
+    /// it, a stopped node becomes a single-node cluster. Data that only the other nodes had is lost.
+    #[command(group = clap::ArgGroup::new("online").args(["server", "allow_empty_shards"]).multiple(true).requires("lost"))]
     Recover {
-        /// Data directory of the node.
+        #[command(flatten)]
+        at: At,
+        /// Names or IDs of all lost nodes.
+        #[arg(long, value_name = "NODE,NODE", value_delimiter = ',', conflicts_with = "data_dir")]
+        lost: Vec<String>,
+        /// With --lost: start shards that have no surviving replica without their data.
+        #[arg(long)]
+        allow_empty_shards: bool,
+        /// Data directory of the stopped node.
         #[arg(long = "storage.tsdb.path", value_name = "DIR", default_value = "data/")]
         data_dir: PathBuf,
         /// Required: confirms that the other nodes can never rejoin with their data.
@@ -265,7 +276,20 @@ async fn carry_out(what: &What) -> Result<String, String> {
                 "{node} is considered lost: a node that joins with an empty data directory and --node.name={node} replaces it\n"
             ))
         }
-        What::Recover { data_dir, accept_data_loss } => recover(data_dir, *accept_data_loss).await,
+        What::Recover { lost, data_dir, accept_data_loss, .. } if lost.is_empty() => {
+            recover(data_dir, *accept_data_loss).await
+        }
+        What::Recover { at, lost, accept_data_loss, allow_empty_shards, .. } => {
+            let lost = escape(&lost.join(","));
+            let form = format!(
+                "lost={lost}&accept_data_loss={accept_data_loss}&allow_empty_shards={allow_empty_shards}"
+            );
+            moves::say("checking the surviving replicas; a recovery can take a minute\n");
+
+            let response = call(at, &Method::POST, "cluster/recover", &form).await?;
+            let steps = render::list(&response, "steps").iter().filter_map(Value::as_str);
+            Ok(steps.map(|step| format!("{step}\n")).collect())
+        }
         What::CreateSecret(options) => secret::create(options).await.map_err(|error| error.to_string()),
         What::Remove { at, node } => moves::remove(at, node).await,
     }
@@ -277,7 +301,7 @@ async fn recover(data_dir: &Path, accepted: bool) -> Result<String, String> {
         return Err(format!(
             "this turns the node on {dir} into a single-node cluster: data that only other nodes have is lost, and they can \
              never rejoin with it. Nothing was changed. If they are permanently lost, repeat the command with \
-             --accept-data-loss"
+             --accept-data-loss. If several nodes have survived, use --lost=NODE,NODE instead, which keeps the data of all"
         ));
     }
     crate::logging::init("warn", "logfmt");
@@ -350,5 +374,9 @@ mod tests {
         assert!(matches!(parse(&["replace", "b"]).unwrap().what, What::Replace { node, .. } if node == "b"));
         let recover = parse(&["recover", "--storage.tsdb.path=x", "--accept-data-loss"]).unwrap();
         assert!(matches!(recover.what, What::Recover { accept_data_loss: true, .. }));
+        let online = parse(&["recover", "--lost=a,b"]).unwrap();
+        assert!(matches!(online.what, What::Recover { lost, .. } if lost == ["a", "b"]));
+        assert!(parse(&["recover", "--lost=a", "--storage.tsdb.path=x"]).is_err());
+        assert!(parse(&["recover", "--server=x", "--accept-data-loss"]).is_err());
     }
 }

@@ -143,6 +143,9 @@ pub struct ReplicationConfig {
     /// Whether the node passes for one of the version before.
     #[cfg(test)]
     pub(crate) is_older: bool,
+    /// The size of a simulated disk in bytes; 0 = the real file system.
+    #[cfg(test)]
+    pub(crate) simulated_disk: std::sync::Arc<std::sync::atomic::AtomicU64>,
 }
 
 impl Default for ReplicationConfig {
@@ -183,6 +186,8 @@ impl Default for ReplicationConfig {
             store: StoreConfig::default(),
             #[cfg(test)]
             is_older: false,
+            #[cfg(test)]
+            simulated_disk: std::sync::Arc::default(),
         }
     }
 }

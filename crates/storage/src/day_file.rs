@@ -22,6 +22,7 @@ mod samples;
 mod tests;
 mod write;
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -118,8 +119,10 @@ pub(crate) struct ShardFiles {
     pub(crate) files: Arc<dyn Files>,
     pub(crate) cache: Arc<DayCache>,
     corruptions: Counter,
-    /// The first corruption that was found in the replica.
+    /// The first corruption that was found in the replica outside its day files.
     pub(crate) corruption: Mutex<Option<String>>,
+    /// The first corruption in each day file, by its day and hash.
+    pub(crate) corrupt_files: Mutex<BTreeMap<(i64, u128), String>>,
     /// The replica has left the node, so a missing file is no corruption.
     pub(crate) is_removed: AtomicBool,
 }
@@ -137,6 +140,7 @@ impl ShardFiles {
             cache,
             corruptions,
             corruption: Mutex::default(),
+            corrupt_files: Mutex::default(),
             is_removed: false.into(),
         })
     }
@@ -166,7 +170,13 @@ impl DayFile {
     }
 
     pub(crate) fn corrupt(&self, reason: &dyn std::fmt::Display) -> StorageError {
-        self.shard.corrupt(&format!("day file {}", self.name), reason.to_string())
+        self.shard.corruptions.inc();
+        let what = format!("shard {}: day file {}", self.shard.shard, self.name);
+        let error = StorageError::corrupt(what, reason.to_string());
+
+        let key = (self.day, self.record.id.hash);
+        self.shard.corrupt_files.lock().entry(key).or_insert_with(|| error.to_string());
+        error
     }
 
     /// Bytes of the file, not verified.

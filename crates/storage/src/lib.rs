@@ -36,7 +36,8 @@ pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use pieces::BatchPieces;
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
-    CheckedUpTo, CleanupStats, Digest, DigestBuilder, FlushStats, MergeProgress, Plan, PlannedBatch, Shard,
+    CheckedUpTo, CleanupStats, CorruptDayFile, Digest, DigestBuilder, FlushStats, MergeProgress, Plan,
+    PlannedBatch, Shard,
 };
 pub use status::StatusSum;
 pub use store::{Store, StoreConfig};

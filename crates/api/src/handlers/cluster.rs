@@ -9,7 +9,7 @@ use crate::encode::{push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::http::body::success;
 use crate::params::Params;
-use crate::state::SharedState;
+use crate::state::{RecoverRequest, SharedState};
 
 fn push_node(out: &mut String, node: NodeId) {
     push_string(out, &format!("{:016x}", node.0));
@@ -186,6 +186,28 @@ pub(crate) async fn replace(State(state): SharedState, params: Params) -> Result
     expect_admin(state.settings.admin)?;
     state.cluster.replace_node(params.get("node").to_owned()).await?;
     Ok(success(|out| out.push_str("{}")))
+}
+
+/// `POST cluster/recover?lost=NAME,NAME&accept_data_loss=BOOL&allow_empty_shards=BOOL`.
+pub(crate) async fn recover(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    expect_admin(state.settings.admin)?;
+    let request = RecoverRequest {
+        lost: params.get("lost").split(',').map(|name| name.trim().to_owned()).collect(),
+        accept_data_loss: params.flag("accept_data_loss")?,
+        allow_empty_shards: params.flag("allow_empty_shards")?,
+    };
+    if request.lost.iter().any(String::is_empty) {
+        return Err(Failure::invalid("parameter lost: expected node names, separated by commas").into());
+    }
+
+    let recover =
+        state.recover.as_ref().ok_or_else(|| Failure::invalid("this process belongs to no cluster"))?;
+    let steps = recover(request).await?;
+    Ok(success(|out| {
+        out.push_str("{\"steps\":");
+        push_list(out, &steps, |out, step| push_string(out, step));
+        out.push('}');
+    }))
 }
 
 /// `POST cluster/move?shard=N&from=NAME&to=NAME`.

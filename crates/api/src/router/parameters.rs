@@ -139,5 +139,10 @@ pub(super) const TRANSFER: &[Parameter] = &[required("shard", "1"), required("no
 pub(super) const NODE: &[Parameter] = &[required("node", "n2")];
 pub(super) const MOVE: &[Parameter] = &[required("shard", "1"), required("from", "n1"), required("to", "n2")];
 pub(super) const DRAIN: &[Parameter] = &[required("node", "n2"), optional("fewer_zones", "true")];
+pub(super) const RECOVER: &[Parameter] = &[
+    required("lost", "n2,n3"),
+    optional("accept_data_loss", "true"),
+    optional("allow_empty_shards", "false"),
+];
 pub(super) const REBALANCE: &[Parameter] = &[optional("dry_run", "true")];
 pub(super) const NONE: &[Parameter] = &[];

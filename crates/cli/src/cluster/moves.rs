@@ -109,10 +109,18 @@ pub(super) async fn rebalance(at: &At, dry_run: bool) -> Result<String, String> 
         let status = call(at, &Method::GET, "cluster/status", "").await?;
         let moving: Vec<String> = left(&status);
         if list(&answer, "moves").is_empty() && moving.is_empty() {
-            return Ok("load is balanced\n".to_owned());
+            return match space_note(&status) {
+                Some(note) => Err(note.to_owned()),
+                None => Ok("load is balanced\n".to_owned()),
+            };
         }
         tokio::time::sleep(LOOK).await;
     }
+}
+
+/// The note of the status about shards that wait for space.
+fn space_note(status: &Value) -> Option<&str> {
+    list(status, "notes").iter().filter_map(Value::as_str).find(|note| note.contains("waiting for space"))
 }
 
 fn moves(shard: &Value) -> bool {
@@ -156,7 +164,7 @@ fn plan(moves: &[Value]) -> String {
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn say(text: &str) {
+pub(super) fn say(text: &str) {
     eprint!("{text}");
 }
 
@@ -164,6 +172,7 @@ fn say(text: &str) {
 async fn wait(at: &At, what: &str, left: impl Fn(&Value) -> Vec<String>) -> Result<(), String> {
     let clock = SystemClock::new();
     let (mut first, mut before, mut changed) = (None, usize::MAX, clock.monotonic());
+    let mut last_note = String::new();
     loop {
         // A node that does not answer just now may do so later, and the cluster goes on.
         let status = call(at, &Method::GET, "cluster/status", "").await;
@@ -174,6 +183,10 @@ async fn wait(at: &At, what: &str, left: impl Fn(&Value) -> Vec<String>) -> Resu
                 let left = left(&status);
                 if left.is_empty() {
                     return Ok(());
+                }
+                if let Some(note) = space_note(&status).filter(|note| *note != last_note) {
+                    say(&format!("{note}\n"));
+                    last_note = note.to_owned();
                 }
                 let first = *first.get_or_insert(left.len());
                 if left.len() != before {

@@ -281,6 +281,11 @@ impl DataDir {
         self.dir.join("incoming").join(format!("{replica:016x}"))
     }
 
+    /// The directory for data that is to replace the corrupt data of a shard.
+    pub(crate) fn repair_dir(&self, shard: model::ShardId) -> PathBuf {
+        self.dir.join("incoming").join(format!("repair-{shard}"))
+    }
+
     /// The folder of snapshots.
     pub(crate) fn snapshots_dir(&self) -> PathBuf {
         self.dir.join("snapshots")

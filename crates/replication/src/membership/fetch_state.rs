@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use model::{NodeId, ReplicaId, ShardId};
 use storage::log::GroupId;
-use storage::{StorageError, Subject};
+use storage::{IncomingState, StorageError, Subject};
 
 use super::CHECK_INTERVAL;
 use crate::ReplicationError;
@@ -29,6 +29,12 @@ pub(super) async fn bring_meta(membership: &Arc<Membership>, replica: ReplicaId)
 /// The same for a shard.
 pub(super) async fn bring_shard(membership: &Arc<Membership>, shard: ShardId, replica: ReplicaId) {
     let context = &membership.context;
+    let adopting = Arc::clone(context);
+    let adopted = context.raft.pool.run_blocking(move || adopt_prefetched(&adopting, shard, replica)).await;
+    if let Err(failure) = adopted.and_then(|adopted| Ok(adopted?)) {
+        tracing::warn!(shard = shard.0, %failure, "failed to use the state that was fetched for a repair");
+    }
+
     if !is_new(context, replica) {
         return;
     }
@@ -41,6 +47,41 @@ pub(super) async fn bring_shard(membership: &Arc<Membership>, shard: ShardId, re
         })
         .await;
     }
+}
+
+/// Fetches the state for the successor of a corrupt replica from one of the `sources`, reusing the intact local day files.
+pub(super) async fn prefetch(context: &Context, shard: ShardId, sources: Vec<NodeId>) -> Result<(), String> {
+    let dir = context.folder.repair_dir(shard);
+    let name = format!("shard {shard}");
+
+    let mut reason = format!("no other replica of {name} is intact");
+    for source in sources {
+        match catch_up::fetch(context, Subject::Shard(shard), &name, &dir, source).await {
+            Ok(_) => return Ok(()),
+            Err(failure) => reason = format!("failed to fetch its replacement: {failure}"),
+        }
+    }
+    Err(reason)
+}
+
+/// Makes a new replica start from prefetched state, and deletes what an interrupted repair has left. Blocks.
+fn adopt_prefetched(context: &Context, shard: ShardId, replica: ReplicaId) -> Result<(), ReplicationError> {
+    let dir = context.folder.repair_dir(shard);
+    let failed = |action| ReplicationError::io(dir.display().to_string(), action);
+    if !dir.try_exists().map_err(failed("check existence"))? {
+        return Ok(());
+    }
+
+    let prefetched = IncomingState::open(&dir, Subject::Shard(shard))?;
+    let is_usable = prefetched.is_complete() && is_new(context, replica);
+    let Some(position) = install::place_of(&prefetched)?.filter(|_| is_usable) else {
+        return Ok(prefetched.remove()?);
+    };
+
+    let incoming = context.folder.incoming_dir(replica.0);
+    std::fs::rename(&dir, &incoming).map_err(failed("rename"))?;
+    std::fs::File::open(incoming.join("..")).and_then(|parent| parent.sync_all()).map_err(failed("sync"))?;
+    install::give_up_below(&context.log, GroupId(replica.0), position)
 }
 
 /// Fetches the state of a replica that does not run yet, for as long as it takes; it is taken over when that is started.

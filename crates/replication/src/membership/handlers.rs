@@ -18,7 +18,7 @@ use crate::meta::{self, Cluster};
 use crate::shard::LocalShards;
 
 /// That a node was removed, for it.
-pub(super) fn removed(cluster: Option<&Cluster>, node: NodeId) -> Option<Response> {
+pub(crate) fn removed(cluster: Option<&Cluster>, node: NodeId) -> Option<Response> {
     let (cluster, name) = cluster.and_then(|cluster| Some((cluster, cluster.removed.get(&node)?)))?;
     Some(Response::Removed(format!(
         "this node, {name} ({node}), was permanently removed from cluster {:?} or replaced; to use it again, start it with an \

@@ -2,11 +2,13 @@
 //!
 //! | corrupt | withdrawn |
 //! |---|---|
+//! | a day file that another replica has intact | nothing; the file is fetched (`shard::file_repair`) |
 //! | a shard's Raft entries, votes, pages or records; samples unlike a quorum's | that replica; the node keeps running |
 //! | a database block or missing file, the whole WAL, the meta group's log | all replicas; the node restarts without that part |
 //!
 //! A replica that lost a vote or an entry must not continue under its id, and one that diverged is no source for repair. A
-//! corrupt replica stays, and is reported, while the other replicas would not suffice without it.
+//! corrupt replica stays, and is reported, while the other replicas would not suffice without it. It is deleted only
+//! after its replacement has arrived.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,9 +16,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use model::{NodeId, ReplicaId, ShardId};
+use storage::Shard;
 use storage::log::{GroupId, LogError};
+use tokio::time::Instant;
 
-use super::{CHECK_INTERVAL, Membership};
+use super::{CHECK_INTERVAL, Membership, fetch_state};
 use crate::ReplicationError;
 use crate::context::{COMMITTED_ANSWER, Context};
 use crate::data_dir::MembershipState;
@@ -26,7 +30,7 @@ use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
 use crate::raft::log_store::place;
 use crate::raft::target::Target;
-use crate::shard::{LocalShards, ShardState};
+use crate::shard::{LocalShards, ShardState, file_repair};
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_secs(1);
@@ -34,6 +38,10 @@ const LOOK: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
 /// How long a leadership may take to change hands.
 const TRANSFER: Duration = Duration::from_secs(3);
+
+/// The backoff after a failed transfer, as a multiple of the time that it took.
+const BACKOFF_FACTOR: u32 = 4;
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 type Statuses = BTreeMap<NodeId, OwnStatus>;
 
@@ -81,7 +89,19 @@ pub(crate) fn start(membership: &Arc<Membership>) {
     membership.context.raft.data.clone().spawn(async move {
         while !membership.is_over() {
             tokio::time::sleep(LOOK).await;
+            // Nodes that were declared lost may still form a quorum among themselves, and notice nothing else.
+            if let Some(reason) = membership.local.connectivity.removal.get() {
+                return membership.shut_out(reason.clone());
+            }
+
+            let started = Instant::now();
+            let healed = membership.context.metrics.healed.get();
             look(&membership).await;
+
+            let local = &membership.local;
+            if local.context.metrics.healed.get() == healed && !local.damages.all().is_empty() {
+                tokio::time::sleep((started.elapsed() * BACKOFF_FACTOR).min(MAX_BACKOFF)).await;
+            }
         }
     });
 }
@@ -89,9 +109,9 @@ pub(crate) fn start(membership: &Arc<Membership>) {
 async fn look(membership: &Arc<Membership>) {
     let (context, local) = (&membership.context, &membership.local);
     let Some(cluster) = context.cluster.load_full() else { return };
-    for (shard, handle) in local.ready_shards() {
-        if let Some(reason) = handle.shard.damage() {
-            local.damages.note(handle.group.id.0, shard, &reason);
+    for (_, group) in context.running_shards() {
+        if let Target::Shard(shard) = group.target() {
+            repair_day_files(local, group.id.0, shard).await;
         }
     }
     local.damages.retain(|replica| !cluster.is_gone(ReplicaId(replica)));
@@ -114,6 +134,34 @@ async fn look(membership: &Arc<Membership>) {
             }
             Err(why) => local.damages.wait(Some(replica), &damaged.reason, why),
         }
+    }
+}
+
+/// Records the corruption that a replica has found, and replaces the day files that another replica has intact.
+async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>) {
+    let context = &local.context;
+    if let Some(reason) = shard.corrupt_record() {
+        local.damages.note(replica, shard.id(), &reason);
+    }
+
+    for file in shard.corrupt_day_files() {
+        local.damages.note_file(replica, shard.id(), Some(&file.reason));
+        let reachable = context.reached();
+        let mut sources = context.nodes_of(shard.id());
+        sources.retain(|node| reachable.contains(node));
+
+        match file_repair::repair(context, shard, &file, &sources).await {
+            Ok(()) => {
+                tracing::warn!(reason = %file.reason, "replaced a corrupt day file with that of another replica");
+                context.metrics.healed.inc();
+            }
+            // The whole replica is rebuilt instead, which reports what it waits for.
+            Err(failure) => tracing::debug!(reason = %file.reason, %failure, "failed to fetch a day file"),
+        }
+    }
+
+    if shard.corrupt_day_files().is_empty() {
+        local.damages.note_file(replica, shard.id(), None);
     }
 }
 
@@ -144,19 +192,34 @@ async fn step_out(
     shard: ShardId,
 ) -> Result<(), String> {
     let context = &membership.context;
+    let intact = cluster.replicas.get(&shard).into_iter().flatten().filter(|(id, placed)| {
+        let status = told.get(&placed.node).filter(|status| !status.corrupt.contains(&shard));
+        status.and_then(|status| status.replicas.get(&id.0)).is_some_and(|view| view.ready && !view.failed)
+    });
+    let intact: BTreeMap<u64, NodeId> = intact.map(|(id, placed)| (id.0, placed.node)).collect();
+
+    // This comes first: new replicas are built from the leader, and this one may have to wait for them.
+    let group = context.groups.read().get(&replica.0).cloned();
+    if let Some(group) = group
+        && let Some(to) = group.successor(|id| intact.contains_key(&id))
+    {
+        group.transfer(to, TRANSFER).await.map_err(|failure| failure.to_string())?;
+    }
+
+    if cluster.staying(shard).all(|(id, _)| id != replica) {
+        return Err("it is leaving this node".to_owned());
+    }
     if let Some(why) = needs(cluster, told, shard, context.node) {
         return Err(why);
     }
-    let group = context.groups.read().get(&replica.0).cloned();
-    if let Some(group) = group.filter(|group| group.leading().is_some()) {
-        let is_well = |id: &u64| {
-            told.values().any(|own| own.replicas.get(id).is_some_and(|view| view.ready && !view.failed))
-        };
-        if let Some(to) = group.successor(|id| is_well(&id)) {
-            group.transfer(to, TRANSFER).await.map_err(|failure| failure.to_string())?;
-        }
+    fetch_state::prefetch(context, shard, intact.into_values().collect()).await?;
+
+    // The transfer may have taken hours.
+    let cluster = context.cluster().map_err(|failure| failure.to_string())?;
+    if let Some(why) = needs(&cluster, &membership.local.statuses().await, shard, context.node) {
+        return Err(why);
     }
-    let command = meta::renew_replica(cluster, shard, replica).ok_or("it is leaving this node")?;
+    let command = meta::renew_replica(&cluster, shard, replica).ok_or("it is leaving this node")?;
     if !context.command(&command).await.map_err(|failure| failure.to_string())? {
         return Err("the cluster state has just changed".to_owned());
     }

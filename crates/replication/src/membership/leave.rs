@@ -65,12 +65,16 @@ async fn close(membership: &Arc<Membership>, shard: ShardId, replica: ReplicaId)
         .log
         .forget(GroupId(replica.0), Box::new(|_| {}))
         .map_err(|error| Failure::internal(error.to_string()))?;
-    let incoming = context.folder.incoming_dir(replica.0);
-    match std::fs::remove_dir_all(&incoming) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(Failure::internal(format!("failed to remove {}: {error}", incoming.display())));
+    // A successor on this node starts from the state that was fetched for the repair.
+    let has_successor = context.nodes_of(shard).contains(&context.node);
+    let repair_dir = (!has_successor).then(|| context.folder.repair_dir(shard));
+    for dir in repair_dir.into_iter().chain([context.folder.incoming_dir(replica.0)]) {
+        match std::fs::remove_dir_all(&dir) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(Failure::internal(format!("failed to remove {}: {error}", dir.display())));
+            }
+            _ => {}
         }
-        _ => {}
     }
     local.quarantine.forget(replica.0).map_err(|error| Failure::internal(error.to_string()))?;
     compare::note_metrics(local);

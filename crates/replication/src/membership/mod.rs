@@ -32,7 +32,7 @@ use crate::{ReplicationError, meta};
 use bootstrap_state::BootstrapState;
 
 pub(crate) use follow::follow;
-pub(crate) use handlers::{agree, greeted, join, renew, replace_node};
+pub(crate) use handlers::{agree, greeted, join, removed, renew, replace_node};
 pub(crate) use notes::notes;
 pub(crate) use stale_dir::tell;
 

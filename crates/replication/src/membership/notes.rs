@@ -42,7 +42,15 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
             member.name
         ));
     }
-    notes.extend(placement_report::notes(context, &cluster));
+    for (node, member) in cluster.storing() {
+        notes.extend(membership.local.connectivity.corrupt_on(node).into_iter().map(|shard| {
+            format!(
+                "the replica of shard {shard} on node {} is corrupt; that node's status has the details",
+                member.name
+            )
+        }));
+    }
+    notes.extend(placement_report::notes(&membership.local, &cluster));
     let (factor, nodes) = (cluster.settings.replication_factor(), cluster.sites().len());
     let possible = context.config.replication_factor.filter(|flag| (3..=nodes).contains(flag)).unwrap_or(3);
     if factor < possible && possible <= nodes {

@@ -62,8 +62,8 @@ pub(super) async fn check_space(
 
     let (layout, loads) = placement::survey(local, cluster).await;
     let mut needed = 0;
-    for (shard, ..) in replicas {
-        needed += loads.get(&shard).ok_or_else(|| format!("the size of shard {shard} is not known yet"))?.0;
+    for (shard, ..) in &replicas {
+        needed += loads.get(shard).ok_or_else(|| format!("the size of shard {shard} is not known yet"))?.0;
     }
 
     // In a cluster that is bounded by size, the estimate can exceed the limit under which the old node held the same replicas.
@@ -76,6 +76,8 @@ pub(super) async fn check_space(
     if space.fits(needed) {
         return Ok(());
     }
+
+    local.rejected_replacement.record(context, replicas.iter().map(|(shard, ..)| *shard).collect());
     Err(format!(
         "the replacement of node {:?} is waiting for space: its replicas need about {}, and do not fit on the new disk or \
          within retention-size; enlarge the disk or raise retention-size",

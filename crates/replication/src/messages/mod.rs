@@ -12,6 +12,7 @@ use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::raft::hibernate::Hibernating;
 
 mod encoding;
+pub(crate) mod recovery;
 mod request;
 mod response;
 pub(crate) mod status;
@@ -146,6 +147,8 @@ pub(crate) enum Request {
     Clock,
     /// Which run of your process are you?
     Life,
+    /// A step of the recovery from lost nodes.
+    Recovery(recovery::RecoveryRequest),
 }
 
 /// Which samples go: those in a range of series that one of the selectors matches.
@@ -193,4 +196,6 @@ pub(crate) enum Response {
     Clock(i64),
     /// As in [`NodeFacts`].
     Life(u64),
+    /// The Raft logs of a node.
+    Logs(Vec<recovery::ReplicaLog>),
 }

@@ -31,6 +31,7 @@ impl Request {
             | Self::Differs { .. }
             | Self::Loads
             | Self::Clock
+            | Self::Recovery(_)
             | Self::Life => 2,
         }
     }
@@ -58,6 +59,10 @@ impl Request {
             Self::Clock => out.byte(14),
             Self::Life => out.byte(15),
             Self::Loads => out.byte(17),
+            Self::Recovery(request) => {
+                out.byte(21);
+                out.recovery_request(request);
+            }
             Self::PeerRecord(replicas) => {
                 out.byte(12);
                 out.numbers(replicas);
@@ -214,6 +219,7 @@ impl Request {
                 14 => Self::Clock,
                 15 => Self::Life,
                 17 => Self::Loads,
+                21 => Self::Recovery(input.recovery_request()?),
                 16 => {
                     let (shard, epoch) = (input.shard()?, input.number()?);
                     let from = input.number()?.cast_signed();

@@ -25,6 +25,7 @@ impl Response {
             | Self::Digests(_)
             | Self::Loads(_)
             | Self::Clock(_)
+            | Self::Logs(_)
             | Self::Life(_) => 2,
         }
     }
@@ -38,6 +39,11 @@ impl Response {
                 out.hello(hello);
             }
             Self::Done => out.byte(2),
+            Self::Logs(logs) => {
+                out.byte(17);
+                out.number(logs.len() as u64);
+                logs.iter().for_each(|log| out.replica_log(log));
+            }
             Self::Refused(reason) => {
                 out.byte(3);
                 out.text(reason);
@@ -157,6 +163,7 @@ impl Response {
                 }
                 Self::Digests(digests)
             }
+            17 => Self::Logs((0..input.number()?).map(|_| input.replica_log()).collect::<Option<_>>()?),
             11 => Self::Removed(input.text()?),
             12 => Self::PeerRecord(input.known()?),
             _ => return None,

@@ -244,6 +244,47 @@ pub(crate) fn remove_empty(cluster: &Cluster, node: NodeId, member: &Member) -> 
     command
 }
 
+/// The command that removes the `lost` nodes with their replicas, and creates the `empty` shards again on other nodes.
+pub(crate) fn remove_lost(cluster: &Cluster, lost: &[NodeId], empty: &[ShardId]) -> Command {
+    let mut expect = vec![no_new_copies(cluster)];
+    let mut writes = Vec::new();
+    for (node, member) in cluster.members.iter().filter(|(node, _)| lost.contains(node)) {
+        let removal = remove_member(*node, member);
+        expect.extend(removal.expect);
+        writes.extend(removal.writes);
+    }
+
+    for (shard, replicas) in &cluster.replicas {
+        let is_dropped = |placed: &PlacedReplica| lost.contains(&placed.node) || empty.contains(shard);
+        if !replicas.values().any(is_dropped) {
+            continue;
+        }
+        for (replica, placed) in replicas {
+            let key = replica_key(*shard, *replica);
+            expect.push((key.clone(), Some(encode_placed(*placed))));
+
+            // A replica that was leaving may now be the only one with data.
+            let value = encode_placed(PlacedReplica { node: placed.node, founder: false, leaving: false });
+            writes.push(if is_dropped(placed) {
+                MetaWrite::Delete { key }
+            } else {
+                MetaWrite::Put { key, value }
+            });
+        }
+    }
+
+    let survivors: Vec<NodeId> =
+        cluster.storing().map(|(node, _)| node).filter(|node| !lost.contains(node)).collect();
+    let mut next = cluster.next_replica;
+    for (shard, node) in empty.iter().zip(survivors.into_iter().cycle()) {
+        let value = encode_placed(PlacedReplica { node, founder: true, leaving: false });
+        writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next)), value });
+        next += 1;
+    }
+    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next.to_le_bytes().to_vec() });
+    Command { expect, writes }
+}
+
 /// The condition that no replica was placed since.
 fn no_new_copies(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
     (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec()))

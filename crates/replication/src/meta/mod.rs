@@ -39,7 +39,7 @@ pub(crate) mod tests;
 
 pub(crate) use commands::{
     BootstrapSpec, add_replicas, announce, end_replica, form, join, mark_lost, rearrange, remove_empty,
-    remove_member, renew_replica, set_drained, set_settings, sole_member, take_over,
+    remove_lost, remove_member, renew_replica, set_drained, set_settings, sole_member, take_over,
 };
 
 pub(crate) const CLUSTER: &[u8] = b"cluster";

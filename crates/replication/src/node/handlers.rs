@@ -8,6 +8,7 @@ use rpc::{AdmissionKind, Identity as PeerIdentity};
 
 use crate::membership;
 use crate::messages::{Request, Response};
+use crate::node::recover_online::survivor;
 use crate::node::{NodeParts, hibernate, snapshot};
 use crate::raft::command::Command;
 use crate::raft::group::LeadError;
@@ -25,6 +26,11 @@ pub(crate) async fn answer(parts: &NodeParts, from: &PeerIdentity, body: &Bytes)
         Ok(request) => request,
         Err(reason) => return Ok(Response::Refused(reason).encode()),
     };
+    if matches!(request, Request::Status | Request::Hibernate(_))
+        && let Some(removed) = membership::removed(context.cluster.load().as_deref(), from.node)
+    {
+        return Ok(removed.encode());
+    }
     let response = match request {
         Request::Hello(hello) => membership::greeted(membership, from, &hello),
         Request::Agree(agreement) => membership::agree(membership, from, agreement).await?,
@@ -37,6 +43,10 @@ pub(crate) async fn answer(parts: &NodeParts, from: &PeerIdentity, body: &Bytes)
         }
         Request::Clock => Response::Clock(context.clock.now_ms()),
         Request::Life => Response::Life(context.life),
+        Request::Recovery(request) => {
+            context.admits(from.node, AdmissionKind::Data)?;
+            survivor::handle(membership, request).await?
+        }
         request => answer_member(local, from.node, request).await?,
     };
     Ok(response.encode())

@@ -7,7 +7,7 @@
 //! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
 //! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate`],
 //! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover`] (data directories derived from others);
-//! [`stop`].
+//! [`recover_online`] (lost quorums); [`stop`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -53,6 +53,7 @@ mod operator;
 pub(crate) mod peer_service;
 pub(crate) mod reconcile;
 mod recover;
+pub(crate) mod recover_online;
 mod replicas;
 mod restart;
 mod restore;
@@ -65,6 +66,7 @@ mod stop;
 
 pub use backup::BackupTrigger;
 pub use operator::Operator;
+pub use recover_online::RecoveryOptions;
 pub use restore::RestoreDir;
 
 pub use crate::shard::Progress;

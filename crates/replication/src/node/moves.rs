@@ -15,7 +15,6 @@ use topology::moves::{NodeCapacity, ReplicaChange, ShardReplicas};
 use crate::context::Context;
 use crate::error::RETRY;
 use crate::messages::status::OwnStatus;
-use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
 use crate::shard::placement::{layout, survey};
 use crate::shard::{LocalShards, placement_report};

@@ -20,6 +20,7 @@ use crate::node::NodeParts;
 use crate::raft::group::LeadError;
 use crate::raft::types::RaftLogId;
 use crate::raft::wire::{Message, RaftResponse};
+use crate::shard::file_repair::FileRequest;
 use crate::shard::{LocalShards, catch_up};
 
 /// Who evaluates plan fragments of other nodes' queries, once that is known.
@@ -183,6 +184,11 @@ impl PeerService for PeerHandler {
     }
 
     fn snapshot(&self, _from: NodeId, what: Bytes) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
-        Box::pin(async move { catch_up::pieces(&self.parts()?.local, &what) })
+        Box::pin(async move {
+            match FileRequest::decode(&what) {
+                Some(request) => request.serve(&self.parts()?.context),
+                None => catch_up::pieces(&self.parts()?.local, &what),
+            }
+        })
     }
 }

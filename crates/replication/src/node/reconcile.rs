@@ -247,7 +247,8 @@ async fn balance(local: &LocalShards) -> Result<(), Failure> {
         for (shard, id, placed) in cluster.iter().flat_map(|cluster| cluster.replicas_on(node)) {
             let Some(view) = own.replicas.get(&id.0) else { continue };
             *load.entry(node).or_insert(0) += usize::from(view.leads);
-            if !view.failed && !placed.leaving && !own.is_full() && !own.is_poorly_connected() {
+            let is_healthy = !view.failed && !own.corrupt.contains(&shard);
+            if is_healthy && !placed.leaving && !own.is_full() && !own.is_poorly_connected() {
                 able.insert((shard, node));
             }
         }

@@ -135,7 +135,7 @@ async fn restart(
         if is_over || context.is_gone(ReplicaId(group.id.0)) {
             return;
         }
-        match start_again(membership, group, stands_back).await {
+        match start_again(membership, group, stands_back, async {}).await {
             Ok(()) => break,
             Err(error) if error.is_damage() && shard.is_some() => {
                 tracing::error!(group = %name, %error, "a stopped replica cannot be restarted");
@@ -153,10 +153,12 @@ async fn restart(
     tracing::info!(group = %name, "restarted a stopped replica");
 }
 
-async fn start_again(
+/// Stops a replica, runs `while_stopped`, and starts the replica from its durable state and its log.
+pub(super) async fn start_again(
     membership: &Arc<Membership>,
     old: &Arc<Group>,
     stands_back: bool,
+    while_stopped: impl Future<Output = ()>,
 ) -> Result<(), ReplicationError> {
     let key = old.id;
     let failed = |failure: Failure| ReplicationError::group(old.name.clone(), failure);
@@ -171,6 +173,7 @@ async fn start_again(
         groups.remove(&key.0);
     }
     old.end(&membership.context.raft.pool).await;
+    while_stopped.await;
     match old.target().clone() {
         Target::Shard(shard) => {
             let (id, replica) = (shard.id(), ReplicaId(key.0));

@@ -13,6 +13,8 @@ pub(crate) struct CorruptReplica {
     pub(crate) reason: String,
     /// What it waits for; empty while nobody has looked.
     waits: String,
+    /// Whether only day files are corrupt. That can end without a rebuild.
+    only_files: bool,
 }
 
 /// Those that are known, by replica.
@@ -28,10 +30,24 @@ pub(crate) struct CorruptReplicas {
 impl CorruptReplicas {
     /// Takes note of a damaged copy; of what is wrong with it the first stays.
     pub(crate) fn note(&self, replica: u64, shard: ShardId, reason: &str) {
-        self.copies.lock().entry(replica).or_insert_with(|| {
+        self.insert(replica, shard, reason, false);
+    }
+
+    /// Records that a replica has a corrupt day file, or with `None`, that it has none any more.
+    pub(crate) fn note_file(&self, replica: u64, shard: ShardId, reason: Option<&str>) {
+        match reason {
+            Some(reason) => self.insert(replica, shard, reason, true),
+            None => self.copies.lock().retain(|id, corrupt| *id != replica || !corrupt.only_files),
+        }
+    }
+
+    fn insert(&self, replica: u64, shard: ShardId, reason: &str, only_files: bool) {
+        let mut replicas = self.copies.lock();
+        let corrupt = replicas.entry(replica).or_insert_with(|| {
             tracing::error!(shard = shard.0, replica, %reason, "a local shard replica is corrupt");
-            CorruptReplica { shard, reason: reason.to_owned(), waits: String::new() }
+            CorruptReplica { shard, reason: reason.to_owned(), waits: String::new(), only_files }
         });
+        corrupt.only_files &= only_files;
     }
 
     /// Takes note of what a copy, or (`None`) a file that all share and that is damaged for that reason, waits for.

@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`leader`] (other leader
 //! operations), [`catch_up`] (snapshot transfer), [`compare`], [`contents`] and [`quarantine`] (consistency), [`corruption`],
-//! [`status`], [`tsdb_status`], [`ready`], [`restarts`], [`placement`] and [`placement_report`].
+//! [`file_repair`], [`status`], [`tsdb_status`], [`ready`], [`restarts`], [`placement`] and [`placement_report`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +30,7 @@ pub(crate) mod catch_up;
 pub(crate) mod compare;
 pub(crate) mod contents;
 pub(crate) mod corruption;
+pub(crate) mod file_repair;
 pub(crate) mod leader;
 pub(crate) mod placement;
 pub(crate) mod placement_report;
@@ -112,6 +113,7 @@ pub(crate) struct LocalShards {
     pub(crate) quarantine: Quarantine,
     pub(crate) connectivity: Connectivity,
     pub(crate) restarts: Restarts,
+    pub(crate) rejected_replacement: placement_report::RejectedReplacement,
     pub(crate) admission: std::sync::OnceLock<Arc<dyn admission::SeriesAdmission>>,
 }
 
@@ -135,6 +137,7 @@ impl LocalShards {
             quarantine,
             connectivity: Connectivity::default(),
             restarts: Restarts::default(),
+            rejected_replacement: placement_report::RejectedReplacement::default(),
             admission: std::sync::OnceLock::new(),
         }))
     }

@@ -180,6 +180,11 @@ pub(crate) fn size_limit(context: &Context, cluster: &Cluster, disk: DiskSpace) 
 
 /// This node's disk, if its size is known.
 pub(crate) fn disk_space(context: &Context) -> Option<DiskSpace> {
+    #[cfg(test)]
+    if let total @ 1.. = context.config.simulated_disk.load(std::sync::atomic::Ordering::Relaxed) {
+        return Some(DiskSpace { total, free: total.saturating_sub(context.store.disk_bytes()) });
+    }
+
     let total = context.guard.total();
     (total > 0).then(|| DiskSpace { total, free: context.guard.room() })
 }

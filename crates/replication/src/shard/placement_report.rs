@@ -1,15 +1,41 @@
 //! Reports shards that wait for space, and shards whose quorum lies in one zone, in the status and as metrics.
 
+use std::time::Duration;
+
 use model::{Failure, ShardId};
+use parking_lot::Mutex;
 use storage::MetaWrite;
 
 use crate::context::Context;
 use crate::meta::Cluster;
 use crate::raft::command::Command;
+use crate::shard::LocalShards;
 use crate::shard::placement::layout;
 
 /// The meta group's leader lists the waiting shards under this key, so that every node can report them.
 const WAITING_KEY: &[u8] = b"waiting-for-space";
+
+/// How long a rejected replacement is reported. The new node keeps repeating its request.
+const REJECTION_LIFETIME: Duration = Duration::from_secs(15);
+
+/// The shards of the last replacement that this node has rejected for lack of space, and when.
+#[derive(Debug, Default)]
+pub(crate) struct RejectedReplacement(Mutex<(Vec<ShardId>, Duration)>);
+
+impl RejectedReplacement {
+    pub(crate) fn record(&self, context: &Context, shards: Vec<ShardId>) {
+        *self.0.lock() = (shards, context.clock.monotonic());
+    }
+
+    fn shards(&self, context: &Context) -> Vec<ShardId> {
+        let (shards, rejected_at) = &*self.0.lock();
+        if context.clock.monotonic() < *rejected_at + REJECTION_LIFETIME {
+            shards.clone()
+        } else {
+            Vec::new()
+        }
+    }
+}
 
 /// Shard numbers for a message: `1, 4, 7`.
 pub(crate) fn list_shards(shards: &[ShardId]) -> String {
@@ -40,7 +66,8 @@ pub(crate) async fn publish_waiting(context: &Context, shards: &[ShardId]) -> Re
 }
 
 /// The notes for the cluster status.
-pub(crate) fn notes(context: &Context, cluster: &Cluster) -> Vec<String> {
+pub(crate) fn notes(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
+    let context = &local.context;
     let mut notes = Vec::new();
     match read_waiting(context) {
         Ok(shards) if shards.is_empty() => {}
@@ -49,6 +76,14 @@ pub(crate) fn notes(context: &Context, cluster: &Cluster) -> Vec<String> {
              disk and within retention-size; add a node, enlarge the disks or raise retention-size"
         )),
         Err(failure) => notes.push(format!("failed to read which shards are waiting for space: {failure}")),
+    }
+
+    let rejected = local.rejected_replacement.shards(context);
+    if !rejected.is_empty() {
+        notes.push(format!(
+            "shards {} are waiting for space on a node that is to replace a lost one: enlarge its disk",
+            list_shards(&rejected)
+        ));
     }
 
     let exposed = layout(cluster).with_quorum_in_one_zone();
@@ -63,7 +98,8 @@ pub(crate) fn notes(context: &Context, cluster: &Cluster) -> Vec<String> {
 }
 
 /// Updates the metrics.
-pub(super) fn measure(context: &Context, cluster: &Cluster) {
+pub(super) fn measure(local: &LocalShards, cluster: &Cluster) {
+    let context = &local.context;
     let metrics = &context.metrics;
     let layout = layout(cluster);
     metrics.zones.set(layout.zones() as i64);
@@ -71,6 +107,7 @@ pub(super) fn measure(context: &Context, cluster: &Cluster) {
 
     // After a failure, which the status reports, the last value stays.
     if let Ok(shards) = read_waiting(context) {
-        metrics.waiting_for_space.set(shards.split_terminator(',').count() as i64);
+        let rejected = local.rejected_replacement.shards(context).len();
+        metrics.waiting_for_space.set(shards.split_terminator(',').count().max(rejected) as i64);
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::join_all;
-use model::NodeId;
 use model::seam::ReplicaView;
+use model::{NodeId, ShardId};
 use parking_lot::Mutex;
 
 use crate::messages::status::OwnStatus;
@@ -22,6 +22,10 @@ pub(crate) struct Connectivity {
     broken: Mutex<(Vec<(NodeId, NodeId)>, u32)>,
     /// How far replicas of other nodes had applied when these last said so.
     applied: Mutex<BTreeMap<(NodeId, u64), u64>>,
+    /// The shards whose replica each node has last reported as corrupt.
+    corrupt: Mutex<BTreeMap<NodeId, Vec<ShardId>>>,
+    /// Why this node is no member any more, once a peer has said so.
+    pub(crate) removal: std::sync::OnceLock<String>,
 }
 
 impl Connectivity {
@@ -50,9 +54,15 @@ impl Connectivity {
 
     /// Takes note of what a node says of its replicas.
     pub(crate) fn note_status(&self, node: NodeId, status: &OwnStatus) {
+        self.corrupt.lock().insert(node, status.corrupt.iter().copied().collect());
         let mut applied = self.applied.lock();
         applied.retain(|(of, replica), _| *of != node || status.replicas.contains_key(replica));
         applied.extend(status.replicas.iter().map(|(replica, view)| ((node, *replica), view.applied)));
+    }
+
+    /// The shards whose replica another node has last reported as corrupt.
+    pub(crate) fn corrupt_on(&self, node: NodeId) -> Vec<ShardId> {
+        self.corrupt.lock().get(&node).cloned().unwrap_or_default()
     }
 
     /// The last entry that a replica was heard to have applied.
@@ -130,7 +140,7 @@ pub(crate) fn measure(local: &LocalShards) {
     metrics.leads.set(gauge(leads));
     metrics.leaderless.set(gauge(leaderless));
     metrics.short.set(gauge(short));
-    placement_report::measure(context, &cluster);
+    placement_report::measure(local, &cluster);
 }
 
 impl LocalShards {
@@ -142,6 +152,10 @@ impl LocalShards {
         let status = match self.context.request(node, &Request::Status, self.context.raft.times.answer).await
         {
             Ok(Response::Status(bytes)) => OwnStatus::decode(&bytes),
+            Ok(Response::Removed(reason)) => {
+                self.connectivity.removal.get_or_init(|| reason);
+                None
+            }
             Ok(_) => None,
             Err(failure) => {
                 tracing::debug!(node = self.context.name_of(node), %failure, "failed to get the status of a node");

@@ -180,6 +180,7 @@ pub(super) async fn serve<M: Mode>(
         rejections: Arc::default(),
         ha: None,
         recent_queries: Arc::default(),
+        recover: None,
         usage: None,
         ui: Some(super::ui::source(from(&running, |loaded| loaded.isobar.ui.clone()))),
         otlp: {

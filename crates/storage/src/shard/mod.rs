@@ -16,6 +16,7 @@ mod keys;
 mod load;
 mod persist;
 mod read;
+mod repair;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -51,6 +52,7 @@ pub(crate) use keys::{PageKey, RecordName, describe_state, file_key, file_of_key
 pub(crate) use load::source_of_series;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
+pub use repair::CorruptDayFile;
 pub(crate) use transfer::{ranges, remove, replace, stored_replica};
 
 /// What the leader proposes for some batches.

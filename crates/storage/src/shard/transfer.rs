@@ -79,10 +79,19 @@ impl Shard {
     }
 
     pub(crate) fn stage_day_files(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
-        if self.damage().is_some() {
-            return Ok(());
+        // Where there is some corruption, there may be more that nobody has read yet.
+        let is_suspect = self.damage().is_some();
+        for file in self.days.files() {
+            if incoming.has_file(file.record.id) {
+                continue;
+            }
+            if is_suspect && let Err(error) = send_file(&file, &HashSet::new(), &mut |_| true) {
+                tracing::warn!(%error, "failed to verify a local day file; transferring it");
+                continue;
+            }
+            incoming.link_file(&*self.files.files, &file)?;
         }
-        self.days.files().iter().try_for_each(|file| incoming.link_file(&*self.files.files, file))
+        Ok(())
     }
 
     /// Replaces everything by what `incoming` holds, as `replica`. Reads and writes wait meanwhile. Durable when it
@@ -145,6 +154,7 @@ impl Shard {
         *self.durable.lock() = (mark.index, mark.bytes.clone());
 
         *self.files.corruption.lock() = None;
+        self.files.corrupt_files.lock().clear();
         self.fresh_pages.lock().clear();
 
         *planner = super::Planner::default();

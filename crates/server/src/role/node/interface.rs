@@ -71,6 +71,16 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
         storage: Arc::clone(&replication) as _,
         cardinality: Some(Arc::clone(&configuration.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
+        recover: {
+            let replication = Arc::clone(&replication);
+            Some(Arc::new(move |api::RecoverRequest { lost, accept_data_loss, allow_empty_shards }| {
+                replication.recover_online(replication::RecoveryOptions {
+                    lost,
+                    accept_data_loss,
+                    allow_empty_shards,
+                })
+            }))
+        },
         rules: Some(configuration.rules.served()),
         registry,
         metrics,

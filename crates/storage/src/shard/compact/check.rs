@@ -76,7 +76,7 @@ impl Shard {
 
     /// The first damaged record of this shard that was met, if one was.
     pub fn damage(&self) -> Option<String> {
-        self.files.corruption.lock().clone()
+        self.corrupt_record().or_else(|| self.corrupt_day_files().into_iter().next().map(|file| file.reason))
     }
 
     /// Reads about `max_bytes` of the records of `day` (`None` = those beside the days) from `from` on, and checks all checksums that

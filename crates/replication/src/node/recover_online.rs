@@ -1,0 +1,275 @@
+//! Recovers a running cluster from the permanent loss of nodes, group by group.
+//!
+//! 1. All other storage nodes report their Raft logs. If the meta group has no quorum, its best survivor becomes its only voter.
+//! 2. The lost nodes are removed. Once every survivor rejects them, the log of a shard without a quorum cannot change.
+//! 3. The best survivor of each such shard becomes its only voter. Ordinary repair then adds replicas.
+//!
+//! Every step follows from the current state, so an interrupted recovery can be repeated on any node.
+
+mod assess;
+pub(super) mod survivor;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use model::seam::BoxFuture;
+use model::{Code, Failure, NodeId, ShardId};
+use storage::Subject;
+use tokio::time::Instant;
+
+use crate::context::COMMITTED_ANSWER;
+use crate::error::RETRY;
+use crate::membership::Membership;
+use crate::messages::recovery::{RecoveryRequest, ReplicaLog};
+use crate::messages::{Request, Response};
+use crate::meta::{self, Cluster};
+use crate::node::Replication;
+use crate::shard::placement_report::list_shards;
+use assess::{Assessment, assess, position};
+
+/// How long a recovery retries steps that fail for a transient reason.
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The operator's request for a recovery.
+#[derive(Clone, Debug, Default)]
+pub struct RecoveryOptions {
+    /// The names or ids of the lost nodes.
+    pub lost: Vec<String>,
+    /// Without this, the recovery fails with a description of what it would do.
+    pub accept_data_loss: bool,
+    /// Whether shards without a surviving replica start again without data.
+    pub allow_empty_shards: bool,
+}
+
+impl Replication {
+    /// Removes lost nodes, and recovers the groups that have no quorum without them. Returns a line for each step.
+    pub fn recover_online(
+        &self,
+        options: RecoveryOptions,
+    ) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
+        Box::pin(recover(Arc::clone(&self.parts.membership), options))
+    }
+}
+
+pub(crate) async fn recover(
+    membership: Arc<Membership>,
+    options: RecoveryOptions,
+) -> Result<Vec<String>, Failure> {
+    let cluster = membership.context.cluster()?;
+    let lost = resolve_lost(&membership, &cluster, &options.lost).await?;
+    let mut recovery = Recovery { membership, options, lost, report: Vec::new() };
+
+    let logs = recovery.collect_logs(&cluster).await?;
+    if !recovery.options.accept_data_loss {
+        return Err(Failure::invalid(recovery.describe(&cluster, &logs)));
+    }
+
+    let deadline = Instant::now() + TIMEOUT;
+    while let Err(mut failure) = recovery.attempt().await {
+        if failure.code == Code::Invalid {
+            return Err(failure);
+        }
+        if Instant::now() >= deadline {
+            recovery
+                .report
+                .push(format!("the recovery is incomplete, repeat the command: {}", failure.message));
+            failure.message = recovery.report.join("\n");
+            return Err(failure);
+        }
+        tracing::info!(%failure, "the recovery is not complete yet");
+        tokio::time::sleep(RETRY).await;
+    }
+
+    recovery
+        .report
+        .push("all shards have a quorum; isobar cluster status shows the rebuilding of replicas".to_owned());
+    Ok(recovery.report)
+}
+
+/// The ids of the named nodes. Accepts nodes that an earlier recovery has removed, and none that responds.
+async fn resolve_lost(
+    membership: &Membership,
+    cluster: &Cluster,
+    names: &[String],
+) -> Result<Vec<NodeId>, Failure> {
+    let mut lost = Vec::new();
+    for name in names {
+        let node = cluster.named(name).or_else(|unknown| {
+            let id = u64::from_str_radix(name, 16).ok().map(NodeId);
+            let removed = cluster.removed.iter().find(|(node, former)| *former == name || Some(**node) == id);
+            removed.map(|(node, _)| *node).ok_or(unknown)
+        })?;
+        lost.push(node);
+    }
+
+    let statuses = membership.local.statuses().await;
+    for node in lost.iter().filter(|node| cluster.members.contains_key(node)) {
+        let name = cluster.called(*node);
+        if statuses.contains_key(node) {
+            return Err(Failure::invalid(format!("node {name} still responds, so it is not lost")));
+        }
+        let reaching =
+            statuses.iter().find(|(_, status)| status.reached.iter().flatten().any(|id| id == node));
+        if let Some((peer, _)) = reaching {
+            let reason =
+                format!("node {} still reaches node {name}, or did a moment ago", cluster.called(*peer));
+            return Err(Failure::unavailable(reason, RETRY));
+        }
+    }
+    Ok(lost)
+}
+
+fn group_name(group: Subject) -> String {
+    match group {
+        Subject::Meta => "the meta group".to_owned(),
+        Subject::Shard(shard) => format!("shard {shard}"),
+    }
+}
+
+struct Recovery {
+    membership: Arc<Membership>,
+    options: RecoveryOptions,
+    lost: Vec<NodeId>,
+    report: Vec<String>,
+}
+
+impl Recovery {
+    fn describe(&self, cluster: &Cluster, logs: &[ReplicaLog]) -> String {
+        let mut lines =
+            vec![format!("this permanently removes {} from the cluster", self.options.lost.join(", "))];
+        for group in
+            [Subject::Meta].into_iter().chain(cluster.map.all_shards().into_iter().map(Subject::Shard))
+        {
+            let name = group_name(group);
+            match assess(logs, group) {
+                Assessment::HasQuorum => {}
+                Assessment::RecoverFrom(log) => lines.push(format!(
+                    "{name} would continue from node {}, without the writes that it has not received",
+                    cluster.called(log.node)
+                )),
+                Assessment::NoSurvivor => lines.push(format!("{name} has no surviving replica")),
+            }
+        }
+
+        lines.push("Nothing was changed. To proceed, repeat the command with --accept-data-loss".to_owned());
+        lines.join("\n")
+    }
+
+    /// Does the steps that are still necessary, and succeeds once every shard has proved its quorum.
+    async fn attempt(&mut self) -> Result<(), Failure> {
+        let local = Arc::clone(&self.membership.local);
+        let cluster = local.context.cluster()?;
+        let logs = self.collect_logs(&cluster).await?;
+        let shards = cluster.map.all_shards();
+
+        let mut empty = shards.clone();
+        empty.retain(|shard| assess(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor);
+        if !empty.is_empty() && !self.options.allow_empty_shards {
+            return Err(Failure::invalid(format!(
+                "shards {} have no surviving replica: bring a node back, restore a backup, or add --allow-empty-shards to \
+                 continue without all their data",
+                list_shards(&empty)
+            )));
+        }
+
+        if let Assessment::RecoverFrom(best) = assess(&logs, Subject::Meta) {
+            self.check_stateless_nodes(&cluster, best).await?;
+            self.report.push(self.promote(best).await?);
+            return Err(Failure::unavailable("waiting for a leader of the meta group", RETRY));
+        }
+        if self.lost.iter().any(|node| cluster.members.contains_key(node)) || !empty.is_empty() {
+            self.remove_lost(&cluster, &empty).await?;
+            return Err(Failure::unavailable("waiting for the removal of the lost nodes", RETRY));
+        }
+
+        let promotions = shards.iter().filter_map(|shard| match assess(&logs, Subject::Shard(*shard)) {
+            Assessment::RecoverFrom(best) => Some(self.promote(best)),
+            Assessment::HasQuorum | Assessment::NoSurvivor => None,
+        });
+        let promotions = join_all(promotions.collect::<Vec<_>>()).await;
+        self.report.extend(promotions.iter().flatten().cloned());
+        promotions.into_iter().try_for_each(|promotion| promotion.map(|_| ()))?;
+
+        let probes: Vec<_> = shards.iter().map(|shard| local.read_index(*shard)).collect();
+        join_all(probes).await.into_iter().try_for_each(|probe| probe.map(|_| ()))
+    }
+
+    async fn remove_lost(&mut self, cluster: &Cluster, empty: &[ShardId]) -> Result<(), Failure> {
+        let context = &self.membership.context;
+        if context.command(&meta::remove_lost(cluster, &self.lost, empty)).await? {
+            let nodes = self.options.lost.join(", ");
+            tracing::warn!(%nodes, empty_shards = list_shards(empty), "removed lost nodes on an operator's request");
+            self.report.push(format!("removed {nodes}; they can rejoin only with empty data directories"));
+            self.report.extend(
+                empty.iter().map(|shard| format!("shard {shard} has lost all its data and starts empty")),
+            );
+        }
+        Ok(())
+    }
+
+    async fn promote(&self, best: &ReplicaLog) -> Result<String, Failure> {
+        self.request(best.node, RecoveryRequest::Promote(best.clone())).await?;
+        Ok(format!(
+            "{} continues from node {} at log entry {}; any later writes are lost",
+            group_name(best.group),
+            self.membership.context.name_of(best.node),
+            best.last.index
+        ))
+    }
+
+    /// A stateless node cannot lead the meta group, and must not keep entries that the recovery discards.
+    async fn check_stateless_nodes(&self, cluster: &Cluster, best: &ReplicaLog) -> Result<(), Failure> {
+        for (node, member) in cluster.members.iter().filter(|(_, member)| !member.stores()) {
+            // One that has stopped is a new member at its next start.
+            if self.membership.local.status_of(*node).await.is_some()
+                && self.logs_of(*node, &[]).await?.iter().any(|log| position(log) > position(best))
+            {
+                return Err(Failure::invalid(format!(
+                    "stateless node {} has newer cluster state than the storage nodes: stop it during the recovery",
+                    member.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// The logs of all surviving storage nodes. Each must respond, because it may have the longest one.
+    async fn collect_logs(&self, cluster: &Cluster) -> Result<Vec<ReplicaLog>, Failure> {
+        let removed: Vec<NodeId> = cluster.removed.keys().copied().collect();
+        let survivors = cluster.storing().map(|(node, _)| node).filter(|node| !self.lost.contains(node));
+        let requests: Vec<_> = survivors.map(|node| self.logs_of(node, &removed)).collect();
+        if requests.is_empty() {
+            return Err(Failure::invalid("no storage node is left: restore a backup"));
+        }
+
+        Ok(join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
+    }
+
+    async fn logs_of(&self, node: NodeId, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
+        match self.request(node, RecoveryRequest::Logs { removed: removed.to_vec() }).await? {
+            Response::Logs(logs) => Ok(logs),
+            _ => Err(Failure::internal("unexpected response to a request for Raft logs")),
+        }
+    }
+
+    async fn request(&self, node: NodeId, request: RecoveryRequest) -> Result<Response, Failure> {
+        let context = &self.membership.context;
+        let response = if node == context.node {
+            survivor::handle(&self.membership, request).await
+        } else {
+            context.request(node, &Request::Recovery(request), COMMITTED_ANSWER).await
+        };
+
+        let reason = match response {
+            Ok(Response::Refused(reason)) => format!("{reason}; upgrade it"),
+            Ok(response) => return Ok(response),
+            Err(failure) => failure.message,
+        };
+        let name = context.name_of(node);
+        Err(Failure::unavailable(
+            format!("the recovery needs node {name}, which is not in --lost: {reason}"),
+            RETRY,
+        ))
+    }
+}

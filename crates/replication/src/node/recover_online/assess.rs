@@ -1,0 +1,84 @@
+//! Decides from the surviving Raft logs whether a group needs recovery, and from which replica.
+
+use storage::Subject;
+
+use crate::messages::recovery::ReplicaLog;
+
+/// What is left of a group.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Assessment<'a> {
+    /// The survivors can elect a leader.
+    HasQuorum,
+    /// They cannot. This log contains every committed entry that any of them has.
+    RecoverFrom(&'a ReplicaLog),
+    /// No survivor has any data.
+    NoSurvivor,
+}
+
+/// Raft's order of logs.
+pub(super) fn position(log: &ReplicaLog) -> (u64, u64) {
+    (log.last.term, log.last.index)
+}
+
+pub(super) fn assess(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
+    let survivors: Vec<&ReplicaLog> = logs.iter().filter(|log| log.group == group).collect();
+    if survivors.iter().any(|candidate| is_electable(candidate, &survivors)) {
+        return Assessment::HasQuorum;
+    }
+
+    // The id breaks ties, so that concurrent recoveries choose the same replica.
+    let with_data = survivors.into_iter().filter(|log| log.last.index > 0);
+    with_data
+        .max_by_key(|log| (position(log), log.replica))
+        .map_or(Assessment::NoSurvivor, Assessment::RecoverFrom)
+}
+
+fn is_electable(candidate: &ReplicaLog, survivors: &[&ReplicaLog]) -> bool {
+    let grants_vote =
+        |id: u64| survivors.iter().any(|log| log.replica == id && position(log) <= position(candidate));
+    let mut voter_sets = candidate.membership.get_joint_config().iter();
+
+    candidate.membership.voter_ids().any(|id| id == candidate.replica)
+        && voter_sets.all(|voters| voters.iter().filter(|id| grants_vote(**id)).count() * 2 > voters.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use model::NodeId;
+    use storage::log::LogId;
+
+    use super::*;
+    use crate::raft::types::{Membership, Peer};
+
+    fn log(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
+        let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, Peer { node: id })).collect();
+        let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
+        let membership = Membership::new(voters, nodes).unwrap();
+        ReplicaLog {
+            node: NodeId(replica),
+            group: Subject::Meta,
+            replica,
+            last: LogId { term, index },
+            membership,
+        }
+    }
+
+    #[test]
+    fn only_a_group_that_cannot_elect_a_leader_is_recovered() {
+        let three: &[&[u64]] = &[&[1, 2, 3]];
+        let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
+        let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
+
+        assert_eq!(assess(&[log(1, 1, 9, three), log(2, 1, 5, three)], Subject::Meta), Assessment::HasQuorum);
+        assert_eq!(assess(&[log(4, 0, 0, three)], Subject::Meta), Assessment::NoSurvivor);
+        for (case, logs) in [
+            ("a learner is ahead", [log(4, 1, 9, three), log(1, 1, 5, three)]),
+            ("the term counts first", [log(1, 2, 6, five), log(2, 1, 9, five)]),
+            ("one of two quorums", [log(1, 1, 9, joint), log(4, 1, 8, joint)]),
+        ] {
+            assert_eq!(assess(&logs, Subject::Meta), Assessment::RecoverFrom(&logs[0]), "{case}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Replaces a corrupt day file with the identical file of another replica.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use model::{Code, Failure};
+
+use super::Shard;
+use crate::StorageError;
+use crate::day_file::{DayFile, FileId, date};
+use crate::transfer::{IncomingState, PieceSink, send_file};
+
+/// A day file that is corrupt, truncated or missing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CorruptDayFile {
+    /// Its day.
+    pub day: i64,
+    /// The contents that it should have.
+    pub id: FileId,
+    /// The first corruption that was found in it.
+    pub reason: String,
+}
+
+impl Shard {
+    fn file_with_hash(&self, day: i64, hash: u128) -> Option<Arc<DayFile>> {
+        self.days.get(day).file.filter(|file| file.record.id.hash == hash)
+    }
+
+    /// The first corruption that was found outside the day files.
+    pub fn corrupt_record(&self) -> Option<String> {
+        self.files.corruption.lock().clone()
+    }
+
+    /// The day files in use that are known to be corrupt, oldest first.
+    pub fn corrupt_day_files(&self) -> Vec<CorruptDayFile> {
+        let found = self.files.corrupt_files.lock().clone();
+        let in_use = found.into_iter().filter_map(|((day, hash), reason)| {
+            Some(CorruptDayFile { day, id: self.file_with_hash(day, hash)?.record.id, reason })
+        });
+        in_use.collect()
+    }
+
+    /// Sends the file of `day` in verified pieces. Fails unless it has this hash.
+    pub fn export_day_file(
+        &self,
+        day: i64,
+        hash: u128,
+        give: &mut PieceSink<'_>,
+    ) -> Result<(), StorageError> {
+        let Some(file) = self.file_with_hash(day, hash) else {
+            let reason = format!("shard {} has no file {hash:032x} for {}", self.id, date(day));
+            return Err(Failure::new(Code::NotFound, reason).into());
+        };
+        send_file(&file, &HashSet::new(), give).map(|_| ())
+    }
+
+    /// Atomically replaces a corrupt file with the one that `incoming` has received and verified.
+    pub fn repair_day_file(
+        &self,
+        corrupt: &CorruptDayFile,
+        incoming: &IncomingState,
+    ) -> Result<(), StorageError> {
+        let _no_compaction = self.merging.lock();
+        if let Some(file) = self.file_with_hash(corrupt.day, corrupt.id.hash) {
+            self.files
+                .files
+                .link_in(&incoming.file_path(corrupt.id), &file.name)
+                .map_err(|error| StorageError::io(format!("replace day file {}", file.name), &error))?;
+        }
+
+        self.files.corrupt_files.lock().remove(&(corrupt.day, corrupt.id.hash));
+        Ok(())
+    }
+}
