@@ -58,6 +58,9 @@ pub async fn back_up(
 ) -> Result<CompleteBackup, Failure> {
     let BackupPlan { cluster_id, groups } = source.plan().await?;
     let name = format!("{}-{:08x}", manifest::name_prefix(now_ms), RandomState::new().hash_one(0) as u32);
+
+    // Nothing is written to a destination that cannot be listed.
+    repository.list(manifest::BACKUPS).await?;
     let marker = Marker::create(repository, &Activity::Backup(Some(cluster_id.clone())), &[]).await?;
 
     let backup = Box::pin(async {

@@ -189,7 +189,7 @@ fn a_restore_rejects_corrupt_objects_and_used_directories_and_can_be_repeated() 
 /// The objects of one kind of the first shard, largest first.
 fn objects(backups: &Path, kind: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(backups.join("groups/1").join(kind))? {
+    for entry in std::fs::read_dir(backups.join("groups/2").join(kind))? {
         let entry = entry?;
         found.push((entry.metadata()?.len(), entry.path()));
     }
@@ -233,7 +233,7 @@ fn a_corrupt_day_is_skipped_on_request_and_repaired_by_a_verification() -> Resul
     let output = restore(&partial, &["--skip-corrupt", &location])?;
     let lost = differing_days(&history, [&node, &Node::start(&partial, &[NO_CONFIG])?])?;
     ensure!(
-        lost.len() == 1 && output.contains(&format!("shard 0: the day file of {}", lost[0])),
+        lost.len() == 1 && output.contains(&format!("shard 1: the day file of {}", lost[0])),
         "{lost:?} {output}"
     );
 
