@@ -3,9 +3,10 @@
 //! Replicas scrape at different times, so one is preferred and another only fills its gaps. What counts as a gap follows from
 //! the spacing of the neighbouring samples, so it holds for any scrape interval, and when the interval changes.
 
+use model::TimeRange;
 use model::seam::SeriesData;
 
-use super::{is_stale_at, pick, value_key};
+use super::{is_stale_at, pick, positions, value_key};
 
 /// Assumed when each replica has a single sample, ms.
 const UNKNOWN_INTERVAL: u64 = 2 * 3_600_000;
@@ -40,11 +41,18 @@ pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
         let next = values.partition_point(|value| preferred.stamps[*value] < timestamp);
         let neighbours = [next.checked_sub(1).map(|before| values[before]), values.get(next).copied()];
 
-        let preferred_interval =
-            neighbours.iter().filter_map(|neighbour| spacing(preferred, (*neighbour)?)).max();
-        let intervals = [preferred_interval, spacing(other, at), max_interval];
-        let interval = intervals.into_iter().flatten().min().unwrap_or(UNKNOWN_INTERVAL);
-        is_gap(neighbours.map(|neighbour| Some(preferred.stamps[neighbour?].abs_diff(timestamp))), interval)
+        // Where `preferred` was filled before, its samples are closer than its interval, so it only serves as a fallback.
+        let mut interval = spacing(other, at);
+        if !is_regular_at(other, at) {
+            let preferred_interval =
+                neighbours.iter().filter_map(|neighbour| spacing(preferred, (*neighbour)?)).max();
+            interval = [interval, preferred_interval, max_interval].into_iter().flatten().min();
+        }
+        let interval = interval.unwrap_or(UNKNOWN_INTERVAL);
+
+        let distances = neighbours.map(|neighbour| Some(preferred.stamps[neighbour?].abs_diff(timestamp)));
+        is_gap(distances, interval)
+            || neighbours.contains(&None) && has_failed_around(preferred, timestamp, interval)
     };
 
     let kept = (0..preferred.stamps.len())
@@ -71,6 +79,24 @@ fn is_gap(distances: [Option<u64>; 2], interval: u64) -> bool {
         [Some(distance), None] | [None, Some(distance)] => distance >= interval,
         [None, None] => true,
     }
+}
+
+/// Whether `data` has a staleness marker, and no value, within half an `interval` of `timestamp`.
+fn has_failed_around(data: &SeriesData, timestamp: i64, interval: u64) -> bool {
+    let half = interval / 2;
+    let range = TimeRange {
+        after: timestamp.saturating_sub_unsigned(half + 1),
+        until: timestamp.saturating_add_unsigned(half) - 1,
+    };
+    let mut around = positions(data, range);
+    !around.is_empty() && around.all(|at| is_stale_at(data, at))
+}
+
+/// Whether the three samples around a position are evenly spaced.
+fn is_regular_at(data: &SeriesData, at: usize) -> bool {
+    let first = at.saturating_sub(1).min(data.stamps.len().saturating_sub(3));
+    let [a, b, c, ..] = data.stamps[first..] else { return false };
+    b.abs_diff(a).abs_diff(c.abs_diff(b)) <= b.abs_diff(a) / 10
 }
 
 /// The distance of a sample to its nearest neighbour.

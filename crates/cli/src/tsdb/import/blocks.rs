@@ -12,9 +12,10 @@ use super::collisions::{self, Candidates, SurveyedBlock};
 use super::entries::{Entry, MAX_ENTRIES, SmallestEntries};
 use super::label_policy::AMBIGUOUS_LABEL;
 use super::merge::{MergeReport, Replicas};
+use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, series_text};
-use super::source::{Emit, Plan, Source, Survey, intersection, union};
+use super::source::{Emit, Plan, Source, Survey, Window, intersection, union};
 
 /// For the symbols of all blocks that are read together.
 pub(super) const SYMBOL_CACHE_BYTES: usize = 32 << 20;
@@ -59,7 +60,17 @@ impl Source for Blocks {
         let mut survey = Survey::default();
         let mut surveyed = Vec::new();
 
-        for Slot { block, range: selected, has_replicas, .. } in &mut self.all {
+        let step = |Slot { block, .. }: &Slot| Window {
+            range: TimeRange::closed(block.meta.min_time, block.meta.max_time),
+            work: 1,
+        };
+        let steps = Plan { windows: self.all.iter().map(step).collect() };
+        let mut progress = Progress::new("reading indexes", &steps);
+
+        for (Slot { block, range: selected, has_replicas, .. }, step) in
+            self.all.iter_mut().zip(&steps.windows)
+        {
+            progress.begin(step);
             let block = &*block;
             let mut has_candidates = false;
             let mut open = OpenBlock::new(block)?;
@@ -83,7 +94,9 @@ impl Source for Blocks {
                 Ok(())
             })?;
             surveyed.extend(selected.map(|range| SurveyedBlock { block, range, has_candidates }));
+            progress.advance(1, 0);
         }
+        progress.finish();
 
         collisions::check(&surveyed, &candidates, selection)?;
         survey.finish()

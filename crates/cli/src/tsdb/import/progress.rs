@@ -70,13 +70,16 @@ impl Progress {
         } else {
             format_duration((elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000)
         };
+        // Passes over indexes read no samples.
+        let samples = match self.samples {
+            0 => String::new(),
+            count => format!("{count} samples, {:.0} samples/s, ", count as f64 / elapsed.as_secs_f64()),
+        };
         format!(
-            "{}: {:.0}%, at {}, {} samples, {:.0} samples/s, {remaining} remaining",
+            "{}: {:.0}%, at {}, {samples}{remaining} remaining",
             self.activity,
             (fraction * 100.0).floor(),
             format_rfc3339(self.position),
-            self.samples,
-            self.samples as f64 / elapsed.as_secs_f64(),
         )
     }
 
