@@ -30,6 +30,9 @@ use crate::raft::group::GroupContext;
 use crate::timeouts::Timeouts;
 use crate::{ReplicationConfig, membership};
 
+/// A disk size that no run fills.
+pub(crate) const LARGE_DISK: u64 = 1 << 40;
+
 /// The clocks of a node, set by the simulation.
 #[derive(Debug, Default)]
 pub(crate) struct SimClock {
@@ -293,6 +296,20 @@ impl SimNode {
         self.config.is_older = is_older;
     }
 
+    /// Sets the disk size that it reports to placement.
+    pub(crate) fn set_disk_size(&self, bytes: u64) {
+        self.config.simulated_disk.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Gives it an empty disk; it does not run.
+    pub(crate) fn wipe(&mut self) {
+        self.put_back(Backup {
+            folder: BTreeMap::new(),
+            files: FaultyFiles::new(),
+            kv: Arc::new(MemoryKv::new()),
+        });
+    }
+
     /// Whether pages are stored in its database.
     pub(crate) fn has_pages(&self) -> bool {
         !self.kv.keys(Family::Pages).is_empty()
@@ -465,6 +482,7 @@ pub(crate) fn config(dir: &Path, at: usize, expect: usize, shards: u32) -> Repli
         // One that has others to join never forms alone.
         join: (0..expect).filter(|_| expect > 1).map(|other| address(other, 1)).collect(),
         bootstrap_expect: expect,
+        simulated_disk: Arc::new(AtomicU64::new(LARGE_DISK)),
         shards,
         hibernate_after: Duration::from_millis(1000),
         compare_every: Duration::from_secs(2),

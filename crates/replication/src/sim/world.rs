@@ -1,6 +1,9 @@
 //! One simulated run: nodes bootstrap a cluster, clients write and read during faults, all faults are healed, and the
 //! invariants are checked.
 
+mod operator;
+mod placement;
+mod recovery;
 mod scripted;
 
 use std::collections::BTreeMap;
@@ -19,7 +22,7 @@ use super::entropy::Rng;
 use super::faults::{self, FaultEnd, Kind, Undo, strike};
 use super::lease::AcknowledgedCounts;
 use super::net::Net;
-use super::node::{Backup, ClockDrift, ShutdownKind, SimNode, config};
+use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, config};
 use crate::messages::Request;
 use crate::meta::Cluster;
 use crate::node::moves;
@@ -39,6 +42,10 @@ pub(crate) struct Options {
     nodes: usize,
     expect: usize,
     shards: u32,
+    /// Whether the nodes are spread over three zones.
+    zones: bool,
+    /// The disk sizes of the first nodes; the others have large disks.
+    disks: Vec<u64>,
     clients: usize,
     /// Series of a write.
     width: usize,
@@ -75,9 +82,16 @@ impl Options {
         Self { nodes: 5, expect: 5, shards: 8, ..Self::calm() }
     }
 
+    /// This many nodes in three zones, on which nothing breaks.
+    pub(crate) fn zoned(nodes: usize, shards: u32) -> Self {
+        Self { nodes, expect: nodes, shards, zones: true, ..Self::calm() }
+    }
+
     pub(crate) fn of(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x00b7_10a5);
         let (nodes, expect) = rng.pick(&[(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (1, 1)]).unwrap_or((3, 3));
+        let zones = seed % 10 == 9;
+        let (nodes, expect) = if zones { (9, 9) } else { (nodes, expect) };
         // A few kinds a run meet each other more often than all of them would.
         let count = rng.between(2, 7);
         let mut kinds: Vec<Kind> = (0..count).filter_map(|_| rng.pick(&Kind::ALL)).collect();
@@ -109,7 +123,7 @@ impl Options {
             seed,
             nodes,
             expect,
-            shards: rng.between(1, 2) as u32,
+            shards: rng.between(1, 2) as u32 + if zones { 3 } else { 0 },
             clients: rng.between(1, 4) as usize,
             width: rng.between(1, 8) as usize,
             faults_ms: rng.between(6_000, 14_000),
@@ -117,6 +131,11 @@ impl Options {
             while_forming: rng.chance(30),
             duty: rng.chance(50),
             kinds,
+            zones,
+            disks: (0..nodes)
+                .filter(|_| zones)
+                .filter_map(|_| rng.pick(&[1 << 10, 8 << 10, LARGE_DISK]))
+                .collect(),
         }
     }
 }
@@ -151,6 +170,7 @@ pub(crate) struct World {
     next_flight: u64,
     history: History,
     checker: Checker,
+    zone_checker: placement::ZoneChecker,
     /// What the nodes counted, if they have that duty.
     counted: AcknowledgedCounts,
     seen: BTreeMap<&'static str, u64>,
@@ -170,9 +190,13 @@ impl World {
         let node = |at: usize| {
             let mut config = config(&dir.join(format!("n{at}")), at, options.expect, options.shards);
             seed_bug(&mut config);
+            if options.zones {
+                config.zone = format!("zone-{}", at % 3);
+            }
             SimNode::new(at, config, Rng::new(options.seed.wrapping_mul(31).wrapping_add(at as u64)))
         };
         let mut nodes: Vec<SimNode> = (0..options.nodes).map(node).collect();
+        nodes.iter().zip(&options.disks).for_each(|(node, bytes)| node.set_disk_size(*bytes));
         let counted = AcknowledgedCounts::default();
         if options.duty {
             nodes.iter_mut().for_each(|node| node.counted = Some(Arc::clone(&counted)));
@@ -190,6 +214,7 @@ impl World {
             next_flight: 0,
             history: History::default(),
             checker: Checker::default(),
+            zone_checker: placement::ZoneChecker::default(),
             counted,
             seen: BTreeMap::new(),
             backup: None,
@@ -622,6 +647,9 @@ impl World {
         for node in &self.nodes {
             if let Some(parts) = node.parts().filter(|_| !self.astray) {
                 self.checker.look(node.at, node.lives, parts)?;
+                if let Some(cluster) = parts.context.cluster.load().as_ref().filter(|_| self.options.zones) {
+                    self.zone_checker.check(cluster)?;
+                }
             }
         }
         self.net.violations().into_iter().next().map_or(Ok(()), Err)
@@ -697,9 +725,12 @@ impl World {
         let Some(cluster) = parts.context.cluster.load_full() else { return };
         let shard = ShardId(1 + rng.below(self.options.shards.into()) as u32);
         let here: Vec<NodeId> = cluster.staying(shard).map(|(_, placed)| placed.node).collect();
+        let Some(from) = rng.pick(&here) else { return };
+        let same_zone =
+            cluster.members.iter().filter(|(_, member)| member.zone == cluster.members[&from].zone);
         let others: Vec<NodeId> =
-            cluster.members.keys().copied().filter(|node| !here.contains(node)).collect();
-        let (Some(from), Some(to)) = (rng.pick(&here), rng.pick(&others)) else { return };
+            same_zone.map(|(node, _)| *node).filter(|node| !here.contains(node)).collect();
+        let Some(to) = rng.pick(&others) else { return };
         self.nodes[via].spawn(async move {
             let _ = moves::move_copy(&parts.local, shard, &from.to_string(), &to.to_string()).await;
         });

@@ -1,0 +1,126 @@
+//! Checks that placement respects zones, disk sizes and the size limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{NodeId, ShardId};
+
+use super::{CheckResult, Options, World};
+use crate::meta::Cluster;
+use crate::sim::node::{LARGE_DISK, ShutdownKind, SimNode};
+use crate::sim::scratch;
+
+/// Checks that each shard spans at least as many zones as have a node that was never lost or drained.
+#[derive(Default)]
+pub(super) struct ZoneChecker {
+    evicted: BTreeSet<NodeId>,
+}
+
+impl ZoneChecker {
+    pub(super) fn check(&mut self, cluster: &Cluster) -> CheckResult {
+        self.evicted.extend(cluster.lost.union(&cluster.drained));
+        let usable = cluster.storing().filter(|(node, _)| !self.evicted.contains(node));
+        let available: BTreeSet<_> = usable.map(|(_, member)| &member.zone).collect();
+
+        for shard in cluster.replicas.keys() {
+            let zones: BTreeSet<_> =
+                cluster.staying(*shard).map(|(_, placed)| &cluster.members[&placed.node].zone).collect();
+            if zones.len() < available.len() {
+                return Err(format!(
+                    "zones: shard {shard} is in {zones:?}, although {available:?} are available"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl World {
+    /// The bytes that the fullest node has, or will have when its moves end.
+    fn fullest_node(&self) -> u64 {
+        let mut sizes: BTreeMap<ShardId, u64> = BTreeMap::new();
+        for (shard, handle) in
+            self.nodes.iter().filter_map(SimNode::parts).flat_map(|parts| parts.local.ready_shards())
+        {
+            let size = sizes.entry(shard).or_default();
+            *size = handle.shard.load().0.max(*size);
+        }
+
+        let cluster = self.cluster_on(0);
+        let used = |node: &NodeId| cluster.replicas_on(*node).iter().map(|(shard, ..)| sizes[shard]).sum();
+        cluster.members.keys().map(used).max().unwrap_or(0)
+    }
+
+    fn limit_space(&mut self, by_disk: bool, bytes: u64) -> CheckResult {
+        if by_disk {
+            self.nodes.iter().for_each(|node| node.set_disk_size(bytes));
+            return Ok(());
+        }
+        self.change_setting("retention-size", &format!("{bytes}B"))
+    }
+}
+
+#[test]
+fn the_repair_of_a_zone_waits_for_space() -> CheckResult {
+    for by_disk in [false, true] {
+        let dir = scratch();
+        let mut world = World::new(Options::zoned(9, 6), dir.path());
+        world.form_with_data()?;
+        let limit = world.fullest_node() * 5 / 4;
+        world.limit_space(by_disk, limit)?;
+
+        let zone = [2, 5, 8];
+        zone.into_iter().for_each(|node| world.nodes[node].end(&world.net, ShutdownKind::PowerCut));
+        for _ in 0..150 {
+            world.idle(100)?;
+            assert!(world.fullest_node() <= limit, "a node gets {} of {limit} bytes", world.fullest_node());
+        }
+        assert_eq!(world.cluster_on(0).lost.len(), 3);
+        assert!(world.has_note(0, "waiting for space"));
+
+        world.limit_space(by_disk, LARGE_DISK)?;
+        world.wait("repair ends", |world| {
+            world.has_note(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
+                && !world.has_note(0, "waiting for space")
+        })?;
+
+        zone.into_iter().try_for_each(|node| world.start(node))?;
+        world.wait("all shards span three zones", |world| !world.has_note(0, "quorum in one zone"))?;
+        world.settle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_drain_keeps_every_shard_in_three_zones() -> CheckResult {
+    let dir = scratch();
+    let mut world = World::new(Options::zoned(6, 8), dir.path());
+    world.form_with_data()?;
+    let node = world.nodes[1].node().expect("the node runs");
+    assert!(world.cluster_on(0).replicas_on(node).len() > 2, "more replicas than move at a time");
+
+    world.drain(0, 1);
+    world.wait("the node is empty", |world| world.cluster_on(0).replicas_on(node).is_empty())?;
+    world.settle()
+}
+
+#[test]
+fn a_cluster_at_its_limit_replaces_a_node_but_not_with_a_smaller_disk() -> CheckResult {
+    let dir = scratch();
+    let mut world = World::new(Options::zoned(3, 2), dir.path());
+    world.form_with_data()?;
+    let used = world.fullest_node();
+    world.limit_space(true, used * 10)?;
+    world.change_setting("retention-size", "10%")?;
+
+    world.nodes[2].end(&world.net, ShutdownKind::PowerCut);
+    world.nodes[2].wipe();
+    world.nodes[2].set_disk_size(used * 5);
+    world.start(2)?;
+    world.wait("the replacement is rejected", |world| {
+        world.nodes[2].progress().is_some_and(|progress| progress.waits_for.contains("waiting for space"))
+    })?;
+    assert!((0..2).any(|node| world.has_note(node, "waiting for space")));
+
+    world.nodes[2].set_disk_size(used * 10);
+    world.settle()
+}
