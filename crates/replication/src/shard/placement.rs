@@ -70,7 +70,10 @@ pub(crate) fn layout(cluster: &Cluster) -> Layout {
 
 /// The layout with the health and sizes that the nodes report now.
 pub(crate) async fn survey(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
-    let nodes = cluster.storing().map(|(node, _)| node).filter(|node| !cluster.lost.contains(node));
+    // Timeouts of unreachable nodes would slow down reconciliation for as long as a shard waits.
+    let mut reachable = local.context.reached();
+    reachable.insert(local.context.node);
+    let nodes = cluster.storing().map(|(node, _)| node).filter(|node| reachable.contains(node));
     let requests: Vec<_> = nodes.map(|node| request_report(local, node)).collect();
     let reports: BTreeMap<NodeId, NodeReport> = join_all(requests).await.into_iter().flatten().collect();
 

@@ -70,11 +70,13 @@ fn the_repair_of_a_zone_waits_for_space() -> CheckResult {
 
         let zone = [2, 5, 8];
         zone.into_iter().for_each(|node| world.nodes[node].end(&world.net, ShutdownKind::PowerCut));
-        for _ in 0..150 {
+        world.wait("the zone is lost, and its shards wait", |world| {
+            world.cluster_on(0).lost.len() == 3 && world.has_note(0, "waiting for space")
+        })?;
+        for _ in 0..50 {
             world.idle(100)?;
             assert!(world.fullest_node() <= limit, "a node gets {} of {limit} bytes", world.fullest_node());
         }
-        assert_eq!(world.cluster_on(0).lost.len(), 3);
         assert!(world.has_note(0, "waiting for space"));
 
         world.limit_space(by_disk, LARGE_DISK)?;
