@@ -169,6 +169,9 @@ pub(super) async fn start_meta(
     membership.context.raft.data.spawn(async move {
         if let Err(error) = follow(&following, &followed).await {
             tracing::error!(%error, "failed to apply the cluster state");
+            if following.context.cluster.load().is_none() {
+                heal::restart_if_database_is_corrupt(&following.context, &error);
+            }
             *following.context.membership_failure.lock() = Some(error.to_string());
             following.local.note_change();
         }

@@ -183,6 +183,17 @@ async fn start_without(local: &LocalShards, cluster: &Cluster, reason: &str) {
     }
 }
 
+/// Treats a database whose cluster state is unreadable at startup like one that fails to open: it is set aside if other nodes
+/// have all its data.
+pub(super) fn restart_if_database_is_corrupt(context: &Context, error: &ReplicationError) {
+    let Some(reason) = context.store.damage().filter(|_| context.folder.may_heal(error)) else { return };
+
+    match context.folder.note_damage(DataDirPart::Database, &reason) {
+        Ok(()) => drop(context.starts_again.send_replace(Some(reason))),
+        Err(error) => tracing::error!(%error, "failed to record the corruption of the database"),
+    }
+}
+
 /// Gives this node a new copy in the place of a damaged one; why not yet is the error.
 async fn step_out(
     membership: &Arc<Membership>,

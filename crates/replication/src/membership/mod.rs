@@ -167,6 +167,7 @@ pub(crate) fn start(membership: &Arc<Membership>) {
     membership.context.raft.data.clone().spawn(async move {
         if let Err(error) = run(&membership).await {
             tracing::error!(%error, "this node cannot join a cluster");
+            heal::restart_if_database_is_corrupt(&membership.context, &error);
             *membership.context.membership_failure.lock() = Some(error.to_string());
             membership.local.note_change();
         }

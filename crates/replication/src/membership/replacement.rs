@@ -6,7 +6,7 @@ use futures::future::join_all;
 use model::{NodeId, size};
 use topology::space::NodeSpace;
 
-use super::ANSWER;
+use super::{ANSWER, CHECK_INTERVAL};
 use crate::context::COMMITTED_ANSWER;
 use crate::messages::status::OwnStatus;
 use crate::messages::{Request, Response};
@@ -23,8 +23,13 @@ pub(super) async fn check_quorums(
     lost: NodeId,
 ) -> Result<(), String> {
     let probes = cluster.replicas_on(lost).into_iter().map(|(shard, ..)| async move {
-        let confirmed = tokio::time::timeout(COMMITTED_ANSWER / 2, local.read_index(shard)).await;
-        (!matches!(confirmed, Ok(Ok(_)))).then_some(shard)
+        // An election can make a probe fail at once.
+        let confirmation = async {
+            while local.read_index(shard).await.is_err() {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(COMMITTED_ANSWER / 2, confirmation).await.is_err().then_some(shard)
     });
     let unavailable: Vec<_> = join_all(probes.collect::<Vec<_>>()).await.into_iter().flatten().collect();
     if unavailable.is_empty() {

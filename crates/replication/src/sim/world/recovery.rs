@@ -117,3 +117,17 @@ fn lost_nodes_with_a_quorum_of_their_own_stop_once_they_reach_a_survivor() -> Ch
         (0..2).all(|node| world.has_note(node, "permanently removed"))
     })
 }
+
+#[test]
+fn a_node_whose_cluster_state_is_corrupt_at_startup_restarts_without_its_database() -> CheckResult {
+    let dir = scratch();
+    let mut world = World::new(Options::calm(), dir.path());
+    world.form_with_data()?;
+    world.nodes[1].end(&world.net, ShutdownKind::Kill);
+    world.nodes[1].flip_records(storage::kv::Family::Meta);
+
+    world.start(1)?;
+    world.wait("the node requests a restart", |world| {
+        world.nodes[1].parts().is_some_and(|parts| parts.context.starts_again.borrow().is_some())
+    })
+}
