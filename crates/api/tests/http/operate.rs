@@ -317,6 +317,8 @@ async fn the_cluster_is_shown_always_and_changed_with_the_admin_flag() {
         ("/api/v1/cluster/remove?node=n1", 400),
         ("/api/v1/cluster/replace?node=n2", 200),
         ("/api/v1/cluster/replace?node=n1", 400),
+        ("/api/v1/cluster/recover?lost=n2,n3", 200),
+        ("/api/v1/cluster/recover?lost=n2,", 400),
     ];
     let on = server_with(Settings { admin: true, ..Settings::default() }, query::Config::default());
     for (path, status) in changes {

@@ -479,7 +479,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         rejections: Arc::default(),
         ha: None,
         recent_queries: Arc::default(),
-        recover: None,
+        recover: Some(Arc::new(|request| Box::pin(async move { Ok(request.lost) }))),
         usage: None,
         ui: None,
         otlp: Arc::new(Arc::default),
