@@ -12,12 +12,12 @@ use crate::production::wait::{now_ms, wait_for};
 use crate::remote_write::Series;
 use crate::tls::User;
 
-const OUTPUT: &str = "jobs_total:10s_without_instance_total";
+const OUTPUT: &str = "jobs_total:6s_without_instance_total";
 /// Pods at a time. Each counts one job per round.
 const PODS: usize = 3;
 const ROUNDS_PER_POD: usize = 20;
 /// The age of the input that a checkpoint waits for. Newer input would cost an evaluation interval each time.
-const LAG_MS: i64 = 15_000;
+const LAG_MS: i64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Aggregation {
@@ -56,7 +56,7 @@ impl Workload for Aggregation {
         config.add(json!({"isobar": {"stream_aggregation": [{
             "tenant": "shop",
             "match": "jobs_total",
-            "interval": "10s",
+            "interval": "6s",
             "delay": "1s",
             "without": ["instance"],
             "outputs": ["total"],

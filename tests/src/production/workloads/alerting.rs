@@ -28,9 +28,9 @@ pub(super) struct Alerting {
 }
 
 fn rule_group() -> Value {
-    json!({"name": "incidents", "interval": "4s", "rules": [
+    json!({"name": "incidents", "interval": "3s", "rules": [
         {"record": "incident:active", "expr": "last_over_time(incident_active[1h]) == 1"},
-        {"alert": "Incident", "expr": "incident:active", "for": "4s"},
+        {"alert": "Incident", "expr": "incident:active", "for": "1s"},
     ]})
 }
 
