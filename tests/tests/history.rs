@@ -2,6 +2,10 @@
 
 #[path = "history/backup.rs"]
 mod backup;
+#[path = "history/deletion.rs"]
+mod deletion;
+#[path = "history/restored.rs"]
+mod restored;
 #[path = "history/s3.rs"]
 mod s3;
 #[path = "history/support.rs"]

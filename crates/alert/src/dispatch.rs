@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
 use crate::deliver::DeliveryContext;
-use crate::manager::{AlertingDependencies, GlobalAlerts};
+use crate::manager::{AlertingDependencies, GlobalAlerts, HoldPredicate};
 use crate::metrics::{Metrics, StateLabel};
 use crate::notification::{Fallbacks, tell};
 use crate::silence::SilenceState;
@@ -66,6 +66,7 @@ pub(crate) struct DispatcherShared {
     pub(crate) metrics: Metrics,
     pub(crate) stands: Fallbacks,
     pub(crate) quorum: Mutex<QuorumSpan>,
+    pub(crate) hold: Mutex<HoldPredicate>,
     pub(crate) global: Mutex<GlobalAlerts>,
     /// Whether this node does the alerting.
     pub(crate) here: watch::Sender<bool>,
@@ -107,6 +108,7 @@ impl DispatcherShared {
             metrics,
             stands: Fallbacks::default(),
             quorum: Mutex::default(),
+            hold: Mutex::new(Arc::new(|_, _| false)),
             global: Mutex::default(),
             here: watch::Sender::new(false),
             shows_replica: AtomicBool::new(false),
@@ -286,7 +288,8 @@ async fn work(shared: &Arc<DispatcherShared>, over: &CancellationToken) -> Lease
             let quorum = *shared.quorum.lock();
             state.expire(&loaded.config, quorum, now);
             state.standby_delay = shared.global.lock().standby_delay;
-            let notifications = state.flush(&loaded.config, now);
+            let is_held = Arc::clone(&shared.hold.lock());
+            let notifications = state.flush_unless_held(&loaded.config, now, &|alert| is_held(alert, now));
             if cleans {
                 state.clean(now);
             }

@@ -27,6 +27,9 @@ use crate::templates::NotificationTemplates;
 use crate::tenants::Tenants;
 pub use peers::{GlobalAlerts, PeerResponse};
 
+/// Whether notifications about an alert have to wait at the given time.
+pub(crate) type HoldPredicate = Arc<dyn Fn(&Alert, i64) -> bool + Send + Sync>;
+
 /// The alerting of a node. Must be used inside a tokio runtime.
 #[derive(Clone)]
 pub struct Alerting {
@@ -88,6 +91,12 @@ impl Alerting {
             texts: Arc::new(texts),
         });
         self.built_in.start();
+    }
+
+    /// Postpones the notifications of the alerts that `hold` selects.
+    pub fn set_hold(&self, hold: HoldPredicate) {
+        *self.built_in.hold.lock() = Arc::clone(&hold);
+        *self.shared.hold.lock() = hold;
     }
 
     /// Replaces the limits and configurations of tenants.

@@ -1,5 +1,6 @@
 //! Banners of the web UI, such as a failed configuration reload or a shutdown (upstream: `util/notifications`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -27,6 +28,7 @@ pub struct Notification {
 #[derive(Debug)]
 pub struct Notifications {
     list: Mutex<Vec<Notification>>,
+    topics: Mutex<BTreeMap<&'static str, Vec<String>>>,
     changes: Mutex<Option<broadcast::Sender<Notification>>>,
     subscribers: Arc<AtomicUsize>,
 }
@@ -35,6 +37,7 @@ impl Default for Notifications {
     fn default() -> Self {
         Self {
             list: Mutex::default(),
+            topics: Mutex::default(),
             changes: Mutex::new(Some(broadcast::Sender::new(BACKLOG))),
             subscribers: Arc::default(),
         }
@@ -58,6 +61,15 @@ impl Notifications {
             // Without subscribers nobody needs to know.
             let _ = changes.send(change);
         }
+    }
+
+    /// Shows `texts` in place of the previous ones of `topic`.
+    pub fn replace(&self, topic: &'static str, texts: Vec<String>, now_ms: i64) {
+        let mut topics = self.topics.lock();
+        for text in topics.get(topic).into_iter().flatten().chain(&texts) {
+            self.set(text, texts.contains(text), now_ms);
+        }
+        topics.insert(topic, texts);
     }
 
     /// What holds now, oldest first.

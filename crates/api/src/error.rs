@@ -29,6 +29,7 @@ pub(crate) enum ErrorKind {
     UnsupportedMedia,
     WrongMethod,
     Forbidden,
+    NoSpace,
 }
 
 impl ErrorKind {
@@ -38,7 +39,7 @@ impl ErrorKind {
             Self::Execution => "execution",
             Self::Timeout | Self::TooSlow => "timeout",
             Self::Canceled => "canceled",
-            Self::Unavailable => "unavailable",
+            Self::Unavailable | Self::NoSpace => "unavailable",
             Self::Internal => "internal",
             Self::NotFound => "not_found",
             Self::NotImplemented => "not_implemented",
@@ -61,6 +62,7 @@ impl ErrorKind {
             Self::UnsupportedMedia => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::WrongMethod => StatusCode::METHOD_NOT_ALLOWED,
             Self::Forbidden => StatusCode::FORBIDDEN,
+            Self::NoSpace => StatusCode::INSUFFICIENT_STORAGE,
         }
     }
 }

@@ -40,7 +40,7 @@ pub use handlers::top_queries::RecentQueries;
 pub use metrics::ApiMetrics;
 pub use router::{endpoints, router};
 pub use state::{
-    AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, Namespaces,
-    PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo,
-    Settings, TenancyConflict, UnreadyFn, WritePermits,
+    AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, ImportSpaceCheck,
+    Namespaces, PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules,
+    RuntimeInfo, Settings, TenancyConflict, UnreadyFn, WritePermits,
 };

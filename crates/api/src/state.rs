@@ -26,6 +26,10 @@ pub use rules::{AlertingLeaseHolder, AlertmanagerConfigStore, Namespaces, RuleSt
 pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
 
+/// Returns why so many more bytes must not be imported, if they must not.
+pub type ImportSpaceCheck =
+    Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Option<String>, model::Failure>> + Send + Sync>;
+
 /// The state, as a handler takes it.
 pub(crate) type SharedState = axum::extract::State<Arc<ApiState>>;
 
@@ -68,6 +72,8 @@ pub struct ApiState {
     pub targets: Arc<dyn TargetsView>,
     /// Figures of the storage.
     pub storage: Arc<dyn StorageView>,
+    /// `None` in a process that belongs to no cluster.
+    pub import_space: Option<ImportSpaceCheck>,
     /// Cardinality statistics; `None` in a process that belongs to no cluster.
     pub cardinality: Option<Arc<dyn CardinalitySource>>,
     /// The cluster that the node belongs to.

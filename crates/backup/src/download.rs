@@ -6,7 +6,7 @@ use std::path::Path;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures::{StreamExt as _, stream};
 use model::Failure;
-use replication::RestoreDir;
+use replication::{RestoreDir, RestoreMode, RestorePart};
 use storage::{IncomingState, StorageError, Subject};
 
 use crate::catalog::Catalog;
@@ -26,6 +26,10 @@ pub struct RestoreOptions<'a> {
     pub backup: Option<&'a str>,
     /// Whether to skip samples whose objects are corrupt or missing. [`BackupProgress::skipped`] names their days.
     pub skip_corrupt: bool,
+    /// The share of the shards to restore.
+    pub part: RestorePart,
+    /// The restrictions of the restored cluster.
+    pub mode: RestoreMode,
 }
 
 /// Restores a backup into `dir`. After a failure, another call keeps the day files that were downloaded. Any number of restores
@@ -104,11 +108,14 @@ impl Download<'_, '_> {
 
     async fn restore_groups(&mut self, manifest: &Manifest, dir: &Path) -> Result<(), Failure> {
         let dir = RestoreDir::open(dir)?;
-        self.progress.groups.1 = manifest.groups.len();
-        for group in &manifest.groups {
+        let RestoreOptions { part, mode, .. } = self.options;
+        let mut groups: Vec<&GroupManifest> = manifest.groups.iter().collect();
+        groups.retain(|group| Subject::from_number(group.group).is_none_or(|subject| part.includes(subject)));
+        self.progress.groups.1 = groups.len();
+        for group in groups {
             self.download_group(group, &dir).await?;
         }
-        Ok(dir.finish()?)
+        Ok(dir.finish(part, mode)?)
     }
 
     async fn download_group(&mut self, manifest: &GroupManifest, dir: &RestoreDir) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::ReplicationConfig;
-use crate::data_dir::keep_reserve;
+use crate::data_dir::{keep_reserve, release_reserve};
 use crate::error::RETRY;
 use crate::metrics::Metrics;
 
@@ -60,6 +60,18 @@ impl DiskGuard {
     /// Bytes of the file system of the data folder.
     pub(crate) fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
+    }
+
+    /// Free bytes, including those that have to stay free.
+    pub(crate) fn free(&self) -> u64 {
+        self.free.load(Ordering::Relaxed)
+    }
+
+    /// Gives up the space that is reserved for a start on a full disk, because freeing space needs it.
+    pub(crate) fn release_reserve(&self) {
+        if let Err(error) = release_reserve(&self.dir) {
+            tracing::warn!(%error, "failed to release the reserved disk space");
+        }
     }
 
     /// Whether too little space is free for writes.

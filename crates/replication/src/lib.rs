@@ -55,7 +55,10 @@ pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
 pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
 pub use error::ReplicationError;
-pub use node::{BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, SalvageLine};
+pub use meta::settings::RestoreMode;
+pub use node::{
+    BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, RestorePart, SalvageLine,
+};
 pub use shard::admission::{RejectedSeries, SeriesAdmission};
 pub use storage::scheduling::ask_for_short_slices;
 pub use storage::{SelectorTable, SeriesSelector};

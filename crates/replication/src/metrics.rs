@@ -8,6 +8,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use self::retention::RetentionMetrics;
+
+mod retention;
+
 /// A shard as a label.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ShardLabel {
@@ -37,6 +41,7 @@ impl CommitTime {
 
 /// Handles of this crate's metrics.
 pub(crate) struct Metrics {
+    pub(crate) retention: RetentionMetrics,
     pub(crate) proposals: Counter,
     pub(crate) proposed_bytes: Counter,
     pub(crate) batches: Counter,
@@ -83,6 +88,7 @@ impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let seconds = || Histogram::new(exponential_buckets(0.0005, 2.0, 16));
         let metrics = Self {
+            retention: RetentionMetrics::new(registry),
             proposals: Counter::default(),
             proposed_bytes: Counter::default(),
             batches: Counter::default(),

@@ -56,6 +56,9 @@ pub struct Limits {
 /// An alert as it is sent: its labels, the other fields, and the bytes of its texts.
 type Alert = Arc<(Labels, serde_json::Value, usize)>;
 
+/// Whether an alert must not be sent yet.
+type HoldPredicate = Arc<dyn Fn(&OutgoingAlert) -> bool + Send + Sync>;
+
 /// One alertmanager.
 struct Receiver {
     url: Secret,
@@ -90,6 +93,7 @@ struct Current {
 
 /// Sends alerts to alertmanagers outside. Must be used inside a runtime.
 pub struct Alertmanagers {
+    hold: Mutex<HoldPredicate>,
     current: Mutex<Arc<Current>>,
     limits: Limits,
     clock: Arc<dyn Clock>,
@@ -180,7 +184,14 @@ impl Alertmanagers {
     /// Without alertmanagers.
     pub fn new(limits: Limits, clock: Arc<dyn Clock>, registry: &mut Registry) -> Self {
         let metrics = Metrics::new(registry, limits.capacity);
-        Self { current: Mutex::default(), limits, clock, metrics, tasks: TaskTracker::new() }
+        Self {
+            hold: Mutex::new(Arc::new(|_| false)),
+            current: Mutex::default(),
+            limits,
+            clock,
+            metrics,
+            tasks: TaskTracker::new(),
+        }
     }
 
     /// Checks a configuration. Reads the files that it names.
@@ -215,6 +226,11 @@ impl Alertmanagers {
             self.end(&set);
         }
         self.count();
+    }
+
+    /// Leaves out the alerts that `hold` selects. Their rules resend them.
+    pub fn set_hold(&self, hold: HoldPredicate) {
+        *self.hold.lock() = hold;
     }
 
     /// Follows which alertmanagers there are, until the set is stopped.
@@ -287,6 +303,8 @@ impl Alertmanagers {
         if current.sets.is_empty() {
             return;
         }
+        let is_held = Arc::clone(&self.hold.lock());
+        let notices: Vec<&OutgoingAlert> = notices.iter().filter(|notice| !is_held(notice)).collect();
         let rest: Vec<serde_json::Value> = notices
             .iter()
             .map(|notice| {

@@ -80,7 +80,7 @@ impl SelectorTable {
 pub struct SeriesFloors(pub Vec<SelectorTable>);
 
 impl SeriesFloors {
-    fn rows(&self) -> impl Iterator<Item = &(SeriesSelector, i64)> {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &(SeriesSelector, i64)> {
         self.0.iter().flat_map(|table| &table.0)
     }
 
@@ -121,6 +121,14 @@ impl SeriesFloors {
             }
         }
         Ok(expired)
+    }
+
+    /// Whether some series may have a lower floor than with `other`.
+    pub(crate) fn may_be_below(&self, other: &Self) -> bool {
+        let has_same_shape =
+            self.0.iter().map(|table| table.0.len()).eq(other.0.iter().map(|table| table.0.len()));
+        let only_rises = self.rows().zip(other.rows()).all(|(new, old)| new.0 == old.0 && new.1 >= old.1);
+        !(other.0.is_empty() || has_same_shape && only_rises)
     }
 
     /// Whether other series may have expired on `day` than with `other`.

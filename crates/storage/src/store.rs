@@ -172,9 +172,16 @@ impl Store {
         self.shared.compaction.writes_day_files.store(true, Ordering::Relaxed);
     }
 
-    /// Sets the disk space that writing a day file may take, bytes.
-    pub fn set_room(&self, bytes: u64) {
-        self.shared.compaction.room.store(bytes, Ordering::Relaxed);
+    /// Sets the disk space that writing day files may take: `room` bytes, or all `free` ones where that frees space.
+    pub fn set_disk_space(&self, room: u64, free: u64) {
+        let space = &self.shared.compaction.space;
+        space.room.store(room, Ordering::Relaxed);
+        space.free.store(free, Ordering::Relaxed);
+    }
+
+    /// Whether work that would free disk space has failed for lack of it since the last call.
+    pub fn take_space_exhausted(&self) -> bool {
+        self.shared.compaction.space.is_exhausted.swap(false, Ordering::Relaxed)
     }
 
     /// Frees the disk space of the pages that day files have replaced, if there are about `min_bytes`. Blocks.

@@ -129,6 +129,19 @@ backup:
   # 0 keeps all backups.
   keep: 7
 
+# Fills the empty volumes of a new release from a backup. Volumes with data are never changed.
+restore:
+  # A name from `isobar tsdb restore --list`. Nothing is restored without one.
+  backup: ""
+  objstoreSecret: ""
+  objstoreKey: objstore.yml
+  # The number of pods that share the shards: normally `replicas`. It must not change when the release is scaled.
+  parts: 0
+  # A drill never notifies, forwards samples or backs up.
+  drill: false
+  # Leave out the days whose objects are corrupt or missing.
+  skipCorrupt: false
+
 # Each pod's volume. Volumes stay when pods, or the whole release, are removed.
 persistence:
   size: 50Gi

@@ -20,23 +20,23 @@ fn tsdb_command() -> Command {
 }
 
 /// The output of `isobar tsdb`, or its error message.
-fn tsdb(args: &[&str]) -> Result<String> {
+pub(crate) fn tsdb(args: &[&str]) -> Result<String> {
     let output = tsdb_command().args(args).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn fails_with(result: Result<impl Sized>, text: &str) -> Result<()> {
+pub(crate) fn fails_with(result: Result<impl Sized>, text: &str) -> Result<()> {
     let error = format!("{:#}", result.err().with_context(|| format!("no error, expected {text:?}"))?);
     ensure!(error.contains(text), "{error}");
     Ok(())
 }
 
-fn server(node: &Node) -> String {
+pub(crate) fn server(node: &Node) -> String {
     format!("--server=http://{}", node.address)
 }
 
-fn restore(data: &Path, source: &[&str]) -> Result<String> {
+pub(crate) fn restore(data: &Path, source: &[&str]) -> Result<String> {
     tsdb(&[&["restore", &format!("--storage.tsdb.path={}", data.display())], source].concat())
 }
 

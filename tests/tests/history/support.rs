@@ -171,3 +171,9 @@ pub(crate) fn wait_until_sealed(node: &mut Node, data: &Path, files: usize) -> R
         Ok((sizes.sum::<Result<f64>>()? == metric(node, "isobar_storage_day_file_bytes")?).then_some(()))
     })
 }
+
+pub(crate) fn wait_for_banner(node: &mut Node, text: &str) -> Result<()> {
+    node.eventually(PATIENCE, text, |node| {
+        Ok(node.get("/api/v1/notifications")?.1.contains(text).then_some(()))
+    })
+}

@@ -13,6 +13,8 @@ use crate::route::Route;
 
 /// A notification is tried for at least so long, ms, however short the group's interval.
 const MIN_TRIES: i64 = 10_000;
+/// How often a group with held alerts is checked, ms.
+const HOLD_CHECK: i64 = 1000;
 
 /// Somebody is to be told something.
 #[derive(Clone, Debug, PartialEq)]
@@ -59,12 +61,24 @@ impl State {
     /// Decides who is to be told of groups that are due at `now`, and writes it down. Each notification must end in
     /// [`State::finish`].
     pub fn flush(&mut self, config: &Config, now: i64) -> Vec<Notification> {
+        self.flush_unless_held(config, now, &|_| false)
+    }
+
+    /// The same without the alerts that are held. Unlike silenced ones, they are reported later, even if they have resolved.
+    pub(crate) fn flush_unless_held(
+        &mut self,
+        config: &Config,
+        now: i64,
+        is_held: &dyn Fn(&Alert) -> bool,
+    ) -> Vec<Notification> {
         let due = self.timers.iter().filter(|(_, next)| **next <= now).map(|(id, _)| id.clone());
-        let due: Vec<GroupId> = due.collect();
+        let mut due: Vec<GroupId> = due.collect();
+        let held = self.postpone_held(&mut due, now, is_held);
         if due.is_empty() {
             return Vec::new();
         }
-        let muted = self.muted(config, &due, now);
+        let mut muted = self.muted(config, &due, now);
+        muted.extend(&held);
         let routes = config.all_routes();
         let mut notifications = Vec::new();
         for id in due {
@@ -72,9 +86,32 @@ impl State {
                 self.timers.remove(&id);
                 continue;
             };
-            notifications.extend(self.flush_group(config.of_route(&id.0), route, &id, &muted, now));
+            notifications.extend(self.flush_group(config.of_route(&id.0), route, &id, &muted, &held, now));
         }
         notifications
+    }
+
+    /// Returns the fingerprints of the held alerts in `due`. Their groups wait unless another alert fires there, because a
+    /// notification without the held ones would report the group as resolved.
+    fn postpone_held(
+        &mut self,
+        due: &mut Vec<GroupId>,
+        now: i64,
+        is_held: &dyn Fn(&Alert) -> bool,
+    ) -> BTreeSet<u64> {
+        let mut fingerprints = BTreeSet::new();
+        due.retain(|id| {
+            let alerts = self.groups.get(id).into_iter().flat_map(|group| &group.alerts);
+            let (held, others): (Vec<_>, Vec<_>) = alerts.partition(|(_, alert)| is_held(alert));
+            fingerprints.extend(held.iter().map(|(fingerprint, _)| **fingerprint));
+
+            let waits = !held.is_empty() && others.iter().all(|(_, alert)| alert.is_resolved(now));
+            if waits {
+                self.timers.insert_unrecorded(id.clone(), now + HOLD_CHECK);
+            }
+            !waits
+        });
+        fingerprints
     }
 
     /// Fingerprints of the alerts in `due` that are silenced or inhibited.
@@ -94,6 +131,7 @@ impl State {
         route: &Route,
         id: &GroupId,
         muted: &BTreeSet<u64>,
+        held: &BTreeSet<u64>,
         now: i64,
     ) -> Vec<Notification> {
         let waits = model::scope::is_global(&id.1) && self.groups.contains_key(id);
@@ -109,7 +147,9 @@ impl State {
         self.timers.insert(id.clone(), due_at + route.timers.interval);
         group.muted_by = muted_by(config, route, now);
         let is_muted = !group.muted_by.is_empty();
-        let resolved = members.iter().filter(|(_, alert)| alert.is_resolved(now));
+        let resolved = members
+            .iter()
+            .filter(|(fingerprint, alert)| alert.is_resolved(now) && !held.contains(fingerprint));
         let mut sending = InFlightFlush {
             at: now,
             waiting: 0,

@@ -16,7 +16,7 @@ use query::{Options, RawSelection};
 use serde_json::{Value, json};
 
 use crate::endpoints::{GET, POST, ResponseMedia, RouteTable};
-use crate::error::ApiError;
+use crate::error::{ApiError, ErrorKind};
 use crate::http::access::AccessScope;
 use crate::http::body::{read_write_request, success};
 use crate::params::{Params, tenant};
@@ -88,6 +88,7 @@ async fn limits(State(state): SharedState, params: Params) -> Response {
 async fn write(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = receive(&state, request).await?;
     let (series, skipped) = with_stored(&state, &tenant, series, 0, import::remove_stored).await?;
+    check_space(&state, &series).await?;
     let mut written = 0;
     let mut rejected: BTreeMap<&str, (u64, String)> = BTreeMap::new();
     for slice in slices(&series) {
@@ -112,6 +113,15 @@ async fn write(State(state): SharedState, request: Request) -> Result<Response, 
     let skipped: u64 =
         skipped.iter().flatten().map(|one| one.identical + one.conflicting + one.covered).sum();
     Ok(respond(&json!({"written": written, "skipped": skipped, "rejected": rejected})))
+}
+
+/// Fails if storing `series` could make `retention-size` delete history.
+async fn check_space(state: &ApiState, series: &[Series]) -> Result<(), ApiError> {
+    let Some(check) = &state.import_space else { return Ok(()) };
+    let unstored = series.iter().filter(|one| !one.data.stamps.is_empty());
+    // Timestamps always compress; values may not.
+    let bytes = unstored.map(|one| import::memory(&one.data) as u64 / 2).sum();
+    check(bytes).await?.map_or(Ok(()), |reason| Err(ApiError::new(ErrorKind::NoSpace, reason)))
 }
 
 /// Count and checksum of the stored samples in the range of each series.

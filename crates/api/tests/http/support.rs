@@ -450,6 +450,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
     let (next_reload, quit) = (Arc::clone(&reloads), Arc::clone(&quits));
     let state = ApiState {
         cardinality: None,
+        import_space: None,
         frontend: frontend.clone(),
         own: frontend.clone(),
         federation: Arc::new(query::Federation::new(Arc::clone(&reader) as _)),

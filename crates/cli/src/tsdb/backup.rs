@@ -13,6 +13,7 @@ use config::backup::Destination;
 use model::Failure;
 use model::seam::{BackupSource as _, Clock as _, SystemClock};
 use promql::quote::printable;
+use replication::{RestoreDir, RestoreMode, RestorePart};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -67,11 +68,29 @@ struct RestoreCommand {
     /// Skip and name the days whose objects are corrupt or missing, instead of failing.
     #[arg(long = "skip-corrupt", conflicts_with = "list")]
     skip_corrupt: bool,
+    /// Restore only part K of N of the shards. The nodes of all parts form one cluster.
+    #[arg(long, value_name = "K/N", requires = "backup")]
+    part: Option<RestorePart>,
+    /// For an init container: restore the part of this StatefulSet pod, unless its directory is in use.
+    #[arg(long, value_name = "NAME", requires_all = ["pods", "backup"], conflicts_with = "part", value_parser = pod_ordinal)]
+    pod: Option<u32>,
+    /// The number of parts, with --pod. Further pods restore nothing.
+    #[arg(long, value_name = "N", requires = "pod", value_parser = clap::value_parser!(u32).range(1..))]
+    pods: Option<u32>,
+    /// Create a cluster that never notifies, forwards samples or backs up.
+    #[arg(long, conflicts_with = "list")]
+    drill: bool,
     /// Print the names of the complete backups, oldest first, instead of restoring one.
     #[arg(long, conflicts_with_all = ["data_dir", "backup"])]
     list: bool,
     #[command(flatten)]
     source: LocationArgs,
+}
+
+fn pod_ordinal(name: &str) -> Result<u32, &'static str> {
+    name.rsplit_once('-')
+        .and_then(|(_, ordinal)| ordinal.parse().ok())
+        .ok_or("expected a pod's name, such as isobar-0")
 }
 
 pub(super) fn back_up(args: Vec<String>) -> ExitCode {
@@ -114,14 +133,30 @@ pub(super) fn restore(args: Vec<String>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+    let pod = command.pod.zip(command.pods);
+    if let Some((ordinal, pods)) = pod
+        && (ordinal >= pods || command.data_dir.as_deref().is_some_and(RestoreDir::is_in_use))
+    {
+        println!("nothing to restore: this pod has data already, or no part of the backup");
+        return ExitCode::SUCCESS;
+    }
     run(&command.source, async |source| {
         let repository = Repository::open(source)?;
         let Some(dir) = &command.data_dir else {
             repository.backups().await?.iter().for_each(|name| println!("{}", printable(name)));
             return Ok(());
         };
-        let options =
-            RestoreOptions { backup: command.backup.as_deref(), skip_corrupt: command.skip_corrupt };
+        let part = match pod {
+            Some((ordinal, pods)) => RestorePart::new(ordinal + 1, pods).map_err(Failure::invalid)?,
+            None => command.part.unwrap_or_default(),
+        };
+        let mode = if command.drill { RestoreMode::Drill } else { RestoreMode::Hold };
+        let options = RestoreOptions {
+            backup: command.backup.as_deref(),
+            skip_corrupt: command.skip_corrupt,
+            part,
+            mode,
+        };
         let done = backup::restore(&repository, options, dir, &mut progress_printer()).await?;
 
         let extent = if done.skipped.is_empty() { "" } else { " IN PART" };
@@ -129,8 +164,14 @@ pub(super) fn restore(args: Vec<String>) -> ExitCode {
         for skipped in &done.skipped {
             println!("skipped in {skipped}");
         }
+        println!("retention-size, if it is set, deletes nothing until every node is within it");
+        let join = if part.count() > 1 {
+            "with --cluster.join of the other parts"
+        } else {
+            "without --cluster.join"
+        };
         println!(
-            "start one node with --storage.tsdb.path={} and the cluster's configuration, without --cluster.join",
+            "start one node with --storage.tsdb.path={} and the cluster's configuration, {join}",
             dir.display()
         );
         Ok(())

@@ -93,6 +93,8 @@ pub(crate) struct Context {
     pub(crate) own: Mutex<BTreeMap<String, String>>,
     /// The retention rules of its configuration.
     pub(crate) retention_rules: Mutex<storage::SelectorTable>,
+    /// The warnings of the last retention check.
+    pub(crate) retention_warnings: Mutex<Vec<String>>,
     pub(crate) findings: Mutex<ConfigMismatches>,
     /// Notes of other components for the status, by topic.
     pub(crate) notes: Mutex<BTreeMap<&'static str, String>>,
@@ -144,6 +146,7 @@ impl Context {
             metrics: Arc::clone(&raft.metrics),
             peers: Arc::clone(&raft.peers),
             guard: DiskGuard::new(&config, Arc::clone(&raft.metrics)),
+            retention_warnings: Mutex::default(),
             retention_rules: Mutex::new(config.retention_rules.clone()),
             config,
             folder,

@@ -337,7 +337,7 @@ pub(crate) fn remove_parts(dir: &Path) -> Result<(), ReplicationError> {
 }
 
 /// Gives the reserve back to the file system, when that is nearly full.
-fn release_reserve(dir: &Path) -> Result<(), ReplicationError> {
+pub(crate) fn release_reserve(dir: &Path) -> Result<(), ReplicationError> {
     let at = || dir.display().to_string();
     let stat = rustix::fs::statvfs(dir)
         .map_err(|error| ReplicationError::io(at(), "get free space")(error.into()))?;

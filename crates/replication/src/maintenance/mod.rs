@@ -20,10 +20,15 @@ use crate::raft::group::Group;
 use crate::raft::target::Target;
 use crate::shard::LocalShards;
 
+pub(crate) mod cluster_size;
 pub(crate) mod retention;
+pub(crate) mod retention_record;
+pub(crate) mod retention_report;
 mod retention_rules;
 pub(crate) mod retention_state;
 pub(crate) mod scrub;
+mod size_limit;
+mod size_plan;
 pub(crate) mod throttle;
 
 /// How often things are looked at.
@@ -124,8 +129,11 @@ fn seal_when_woken(local: &LocalShards, stop: &Stop, _data: &Handle) {
 fn watch_disk(local: &LocalShards, stop: &Stop, _data: &Handle) {
     let context = &local.context;
     loop {
+        if context.store.take_space_exhausted() {
+            context.guard.release_reserve();
+        }
         context.guard.look(context.log.room());
-        context.store.set_room(context.guard.room() / context.running_shards().len().max(1) as u64);
+        context.store.set_disk_space(context.guard.room(), context.guard.free());
         context.metrics.waiting_bytes.set(i64::try_from(local.waiting.used()).unwrap_or(i64::MAX));
         let left = local.progress().entries_left;
         context.metrics.replay_left.set(i64::try_from(left).unwrap_or(i64::MAX));

@@ -1,9 +1,9 @@
 //! The retention rules in force. Rules that were replaced keep their samples for the retention delay, so a change applies at
 //! once where it keeps more, and after the delay where it keeps less.
 
-use storage::{SelectorTable, SeriesFloors, SeriesSelector};
+use std::collections::BTreeSet;
 
-use super::retention_state::DAY_MS;
+use storage::{SelectorTable, SeriesFloors, SeriesSelector};
 
 /// Times are in ms. A `default` retention of 0 means forever.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,12 +68,17 @@ impl RetentionRules {
         if default == 0 { 0 } else { times.fold(default, i64::max) }
     }
 
-    /// The floors at `now`.
-    pub(super) fn floors(&self, now: i64, default: i64) -> SeriesFloors {
+    /// The distinct retentions, ascending; `i64::MAX` is forever. Never empty.
+    pub(super) fn classes(&self, default: i64) -> Vec<i64> {
+        let rows = self.tables().flat_map(|rules| with_default(rules, default));
+        Vec::from_iter(rows.map(|(_, time)| time).collect::<BTreeSet<i64>>())
+    }
+
+    /// The floors of series, given the `floor` for each retention.
+    pub(super) fn floors(&self, default: i64, floor: impl Fn(i64) -> i64) -> SeriesFloors {
         if self.tables().all(|rules| rules.0.is_empty()) {
             return SeriesFloors::default();
         }
-        let floor = |time: i64| if time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
         let floors =
             |rules| with_default(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)));
         SeriesFloors(self.tables().map(|rules| SelectorTable(floors(rules).collect())).collect())
@@ -107,6 +112,7 @@ mod tests {
     use model::{Labels, Matcher, TenantId};
 
     use super::*;
+    use crate::maintenance::retention_state::DAY_MS;
 
     const DEFAULT: i64 = 15 * DAY_MS;
     const NOW: i64 = 20_000 * DAY_MS;
@@ -123,7 +129,7 @@ mod tests {
         assert_eq!(RetentionRules::decode(&rules.encode()).as_ref(), Some(&*rules));
         ["a", "b", "c"].map(|job| {
             let labels = Labels::from_pairs([("job", job)]).unwrap();
-            let floor = rules.floors(NOW, DEFAULT).of(&TenantId::anonymous(), &labels);
+            let floor = rules.floors(DEFAULT, |time| NOW - time).of(&TenantId::anonymous(), &labels);
             (NOW - floor.max(NOW - rules.longest(DEFAULT))) / DAY_MS
         })
     }

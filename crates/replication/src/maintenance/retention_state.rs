@@ -7,14 +7,17 @@
 //!
 //! The record is in the meta state, so a new leader of the meta group continues where the previous one stopped.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
+use model::time::format_duration;
+use storage::{SelectorTable, SeriesFloors};
+
 use super::retention_rules::RetentionRules;
 use crate::meta::settings::SizeLimit;
+use crate::shard::contents::date;
 
-/// Key of the record in the meta state.
-pub(super) const KEY: &[u8] = b"retention";
 const VERSION: &str = "1";
 /// A day, ms.
 pub(super) const DAY_MS: i64 = 86_400_000;
@@ -38,6 +41,12 @@ pub(crate) struct RetentionState {
     pub(crate) limit: HeldSetting<SizeLimit>,
     /// Samples before this are gone for want of space, ms; 0 = none are.
     pub(crate) cut: i64,
+    /// The same for the series whose retention is at most the key.
+    class_cuts: BTreeMap<i64, i64>,
+    /// When the size limit last deleted samples, ms; 0 = never.
+    pub(crate) last_cut_at: i64,
+    /// After a restore, no size limit takes effect until every node is within it.
+    pub(crate) is_limit_suspended: bool,
     /// The series that have another retention.
     pub(crate) rules: RetentionRules,
 }
@@ -94,6 +103,9 @@ impl RetentionState {
             retention: HeldSetting::new(asked.retention),
             limit: HeldSetting::new(if asked.fits { asked.limit } else { SizeLimit::None }),
             cut: 0,
+            class_cuts: BTreeMap::new(),
+            last_cut_at: 0,
+            is_limit_suspended: false,
             rules: RetentionRules::default(),
         }
     }
@@ -121,13 +133,76 @@ impl RetentionState {
             self.now.saturating_add(elapsed).min(self.clocks)
         };
         let shorter = is_longer(self.retention.value, asked.retention);
+        let retention = self.retention.value;
         self.retention.follow(asked.retention, shorter, asked.delay, elapsed);
-        let before = self.limit.value;
-        self.limit.follow(asked.limit, !asked.fits, asked.delay, elapsed);
-        if self.limit.value != before {
+        if self.retention.value != retention {
+            self.class_cuts.clear();
+        }
+
+        let limit = self.limit.value;
+        self.is_limit_suspended &= !asked.fits;
+        if !self.is_limit_suspended {
+            self.limit.follow(asked.limit, !asked.fits, asked.delay, elapsed);
+        }
+        if self.limit.value != limit {
             // What had to go for the old limit says nothing about the new one.
             self.cut = 0;
+            self.class_cuts.clear();
         }
+    }
+
+    /// Follows the `requested` rules, `elapsed` ms after the last call.
+    pub(super) fn follow_rules(&mut self, requested: Option<SelectorTable>, delay: i64, elapsed: i64) {
+        let before = self.rules.clone();
+        self.rules.follow(requested, self.retention.value, delay, elapsed);
+        if self.rules.tables().ne(before.tables()) {
+            // The cuts were made for the series that had these retentions before.
+            self.class_cuts.clear();
+        }
+    }
+
+    /// Lifts the size limit until every node is within it.
+    pub(super) fn suspend_limit(&mut self) {
+        self.limit = HeldSetting::new(SizeLimit::None);
+        self.is_limit_suspended = true;
+    }
+
+    /// Deletes the days before `until` of the series whose retention is at most `class`.
+    pub(super) fn apply_size_cut(&mut self, class: i64, until: i64) {
+        let floor = until.saturating_mul(DAY_MS);
+        if self.rules.classes(self.retention.value).last() == Some(&class) {
+            self.cut = floor;
+        } else {
+            self.class_cuts.insert(class, floor);
+        }
+        self.last_cut_at = self.now;
+    }
+
+    /// The samples that the size limit has deleted within their retention, in words; empty if there are none.
+    pub(super) fn describe_size_cuts(&self) -> String {
+        let longest = self.rules.longest(self.retention.value);
+        let of_all = (self.cut > 0 && (longest == 0 || self.cut > self.now - longest))
+            .then(|| format!("all samples before {}", date(day_of(self.cut))));
+        let cuts = self.class_cuts.iter().filter(|(class, cut)| **cut > self.cut.max(self.now - **class));
+        let of_classes = cuts.map(|(class, cut)| {
+            let retention = format_duration(*class);
+            format!(
+                "the samples before {} of series with a retention of up to {retention}",
+                date(day_of(*cut))
+            )
+        });
+        of_all.into_iter().chain(of_classes).collect::<Vec<_>>().join(", and ")
+    }
+
+    /// The floor at `now` of the series with the retention `class`: the beginning of a day, or `i64::MIN`.
+    pub(super) fn class_floor(&self, now: i64, class: i64) -> i64 {
+        let by_age = if class >= now { i64::MIN } else { day_of(now - class) * DAY_MS };
+        self.class_cuts.range(class..).map(|(_, cut)| *cut).fold(by_age, i64::max)
+    }
+
+    /// The floors of series that are in force.
+    pub(super) fn series_floors(&self) -> SeriesFloors {
+        self.rules.floors(self.retention.value, |class| self.class_floor(self.now, class))
     }
 
     /// The floor in force, ms: samples before it are refused, and whole days before it go. `i64::MIN` = all are kept.
@@ -158,6 +233,7 @@ impl RetentionState {
             != (stored.retention.value, stored.retention.next, stored.cut)
             || (self.limit.value, self.limit.next) != (stored.limit.value, stored.limit.next)
             || self.rules.tables().ne(stored.rules.tables())
+            || self.is_limit_suspended != stored.is_limit_suspended
             || far(self.now, stored.now)
             || far(self.clocks, stored.clocks)
     }
@@ -167,9 +243,22 @@ impl RetentionState {
         fn held<T: Display>(key: &str, held: &HeldSetting<T>) -> String {
             format!("{key} {}\n{key}-next {}\n{key}-waited {}\n", held.value, held.next, held.waited)
         }
-        let Self { now, clocks, waited, retention, limit, cut, rules } = self;
+        let Self {
+            now,
+            clocks,
+            waited,
+            retention,
+            limit,
+            cut,
+            class_cuts,
+            last_cut_at,
+            is_limit_suspended,
+            rules,
+        } = self;
         let times = format!("version {VERSION}\nnow {now}\nclocks {clocks}\nwaited {waited}\ncut {cut}\n");
-        (times + &held("retention", retention) + &held("limit", limit) + &rules.encode()).into_bytes()
+        let mut size = format!("last-cut-at {last_cut_at}\nlimit-suspended {is_limit_suspended}\n");
+        size.extend(class_cuts.iter().map(|(class, cut)| format!("class-cut {class} {cut}\n")));
+        (times + &size + &held("retention", retention) + &held("limit", limit) + &rules.encode()).into_bytes()
     }
 
     /// Reads it back; `None` when it is damaged or of a version that is not known. Lines that are not known are left out.
@@ -188,7 +277,14 @@ impl RetentionState {
         if value::<String>(text, "version")? != VERSION {
             return None;
         }
+        let class_cuts = text.lines().filter_map(|line| line.strip_prefix("class-cut ")).map(|line| {
+            let (class, cut) = line.split_once(' ')?;
+            Some((class.parse().ok()?, cut.parse().ok()?))
+        });
         Some(Self {
+            class_cuts: class_cuts.collect::<Option<_>>()?,
+            last_cut_at: value(text, "last-cut-at").unwrap_or(0),
+            is_limit_suspended: value(text, "limit-suspended").unwrap_or(false),
             now: value(text, "now")?,
             clocks: value(text, "clocks")?,
             waited: value(text, "waited")?,
@@ -211,19 +307,9 @@ pub(crate) fn majority(mut clocks: Vec<i64>, members: usize) -> Option<i64> {
     clocks.get(members / 2).copied()
 }
 
-/// Up to which day (excluded) data has to go so that the rest of `used` bytes is no more than `limit`; `None` when it is. The
-/// days from `keep` on stay whatever they take.
-pub(crate) fn days_over(days: &[(i64, u64)], used: u64, limit: u64, keep: i64) -> Option<i64> {
-    let mut left = used;
-    let mut until = None;
-    for (day, bytes) in days.iter().filter(|(day, _)| *day < keep) {
-        if left <= limit {
-            break;
-        }
-        left = left.saturating_sub(*bytes);
-        until = Some(day + 1);
-    }
-    until
+/// The day of a time in ms, counted from the epoch in UTC.
+pub(super) fn day_of(ms: i64) -> i64 {
+    ms.div_euclid(DAY_MS)
 }
 
 #[cfg(test)]
@@ -410,13 +496,19 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_days_go_until_the_rest_fits() {
-        let days = [(1, 10), (2, 10), (3, 10), (9, 10)];
-        assert_eq!(days_over(&days, 45, 45, 9), None);
-        assert_eq!(days_over(&days, 45, 44, 9), Some(2));
-        assert_eq!(days_over(&days, 45, 20, 9), Some(4));
-        assert_eq!(days_over(&days, 45, 0, 9), Some(4), "today stays");
-        assert_eq!(days_over(&[], 45, 0, 9), None);
+    fn a_suspended_limit_applies_only_once_the_data_fits() {
+        let mut world = World::new();
+        world.asked.limit = SizeLimit::Bytes(1000);
+        world.run(MINUTE, 0);
+
+        world.kept.suspend_limit();
+        world.asked.fits = false;
+        world.run(3 * DAY_MS, 0);
+        assert_eq!(world.kept.limit.value, SizeLimit::None);
+
+        world.asked.fits = true;
+        world.run(MINUTE, 0);
+        assert_eq!(world.kept.limit.value, SizeLimit::Bytes(1000));
     }
 
     #[test]

@@ -46,7 +46,11 @@ impl Membership {
             if moved.get(node).is_some_and(|(recorded, _)| *recorded != member.address) {
                 moved.remove(node);
             }
-            self.context.peers.set_address(*node, moved.get(node).map_or(&member.address, |(_, new)| new));
+            let address = moved.get(node).map_or(&member.address, |(_, new)| new);
+            // A part of a restore has no address until its first start.
+            if !address.is_empty() {
+                self.context.peers.set_address(*node, address);
+            }
         }
         drop(moved);
         for gone in cluster.removed.keys() {

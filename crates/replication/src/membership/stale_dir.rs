@@ -234,7 +234,7 @@ async fn ask_members(
     nodes.retain(|node| *node != context.node && !told.contains_key(node));
     for (node, member) in members.iter().filter(|(node, _)| nodes.contains(node)) {
         context.peers.set_name(*node, &member.name);
-        if context.peers.address(*node).is_none() {
+        if context.peers.address(*node).is_none() && !member.address.is_empty() {
             context.peers.set_address(*node, &member.address);
         }
     }

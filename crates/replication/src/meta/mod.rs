@@ -31,6 +31,7 @@ use crate::raft::command::Command;
 
 mod commands;
 pub mod members;
+pub(crate) mod restored;
 #[cfg(test)]
 mod scale_test;
 pub mod settings;

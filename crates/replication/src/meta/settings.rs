@@ -28,9 +28,10 @@ pub struct ClusterSettings {
 }
 
 /// The keys that there are, with whether an operator may change them once the cluster runs.
-pub const KEYS: [(&str, bool); 6] = [
+pub const KEYS: [(&str, bool); 7] = [
     ("maintenance-until", true),
     ("replication-factor", true),
+    (RestoreMode::SETTING, true),
     ("retention", true),
     ("retention-delay", true),
     ("retention-size", true),
@@ -42,8 +43,8 @@ pub const KEYS: [(&str, bool); 6] = [
 pub enum SettingError {
     /// No such key.
     #[error(
-        "unknown setting {0:?}; valid settings: maintenance-until, replication-factor, retention, retention-delay, \
-         retention-size, shards"
+        "unknown setting {0:?}; valid settings: maintenance-until, replication-factor, restore-mode, retention, \
+         retention-delay, retention-size, shards"
     )]
     Unknown(String),
     /// It cannot change any more.
@@ -59,6 +60,9 @@ pub enum SettingError {
         /// What would do.
         expected: &'static str,
     },
+    /// A drill must never act as production.
+    #[error("setting restore-mode: a drill stays a drill; restore the backup again without --drill")]
+    Drill,
     /// There are too few nodes for so many copies.
     #[error(
         "setting replication-factor: {factor} replicas of each shard need {factor} nodes, and the cluster has {members}; add \
@@ -70,6 +74,28 @@ pub enum SettingError {
         /// The members that there are.
         members: usize,
     },
+}
+
+/// What a restored cluster refrains from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RestoreMode {
+    /// It holds each tenant's notifications until the tenant's samples arrive again.
+    #[default]
+    Hold,
+    /// It never notifies, forwards or backs up.
+    Drill,
+}
+
+impl RestoreMode {
+    /// Its key among the settings, present only while it applies.
+    pub const SETTING: &str = "restore-mode";
+
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Hold => "hold",
+            Self::Drill => "drill",
+        }
+    }
 }
 
 /// The most that a node may keep of the cluster's data.
@@ -141,6 +167,11 @@ impl ClusterSettings {
         self.values.get("retention").and_then(|text| time::parse_duration(text).ok())
     }
 
+    /// How long samples are kept, ms; 0 = forever.
+    pub(crate) fn retention_or_default(&self) -> i64 {
+        self.retention_ms().unwrap_or(DEFAULT_RETENTION_MS)
+    }
+
     /// The most that a node may keep of the cluster's data.
     pub fn size_limit(&self) -> SizeLimit {
         self.values.get("retention-size").and_then(|text| text.parse().ok()).unwrap_or_default()
@@ -155,6 +186,12 @@ impl ClusterSettings {
     /// Until when copies neither move nor are made anew by themselves, ms; 0 where nothing is said.
     pub fn maintenance_until(&self) -> i64 {
         self.values.get("maintenance-until").and_then(|text| time::parse_rfc3339(text)).unwrap_or(0)
+    }
+
+    /// The restrictions that are left from a restore.
+    pub fn restore_mode(&self) -> Option<RestoreMode> {
+        let value = self.values.get(RestoreMode::SETTING)?;
+        [RestoreMode::Hold, RestoreMode::Drill].into_iter().find(|mode| mode.as_str() == value)
     }
 
     /// What is to be kept, in upstream's words.
@@ -185,6 +222,14 @@ impl ClusterSettings {
                     }
                     factor.to_string()
                 }
+                RestoreMode::SETTING if self.restore_mode() == Some(RestoreMode::Drill) => {
+                    return Err(SettingError::Drill);
+                }
+                RestoreMode::SETTING if value == "off" => {
+                    new.values.remove(key);
+                    continue;
+                }
+                RestoreMode::SETTING => return Err(bad("off, the only value that can be set")),
                 "maintenance-until" if value == "0" => {
                     new.values.remove(key);
                     continue;

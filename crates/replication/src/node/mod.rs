@@ -30,6 +30,7 @@ use crate::config::{Peering, ReplicationConfig};
 use crate::context::{Context, Setup};
 use crate::data_dir::corruption::DataDirPart;
 use crate::data_dir::{DataDir, Identity, MembershipState, secret};
+use crate::maintenance::cluster_size::ImportBudget;
 use crate::maintenance::{MaintenanceTasks, scrub, throttle};
 use crate::membership::{self, Membership, heal};
 use crate::messages::{Deletion, Request};
@@ -49,6 +50,7 @@ mod handlers;
 mod health;
 mod hibernate;
 pub(crate) mod moves;
+mod new_cluster;
 mod operator;
 pub(crate) mod peer_service;
 pub(crate) mod reconcile;
@@ -65,6 +67,7 @@ mod status;
 mod stop;
 
 pub use backup::BackupTrigger;
+pub use new_cluster::RestorePart;
 pub use operator::Operator;
 pub use recover_online::RecoveryOptions;
 pub use restore::RestoreDir;
@@ -89,6 +92,7 @@ pub(crate) struct NodeParts {
     pub(crate) time: Arc<AgreedClock>,
     /// Held while a snapshot is made.
     pub(crate) snapshotting: tokio::sync::Mutex<()>,
+    import_budget: tokio::sync::Mutex<ImportBudget>,
 }
 
 impl NodeParts {
@@ -114,7 +118,15 @@ impl NodeParts {
         };
         let membership = Membership::new(&local, Box::new(tasks));
         let snapshotting = tokio::sync::Mutex::default();
-        Ok(Arc::new(Self { context, local, membership, duties, time, snapshotting }))
+        Ok(Arc::new(Self {
+            context,
+            local,
+            membership,
+            duties,
+            time,
+            snapshotting,
+            import_budget: Default::default(),
+        }))
     }
 }
 

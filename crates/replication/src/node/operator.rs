@@ -8,7 +8,7 @@ use model::seam::{BoxFuture, ClusterStatus, ClusterView, PlannedMove};
 use model::{Failure, ShardId};
 
 use crate::error::RETRY;
-use crate::maintenance::retention::notes;
+use crate::maintenance::retention_report::notes;
 use crate::meta::set_settings;
 use crate::node::Replication;
 

@@ -215,17 +215,26 @@ fn begin_anew(
 }
 
 /// The entry after the last one of `target` that makes `replica` the only voter: its place, and the mark once it is applied.
-pub(super) fn only_voter(
+fn only_voter(
     target: &Target,
     replica: ReplicaId,
     node: NodeId,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
+    with_voters(target, [(replica, node)])
+}
+
+/// The same for any number of voters.
+pub(super) fn with_voters(
+    target: &Target,
+    voters: impl IntoIterator<Item = (ReplicaId, NodeId)>,
+) -> Result<(LogId, Vec<u8>), ReplicationError> {
+    let peers: BTreeMap<u64, Peer> =
+        voters.into_iter().map(|(replica, node)| (replica.0, Peer { node: node.0 })).collect();
     let last = target.applied()?.last;
     let last = last.ok_or_else(|| ReplicationError::group("a group", "it has applied nothing yet"))?;
     let at = LogId { index: last.index() + 1, ..place(&last) };
-    let membership =
-        Membership::new(vec![[replica.0].into()], BTreeMap::from([(replica.0, Peer { node: node.0 })]))
-            .map_err(|error| ReplicationError::group("a group", error))?;
+    let membership = Membership::new(vec![peers.keys().copied().collect()], peers)
+        .map_err(|error| ReplicationError::group("a group", error))?;
     let membership = StoredMembership::new(Some(raft_id(at)), membership);
     Ok((at, AppliedMark { last: Some(raft_id(at)), membership }.encode()))
 }

@@ -8,9 +8,11 @@ use model::ReplicaId;
 use prometheus_client::registry::Registry;
 use storage::{IncomingState, StorageError, Store, StoreConfig, Subject};
 
-use super::snapshot::{ShardLocation, make_standalone};
+use super::Replication;
+use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use crate::config::DATA_FORMAT;
 use crate::data_dir::{Identity, RESTORING, keep_private, lock, refused, write_identity};
+use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
 
 /// A locked data directory that is being restored. No node starts on it before [`RestoreDir::finish`].
@@ -40,13 +42,18 @@ impl RestoreDir {
         Ok(restore)
     }
 
+    /// Whether `dir` belongs to a node, and holds no incomplete restore.
+    pub fn is_in_use(dir: &Path) -> bool {
+        dir.join("NODE").is_file() && !dir.join(RESTORING).is_dir()
+    }
+
     /// Where the state of a group is collected.
     pub fn incoming(&self, subject: Subject) -> Result<IncomingState, StorageError> {
         IncomingState::open(&self.dir.join(RESTORING).join(subject.number().to_string()), subject)
     }
 
-    /// Builds the directory from the states of all groups. Blocks.
-    pub fn finish(self) -> Result<(), ReplicationError> {
+    /// Builds the directory from the states of the groups of `part`. Blocks.
+    pub fn finish(self, part: RestorePart, mode: RestoreMode) -> Result<(), ReplicationError> {
         let dir = &self.dir;
         let failed = || ReplicationError::io(dir.display().to_string(), "restore");
         let complete = |subject| match self.incoming(subject)? {
@@ -62,15 +69,31 @@ impl RestoreDir {
         let cluster = meta::read(store.meta())?.ok_or_else(empty)?;
         let member = cluster.storing().next().ok_or_else(empty)?.1.clone();
         let mut shards = BTreeMap::new();
-        for shard in cluster.map.all_shards() {
+        for shard in
+            cluster.map.all_shards().into_iter().filter(|shard| part.includes(Subject::Shard(*shard)))
+        {
             shards.insert(shard, ShardLocation::Fetched(complete(Subject::Shard(shard))?));
         }
-        let (node, standing) = make_standalone(dir, store, &cluster, member, shards)?;
+        let (node, standing) =
+            NewNode { original: &cluster, member, part, mode, shards }.create(dir, store)?;
         write_identity(
             dir,
             &Identity { cluster_name: cluster.name, name_chosen: false, node, standing },
             DATA_FORMAT,
         )?;
         fs::remove_dir_all(dir.join(RESTORING)).and_then(|()| File::open(dir)?.sync_all()).map_err(failed())
+    }
+}
+
+impl Replication {
+    /// The restrictions that are left from a restore. Known before the meta group has started.
+    pub fn restore_mode(&self) -> Option<RestoreMode> {
+        let context = &self.parts.context;
+        match context.cluster.load().as_ref() {
+            Some(cluster) => cluster.settings.restore_mode(),
+            None => {
+                ClusterSettings::decode(&context.store.meta().get(meta::SETTINGS).ok()??).ok()?.restore_mode()
+            }
+        }
     }
 }

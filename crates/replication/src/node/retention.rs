@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use model::{Failure, TenantId};
 use storage::SelectorTable;
 
-use crate::maintenance::retention::{self, RetentionHorizon, STORE, ms};
+use crate::maintenance::retention::{RetentionHorizon, STORE, ms};
 use crate::maintenance::retention_state::JITTER_MS;
+use crate::maintenance::{retention_record, retention_report};
 use crate::meta::members::{rules_entry, said};
 use crate::meta::settings::words;
 use crate::node::Replication;
@@ -29,17 +31,35 @@ impl Replication {
     /// While settings wait that delete something, those before them hold.
     pub fn retention_words(&self) -> String {
         let Some(cluster) = self.parts.context.cluster.load_full() else { return String::new() };
-        match retention::stored(&self.parts.context) {
-            Some((_, kept)) if retention::waiting(&self.parts.local, &cluster.settings, &kept).is_some() => {
+        match retention_record::stored(&self.parts.context) {
+            Some((_, kept))
+                if kept.is_limit_suspended
+                    || !retention_report::pending(&self.parts.local, &cluster.settings, &kept).is_empty() =>
+            {
                 words(kept.retention.value, kept.limit.value)
             }
             _ => cluster.settings.kept(),
         }
     }
 
+    /// Whether a replica of this node has ever had a series of `tenant`.
+    pub fn stores_tenant(&self, tenant: &TenantId) -> bool {
+        self.parts.local.ready_shards().iter().any(|(_, handle)| handle.shard.tenants().contains(tenant))
+    }
+
+    /// Pending, expected and recent deletions, a sentence each.
+    pub fn retention_warnings(&self) -> Vec<String> {
+        self.parts.context.retention_warnings.lock().clone()
+    }
+
+    /// Why `bytes` more must not be imported: `retention-size` would then delete history. `None` if they fit.
+    pub async fn check_import_space(&self, bytes: u64) -> Result<Option<String>, Failure> {
+        self.parts.import_budget.lock().await.take(&self.parts.local, bytes).await
+    }
+
     /// What is too old just now, and how late it is.
     pub fn horizon(&self) -> RetentionHorizon {
-        let Some((_, kept)) = retention::stored(&self.parts.context) else {
+        let Some((_, kept)) = retention_record::stored(&self.parts.context) else {
             return RetentionHorizon { floor: i64::MIN, now: i64::MIN };
         };
         // A time that this node's clock has not reached may be that of a wrong one, which is found out within seconds: what

@@ -15,36 +15,24 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use model::seam::SystemClock;
 use model::{Failure, LogIndex, NodeId, ReplicaId, ShardId, time};
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
 use storage::{CheckedUpTo, IncomingState, Store, Subject};
 
+use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use super::{NodeParts, Replication};
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::{Identity, MembershipState, random, remove_parts, write_identity};
+use crate::data_dir::{Identity, remove_parts, write_identity};
 use crate::error::RETRY;
 use crate::messages::{Request, Response};
-use crate::meta::members::{Member, NodeFacts};
-use crate::meta::{self, Cluster};
-use crate::node::recover::only_voter;
+use crate::meta::Cluster;
+use crate::meta::settings::RestoreMode;
 use crate::raft::target::Target;
 use crate::shard::{LocalShards, catch_up};
 
-/// Bytes of the segments of a copy's log, which has next to nothing in it; the node that starts on it makes larger ones.
-const SEGMENT_BYTES: u64 = 1 << 20;
 /// How long a node may take to say how large its shards are.
 const ANSWER: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// Where the state of a shard is.
-pub(super) enum ShardLocation {
-    /// In this node's database, as that replica's.
-    Here(ReplicaId),
-    /// Fetched from another node.
-    Fetched(IncomingState),
-}
 
 /// Makes the copy and gives its name below `snapshots/` of the data folder.
 pub(super) async fn take(parts: &NodeParts) -> Result<String, Failure> {
@@ -181,9 +169,6 @@ async fn fetch(
     Err(last)
 }
 
-/// A group of the copy: its only replica, and where its log begins.
-type Begun = (ReplicaId, LogId);
-
 fn copy(
     context: &Context,
     cluster: &Cluster,
@@ -196,7 +181,14 @@ fn copy(
     let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
     check_day_files(&store, &found)?;
     let member = context.candidate().into_member(0);
-    let (node, standing) = make_standalone(dir, store, cluster, member, found)?;
+    let (node, standing) = NewNode {
+        original: cluster,
+        member,
+        part: RestorePart::default(),
+        mode: RestoreMode::Hold,
+        shards: found,
+    }
+    .create(dir, store)?;
     write_identity(dir, &Identity { node, standing, ..context.folder.identity() }, context.folder.format())?;
     let incoming = dir.join("incoming");
     if incoming.is_dir() {
@@ -218,78 +210,6 @@ fn check_day_files(
         }
     }
     Ok(())
-}
-
-/// Makes the `store` in `dir` that of a new cluster with one `member`, closes it and creates its WAL. Returns what the
-/// directory's NODE file has to say.
-pub(super) fn make_standalone(
-    dir: &Path,
-    store: Arc<Store>,
-    cluster: &Cluster,
-    member: Member,
-    found: BTreeMap<ShardId, ShardLocation>,
-) -> Result<(NodeId, MembershipState), ReplicationError> {
-    let (node, cluster_id) = (NodeId(random()), random());
-    let begun = found_anew(member, cluster, &store, found, node, cluster_id)?;
-    drop(store);
-    let files = DiskFiles::new(&dir.join("log"))
-        .map_err(ReplicationError::io(dir.display().to_string(), "create WAL"))?;
-    let config = LogConfig { segment_bytes: SEGMENT_BYTES, ..LogConfig::default() };
-    let log = Wal::open(Arc::new(files), config, Arc::new(SystemClock::new()), &mut Registry::default())?;
-    for (replica, at) in &begun {
-        let vote = Vote { term: at.term, voted_for: replica.0, committed: false };
-        log.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
-        // What was written is on the disk when the log is closed; a failure is told there.
-        log.purge(GroupId(replica.0), *at, Box::new(|_| {}))?;
-    }
-    log.close()?;
-    let meta_replica = begun.first().map_or(0, |(replica, _)| replica.0);
-    Ok((node, MembershipState::Member { cluster_id, meta_replica }))
-}
-
-/// Makes of the copied database that of a cluster with one member, `node`; durable when it returns. Gives its groups, the
-/// meta group first.
-fn found_anew(
-    member: Member,
-    cluster: &Cluster,
-    store: &Arc<Store>,
-    found: BTreeMap<ShardId, ShardLocation>,
-    node: NodeId,
-    cluster_id: u64,
-) -> Result<Vec<Begun>, ReplicationError> {
-    let mut next = cluster.next_replica;
-    let mut issue = || {
-        next += 1;
-        ReplicaId(next - 1)
-    };
-    let meta_replica = issue();
-    let (mut shards, mut replicas) = (Vec::new(), BTreeMap::new());
-    for (id, found) in found {
-        let replica = match found {
-            ShardLocation::Here(replica) => replica,
-            ShardLocation::Fetched(incoming) => {
-                let replica = issue();
-                store.install(Subject::Shard(id), replica, &incoming)?;
-                replica
-            }
-        };
-        shards.push(store.shard(id, replica)?);
-        replicas.insert(id, replica);
-    }
-    let (at, mark) = only_voter(&Target::Meta(Arc::clone(store)), meta_replica, node)?;
-    let mut begun = vec![(meta_replica, at)];
-    let member = Member { meta_replica: meta_replica.0, facts: NodeFacts::default(), ..member };
-    // By now all ids are issued.
-    let writes = meta::sole_member(cluster, cluster_id, node, &member, &replicas, next);
-    store.meta().apply(LogIndex(at.index), &writes, &mark)?;
-    for shard in &shards {
-        let replica = replicas[&shard.id()];
-        let (at, mark) = only_voter(&Target::Shard(Arc::clone(shard)), replica, node)?;
-        shard.set_mark(LogIndex(at.index), &mark);
-        begun.push((replica, at));
-    }
-    store.flush(&shards)?;
-    Ok(begun)
 }
 
 impl Replication {

@@ -11,7 +11,7 @@ use topology::replicas::Site;
 use topology::space::{HEADROOM, NodeSpace, Space};
 
 use crate::context::Context;
-use crate::maintenance::retention;
+use crate::maintenance::retention_record;
 use crate::messages::status::{DiskSpace, OwnStatus};
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
@@ -175,7 +175,7 @@ fn is_successor(cluster: &Cluster, node: NodeId) -> bool {
 
 /// The size limit of a node with this disk. While a change is pending, the lower value counts.
 pub(crate) fn size_limit(context: &Context, cluster: &Cluster, disk: DiskSpace) -> Option<u64> {
-    let in_force = retention::stored(context).map(|(_, state)| state.limit.value);
+    let in_force = retention_record::stored(context).map(|(_, state)| state.limit.value);
     let limits = in_force.into_iter().chain([cluster.settings.size_limit()]);
 
     limits.filter_map(|limit| limit.bytes(disk.total)).min()

@@ -12,6 +12,7 @@ mod operator;
 mod peering;
 mod process;
 mod remote_write;
+mod restored;
 mod roles;
 mod rules;
 mod scraping;

@@ -33,6 +33,7 @@ use super::availability::Availability;
 use super::operator::Operator;
 use super::process::ReloadState;
 use super::remote_write::RemoteWriteRole;
+use super::restored::RestoreGuard;
 use super::roles::Roles;
 use super::rules::{Cluster, Rules};
 use super::scraping::Scraping;
@@ -70,6 +71,7 @@ struct Configuration {
     statefulset: Option<StatefulSet>,
     backups: backups::BackupMetrics,
     replication: Arc<Replication>,
+    restored: Arc<RestoreGuard>,
     state: Arc<ReloadState>,
     notifications: Arc<Notifications>,
     web: WebSource,
@@ -142,11 +144,14 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         Arc::clone(&clock),
         begins,
     ));
+    let restored = RestoreGuard::new(&replication, &settings, &mut registry);
+    restored.restrict(&mut loaded);
     let queue = (flags.data_dir.join("remote-write"), Some(&replication));
     let sending = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
     // Not later: what comes before the configuration is in force is to be sent on too.
     let receivers = sending.prepare(&loaded.remote_write).or_else(|error| {
         loaded = start::fall_back(&flags, &web, error)?;
+        restored.restrict(&mut loaded);
         sending.prepare(&loaded.remote_write).map_err(anyhow::Error::msg)
     })?;
     sending.apply(receivers).await.map_err(anyhow::Error::msg)?;
@@ -164,8 +169,8 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         type_and_unit_labels: typed,
         ..scrape::Options::default()
     };
-    let scraper =
-        Arc::new(scrape::Manager::new(options, Arc::clone(&ingest) as _, Arc::clone(&clock), &mut registry));
+    let scrape_sink = restored.observe(Arc::clone(&ingest) as _);
+    let scraper = Arc::new(scrape::Manager::new(options, scrape_sink, Arc::clone(&clock), &mut registry));
     let scraping = Scraping::new(&replication);
     scraper.share(Arc::clone(&scraping) as _);
     let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
@@ -177,6 +182,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         duties: replication.duties(),
         clock: replication.agreed_clock(),
         availability: Availability::start(&replication, Arc::clone(&notifications)),
+        restored: Arc::clone(&restored),
         may_alert: agreement.may_alert(),
         suspended: agreement.suspended(),
         rules_unassigned: agreement.rules_unassigned(),
@@ -205,6 +211,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         statefulset,
         backups: backups::BackupMetrics::new(&mut registry),
         replication: Arc::clone(&replication),
+        restored,
         state: Arc::default(),
         notifications,
         web: Arc::clone(&web),

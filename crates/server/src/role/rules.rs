@@ -29,10 +29,12 @@ use tokio::sync::watch;
 
 use self::coordination::RuleCoordination;
 use self::identity::{RuleFile, RuleFileAliases};
+pub(super) use self::quorum_alert::NAME as QUORUM_ALERT;
 use self::stored::StoredRuleGroups;
 use super::agreement::digest;
 use super::alerting::{self, Alerting, external_url};
 use super::availability::Availability;
+use super::restored::RestoreGuard;
 use super::roles::Roles;
 
 /// How long a configuration waits for the cluster to record the identities of new rule files.
@@ -47,6 +49,7 @@ pub(super) struct Cluster {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) availability: Arc<Availability>,
     pub(super) federation: Arc<query::Federation>,
+    pub(super) restored: Arc<RestoreGuard>,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: watch::Receiver<bool>,
     /// Whether this node must not evaluate rule files.
@@ -90,6 +93,7 @@ struct Running {
     /// That of the groups in files.
     tenant: TenantId,
     suspended: watch::Receiver<bool>,
+    restored: Arc<RestoreGuard>,
     summary: Mutex<Summary>,
     /// The configuration in force; none before the first.
     files: tokio::sync::Mutex<Option<Files>>,
@@ -102,6 +106,7 @@ struct Files {
     /// Whether the cluster has recorded the identities of all files.
     is_recorded: bool,
     defaults: Defaults,
+    scrape_interval: i64,
     around: TemplateEnvironment,
 }
 
@@ -136,6 +141,7 @@ impl Running {
             }
             group
         }));
+        self.restored.set_rules(&groups, files.scrape_interval);
         self.rules.apply(groups, files.around.clone()).await;
     }
 
@@ -193,8 +199,16 @@ impl Rules {
         tenant: TenantId,
         registry: &mut Registry,
     ) -> Result<Self, String> {
-        let Cluster { duties, clock, availability, federation, may_alert, suspended, rules_unassigned } =
-            cluster;
+        let Cluster {
+            duties,
+            clock,
+            availability,
+            federation,
+            restored,
+            may_alert,
+            suspended,
+            rules_unassigned,
+        } = cluster;
         let settings = Settings {
             resend_delay: flags.rules_resend_delay.0,
             outage_tolerance: flags.rules_outage_tolerance.0,
@@ -211,6 +225,7 @@ impl Rules {
         let queries = Arc::new(queries::RuleQueries::new(frontend, federation, registry));
         let limits = ruler::notifier::Limits { capacity: flags.alert_queue, batch: flags.alert_batch };
         let outside = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
+        restored.install(&alerting.served(), &outside);
         quorum_alert::start(
             &alerting,
             &outside,
@@ -234,6 +249,7 @@ impl Rules {
             duties: duties.clone(),
             tenant: tenant.clone(),
             suspended,
+            restored,
             summary: Mutex::default(),
             files: tokio::sync::Mutex::default(),
         });
@@ -298,7 +314,14 @@ impl Rules {
         let titled = loaded.rule_texts.iter().map(|(title, _)| RuleFile::titled(title));
         let files = files.iter().map(|file| RuleFile::at(file, &self.config_dir)).chain(titled).collect();
         Ok(PreparedRules {
-            files: Files { files, groups, is_recorded: false, defaults, around },
+            files: Files {
+                files,
+                groups,
+                is_recorded: false,
+                defaults,
+                scrape_interval: global.scrape_interval,
+                around,
+            },
             outside,
             alerting,
         })

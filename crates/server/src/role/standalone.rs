@@ -152,6 +152,7 @@ pub(super) async fn serve<M: Mode>(
     let (stop, readiness) = (CancellationToken::new(), Arc::new(Readiness::default()));
     let state = ApiState {
         cardinality: None,
+        import_space: None,
         own: frontend.clone(),
         frontend: frontend.over(Arc::clone(&federation) as _),
         federation,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use model::TimeRange;
 use model::seam::{SeriesData, Windows};
+use roaring::RoaringBitmap;
 
 use super::layout::{self, FileDirectory, PAGE_SERIES, RecordBlock, TRAILER, TableEntry};
 use super::samples::{ChunkScratch, Timeline};
@@ -246,6 +247,34 @@ impl DayReader {
         let all = self.series.block.as_ref().map_or(0, |block| block.decompressed_len()) as u64;
         let (_, stored) = self.file.locate(&self.directory, self.directory.block_of(record))?;
         Ok((own * (stored.end - stored.start)).div_ceil(all.max(1)))
+    }
+
+    /// The share of these series in the file's size, from the sizes of their blocks. Reads no samples.
+    pub(crate) fn estimate_bytes(&mut self, ordinals: &RoaringBitmap) -> Result<u64, StorageError> {
+        let size = self.file.record.id.size;
+        if ordinals.is_empty() {
+            return Ok(0);
+        }
+        if ordinals.len() == u64::from(self.n_series()) {
+            return Ok(size);
+        }
+
+        let directory = Arc::clone(&self.directory);
+        let mut selected = 0.0;
+        let mut all = 0.0;
+        for page in 0..directory.pages.len() {
+            for (ordinal, entry) in ((page * PAGE_SERIES) as u32..).zip(self.page(page)?) {
+                let Some((records, bytes)) = directory.block(directory.block_of(entry.record)) else {
+                    continue;
+                };
+                let share = (bytes.end - bytes.start) as f64 / records.len() as f64;
+                all += share;
+                if ordinals.contains(ordinal) {
+                    selected += share;
+                }
+            }
+        }
+        Ok((size as f64 * (selected / all)).ceil() as u64)
     }
 
     /// Appends the samples of a series in `range`: all, or at least those that `windows` need. All calls with windows must

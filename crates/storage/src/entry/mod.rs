@@ -335,6 +335,17 @@ pub(crate) enum Entry<'a> {
     Decision(Decision),
 }
 
+/// If `bytes` are a deletion of expired samples, the end of its range.
+pub(crate) fn expires_until(bytes: &[u8]) -> Option<i64> {
+    if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
+        return None;
+    }
+    match decode(bytes) {
+        Ok((_, Entry::Decision(Decision::Delete { refs, until, .. }))) if refs.is_empty() => Some(until),
+        _ => None,
+    }
+}
+
 /// Checks version and checksum of `bytes` and reads what precedes the batches.
 pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHead, Entry<'_>), DecodeError> {
     let (Some(&[version, kind]), Some(sum), Some(body)) =

@@ -130,6 +130,10 @@ pub trait Kv: Send + Sync + Debug {
     fn write(&self, batch: Batch) -> Result<(), StorageError>;
     /// Makes everything that was written before this call durable.
     fn flush(&self) -> Result<(), StorageError>;
+    /// The same, using the disk space that flushes normally leave free. For a flush after which files can be deleted.
+    fn flush_without_reserve(&self) -> Result<(), StorageError> {
+        self.flush()
+    }
     /// Drops all keys of `family` from `from` to `until` (excluded) for good, whole files where possible. Only for keys
     /// that nobody reads any more.
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError>;

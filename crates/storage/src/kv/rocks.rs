@@ -18,6 +18,8 @@ use crate::StorageError;
 
 /// Bytes of disk beyond what is written that must stay free: for manifests, and for a compaction under way.
 const ROOM: u64 = 16 << 20;
+/// The part of it that a flush itself needs.
+const MANIFEST_ROOM: u64 = 1 << 20;
 
 /// Memory bounds of a [`RocksKv`].
 #[derive(Clone, Copy, Debug)]
@@ -152,17 +154,21 @@ impl RocksKv {
     /// Refuses when the disk lacks room for what is about to be written: RocksDB that ran into a full disk refuses every
     /// write until it has recovered, so it is kept from running into one.
     fn expect_room(&self, what: &str, bytes: u64) -> Result<(), StorageError> {
+        self.expect_free(what, bytes, ROOM)
+    }
+
+    fn expect_free(&self, what: &str, bytes: u64, reserve: u64) -> Result<(), StorageError> {
         let stat = rustix::fs::statvfs(self.db.path()).map_err(|e| StorageError::Io {
             what: format!("database: {what}"),
             message: format!("failed to get free space: {e}"),
             full: false,
         })?;
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-        if free < bytes.saturating_add(ROOM) {
+        if free < bytes.saturating_add(reserve) {
             return Err(StorageError::Io {
                 what: format!("database: {what}"),
                 message: format!(
-                    "{free} bytes are free on the disk, {bytes} and a reserve of {ROOM} are needed"
+                    "{free} bytes are free on the disk, {bytes} and a reserve of {reserve} are needed"
                 ),
                 full: true,
             });
@@ -217,6 +223,16 @@ impl RocksKv {
                 && file.end_key.as_deref().is_none_or(|last| last >= from)
         };
         Ok(all.into_iter().filter(overlaps).map(|file| file.name).collect())
+    }
+
+    fn flush_leaving(&self, reserve: u64) -> Result<(), StorageError> {
+        self.expect_running("flush")?;
+        self.expect_free("flush", self.unflushed(), reserve)?;
+        let handles = Family::ALL.into_iter().map(|f| self.family(f)).collect::<Result<Vec<_>, _>>()?;
+        let handles: Vec<_> = handles.iter().collect();
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        self.db.flush_cfs_opt(&handles, &options).map_err(|e| self.failed("flush", &e))
     }
 
     /// Bytes that a flush would write at most.
@@ -361,7 +377,8 @@ impl Kv for RocksKv {
             Change::Delete(..) | Change::DeleteRange(..) => 64,
         };
         let in_memory = self.unflushed() + batch.changes.iter().map(bytes).sum::<u64>();
-        if in_memory >= ROOM {
+        let frees_space = batch.changes.iter().all(|change| matches!(change, Change::DeleteRange(..)));
+        if in_memory >= ROOM && !frees_space {
             self.expect_room("write", in_memory)?;
         }
         let mut changes = WriteBatch::default();
@@ -381,13 +398,11 @@ impl Kv for RocksKv {
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.expect_running("flush")?;
-        self.expect_room("flush", self.unflushed())?;
-        let handles = Family::ALL.into_iter().map(|f| self.family(f)).collect::<Result<Vec<_>, _>>()?;
-        let handles: Vec<_> = handles.iter().collect();
-        let mut options = FlushOptions::default();
-        options.set_wait(true);
-        self.db.flush_cfs_opt(&handles, &options).map_err(|e| self.failed("flush", &e))
+        self.flush_leaving(ROOM)
+    }
+
+    fn flush_without_reserve(&self) -> Result<(), StorageError> {
+        self.flush_leaving(MANIFEST_ROOM)
     }
 
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {

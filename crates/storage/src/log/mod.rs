@@ -144,12 +144,14 @@ pub enum SeededBug {
     RepairIgnoresSizeLimit,
     /// A replica moves to another zone while the nodes of its own are busy with transfers.
     ThrottleOverridesZones,
+    /// The size limit applies at once to a restored node that exceeds it.
+    RestoreEnforcesSizeLimit,
 }
 
 #[cfg(feature = "seeded_bugs")]
 impl SeededBug {
     /// All of them, with the names that choose them.
-    pub const ALL: [(&'static str, Self); 13] = [
+    pub const ALL: [(&'static str, Self); 14] = [
         ("unsynced-append", Self::UnsyncedAppend),
         ("unsynced-vote", Self::UnsyncedVote),
         ("early-flushed", Self::EarlyFlushed),
@@ -163,6 +165,7 @@ impl SeededBug {
         ("unchecked-fence", Self::UncheckedFence),
         ("repair-ignores-size-limit", Self::RepairIgnoresSizeLimit),
         ("throttle-overrides-zones", Self::ThrottleOverridesZones),
+        ("restore-enforces-size-limit", Self::RestoreEnforcesSizeLimit),
     ];
 
     /// The bug of that name.

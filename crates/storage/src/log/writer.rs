@@ -295,7 +295,8 @@ impl Writer {
                 | SeededBug::RetryAppendsTwice
                 | SeededBug::UncheckedFence
                 | SeededBug::RepairIgnoresSizeLimit
-                | SeededBug::ThrottleOverridesZones,
+                | SeededBug::ThrottleOverridesZones
+                | SeededBug::RestoreEnforcesSizeLimit,
             ) => true,
         }
     }

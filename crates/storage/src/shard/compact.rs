@@ -8,3 +8,4 @@ pub(super) mod evict;
 pub(super) mod merge;
 mod rewrite;
 pub(super) mod shared;
+mod space;

@@ -276,11 +276,14 @@ impl Shard {
         self.prefix_bytes(Family::State, &self.id.0.to_be_bytes())
     }
 
-    /// About how many bytes the shard takes on the disk, and how many series it has in memory: what it costs its node.
+    /// About how many bytes the shard takes on the disk once flushed, and how many series it has in memory: what it costs its node.
     pub fn load(&self) -> (u64, u64) {
         let days: Vec<i64> = self.days.known.read().keys().copied().collect();
         let bytes: u64 = days.into_iter().map(|day| self.day_bytes(day)).sum();
-        (bytes + self.state_bytes(), self.state.read().head.n_active() as u64)
+        let stored = bytes + self.state_bytes();
+        let head = &self.state.read().head;
+        let unflushed = head.changes.sealed_bytes + (head.changes.late_samples * size_of::<f64>()) as u64;
+        (stored + unflushed, head.n_active() as u64)
     }
 
     fn prefix_bytes(&self, family: Family, prefix: &[u8]) -> u64 {

@@ -12,6 +12,7 @@
 mod compact;
 mod day_index;
 mod days;
+mod expired;
 mod keys;
 mod load;
 mod persist;
@@ -303,8 +304,11 @@ impl Shard {
         entry: &[u8],
         mark: &[u8],
     ) -> Result<Vec<ShardReport>, StorageError> {
+        // Before the lock, because it reads the indexes of stored days.
+        let expired = crate::entry::expires_until(entry).map(|until| self.expired_refs(until)).transpose()?;
         let mut guard = self.state.write();
         let state = &mut *guard;
+        state.work.expired_refs = expired.unwrap_or_default();
         if state.mark.any && index.0 <= state.mark.index {
             return Ok(Vec::new());
         }

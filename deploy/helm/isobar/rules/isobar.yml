@@ -71,6 +71,45 @@ groups:
     annotations:
       summary: No scheduled backup was completed for two intervals
       runbook_url: docs/operate/runbooks.md#isobarbackupstale
+  - alert: IsobarDeletionPending
+    expr: max without (instance, pod) (isobar_retention_pending_deletion) == 1
+    labels: {severity: page}
+    annotations:
+      summary: Samples will be deleted unless a change is reverted (cause {{ $labels.cause }})
+      runbook_url: docs/operate/runbooks.md#isobardeletionpending
+  - alert: IsobarSizeLimitNear
+    expr: isobar_retention_size_forecast_days > 0 unless time() - isobar_retention_size_last_deletion_timestamp_seconds < 2 * 86400
+    for: 1h
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} will exceed retention-size within {{ $value }} days, which deletes history
+      runbook_url: docs/operate/runbooks.md#isobarsizelimitnear
+  - alert: IsobarSizeLimitDeletes
+    expr: time() - max without (instance, pod) (isobar_retention_size_last_deletion_timestamp_seconds > 0) < 2 * 86400
+    labels: {severity: ticket}
+    annotations:
+      summary: retention-size has deleted samples that were within their retention
+      runbook_url: docs/operate/runbooks.md#isobarsizelimitdeletes
+  - alert: IsobarSizeLimitSuspended
+    expr: max without (instance, pod) (isobar_retention_size_suspended) == 1
+    for: 15m
+    labels: {severity: ticket}
+    annotations:
+      summary: The restored data exceeds retention-size, which is suspended
+      runbook_url: docs/operate/runbooks.md#isobarsizelimitsuspended
+  - alert: IsobarImportStopped
+    expr: increase(isobar_retention_size_rejected_imports_total[1h]) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: Node {{ $labels.instance }} stopped an import that would exceed retention-size
+      runbook_url: docs/operate/runbooks.md#isobarimportstopped
+  - alert: IsobarNotificationsHeld
+    expr: max without (instance, pod, tenant) (label_replace(isobar_restore_notifications_held, "held_tenant", "$1", "tenant", "(.*)")) == 1
+    for: 30m
+    labels: {severity: page}
+    annotations:
+      summary: Tenant {{ $labels.held_tenant }} has sent no samples since the restore and gets no notifications
+      runbook_url: docs/operate/runbooks.md#isobarnotificationsheld
   - alert: IsobarDayFilesFail
     expr: increase(isobar_storage_day_file_failures_total[2h]) > 0
     labels: {severity: ticket}

@@ -106,3 +106,33 @@ tests:
       exp_annotations:
         summary: Global rules cannot read region us
         runbook_url: docs/operate/runbooks.md#isobarglobalrulesmissregion
+- interval: 1m
+  input_series:
+  - {series: 'isobar_retention_pending_deletion{instance="a", cause="rules"}', values: 1x90}
+  - {series: 'isobar_retention_pending_deletion{instance="b", cause="rules"}', values: 1x90}
+  - {series: 'isobar_retention_size_forecast_days{instance="a"}', values: 5x90}
+  - {series: 'isobar_retention_size_forecast_days{instance="b"}', values: 0x90}
+  - {series: 'isobar_retention_size_last_deletion_timestamp_seconds{instance="b"}', values: 0x70 4200x19}
+  alert_rule_test:
+  - {eval_time: 65m, alertname: IsobarSizeLimitDeletes}
+  - eval_time: 1m
+    alertname: IsobarDeletionPending
+    exp_alerts:
+    - exp_labels: {cause: rules, severity: page}
+      exp_annotations:
+        summary: Samples will be deleted unless a change is reverted (cause rules)
+        runbook_url: docs/operate/runbooks.md#isobardeletionpending
+  - eval_time: 65m
+    alertname: IsobarSizeLimitNear
+    exp_alerts:
+    - exp_labels: {instance: a, severity: ticket}
+      exp_annotations:
+        summary: Node a will exceed retention-size within 5 days, which deletes history
+        runbook_url: docs/operate/runbooks.md#isobarsizelimitnear
+  - eval_time: 75m
+    alertname: IsobarSizeLimitDeletes
+    exp_alerts:
+    - exp_labels: {severity: ticket}
+      exp_annotations:
+        summary: retention-size has deleted samples that were within their retention
+        runbook_url: docs/operate/runbooks.md#isobarsizelimitdeletes

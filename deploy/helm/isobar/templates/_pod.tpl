@@ -6,6 +6,10 @@
 {{- if eq $component "store" }}{{ $_ := set $own "resources" $root.Values.resources }}{{ end }}
 {{- range $key, $value := last . }}{{ $_ := set $own $key $value }}{{ end }}
 {{- $stores := eq $component "store" }}
+{{- $restores := and $stores ($root.Values.restore).backup }}
+{{- if $restores }}
+{{- $_ := set $own "initContainers" (append ($own.initContainers | default list) (include "isobar.restoreContainer" (list $root $own) | fromYaml)) }}
+{{- end }}
 {{- $selector := include "isobar.selectorOf" (list $root $component) }}
 {{- with $root }}
 {{- $name := include "isobar.fullname" . }}
@@ -154,6 +158,11 @@ spec:
   {{- /* Optional: a missing Secret fails the backups, not the pods. */}}
   - name: backup
     secret: {secretName: {{ .Values.backup.objstoreSecret | quote }}, defaultMode: 0440, optional: true}
+  {{- end }}
+  {{- if $restores }}
+  {{- /* Optional: pods that are restored already must start without it. */}}
+  - name: restore
+    secret: {secretName: {{ required "restore.backup requires restore.objstoreSecret" .Values.restore.objstoreSecret | quote }}, defaultMode: 0440, optional: true}
   {{- end }}
   {{- with $own.extraVolumes }}{{ toYaml . | nindent 2 }}{{ end }}
   topologySpreadConstraints:

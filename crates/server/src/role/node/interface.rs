@@ -66,9 +66,10 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
         frontend: configuration.frontend.over(configuration.regions.reader()),
         own: configuration.frontend.clone(),
         federation: configuration.regions.reader(),
-        sink: configuration.limiter.rate_limited(sink),
+        sink: configuration.limiter.rate_limited(configuration.restored.observe(sink)),
         targets: Arc::clone(&configuration.scraper) as _,
         storage: Arc::clone(&replication) as _,
+        import_space: Some(super::retention::import_space_check(Arc::clone(&replication))),
         cardinality: Some(Arc::clone(&configuration.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
         recover: {

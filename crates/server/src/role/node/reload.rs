@@ -53,6 +53,7 @@ impl Configuration {
         let _applying = self.applying.lock().await;
         let mut loaded = load(&self.flags, &self.web, sources()).map_err(|e| e.to_string())?;
         self.operator.add_to(&mut loaded);
+        self.restored.restrict(&mut loaded);
         if let Some(name) = self.replication.name_among_others() {
             for job in &mut loaded.scrape.jobs {
                 job.loopback_name = Some(name.clone());
@@ -80,11 +81,17 @@ impl Configuration {
         self.scraping.join(&self.scraper);
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
         self.rules.apply(rules, &self.scraper).await;
+        let retention_rules = retention::rules(&loaded, &self.rules.tenant);
+        if self.roles.store {
+            retention::warn_of_unknown_tenants(
+                &retention_rules,
+                &self.replication,
+                &self.rules.tenant,
+                self.flags.tenancy,
+            );
+        }
         // It takes effect, here too, once the cluster's settings say so.
-        self.replication.ask_settings(
-            retention::asked(&self.flags, &loaded),
-            retention::rules(&loaded, &self.rules.tenant),
-        );
+        self.replication.ask_settings(retention::asked(&self.flags, &loaded), retention_rules);
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
         self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
         self.ingest.set_ha(&loaded.isobar.ha);
@@ -148,6 +155,8 @@ impl Configuration {
         };
         tokio::select! {
             never = file => never,
+            never = retention::show_warnings(&self.replication, &self.notifications, &*self.clock) => never,
+            never = self.restored.run(&self.replication, &self.notifications, self.roles.rule) => never,
             never = self.operator.follow(|| self.reload_objects()) => never,
             never = self.follow_suspension() => never,
             never = self.statistics.save_periodically() => never,

@@ -1,6 +1,7 @@
 //! Connects retention between flags, file, cluster and ingest: the value that this node requests and the value in force.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +88,39 @@ pub(super) async fn follow(
             let _ = begins.send(());
         }
         tokio::time::sleep(if begins.is_some() { FIRST_LOOK } else { LOOK }).await;
+    }
+}
+
+/// Shows pending, expected and recent deletions as banners.
+pub(super) async fn show_warnings(
+    replication: &Replication,
+    banners: &api::Notifications,
+    clock: &dyn Clock,
+) -> Infallible {
+    loop {
+        banners.replace("retention", replication.retention_warnings(), clock.now_ms());
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+pub(super) fn import_space_check(replication: Arc<Replication>) -> api::ImportSpaceCheck {
+    Arc::new(move |bytes| {
+        let replication = Arc::clone(&replication);
+        Box::pin(async move { replication.check_import_space(bytes).await })
+    })
+}
+
+/// Logs the rules whose tenant may be mistyped: the series that they were meant to keep would expire with the default.
+pub(super) fn warn_of_unknown_tenants(
+    rules: &SelectorTable,
+    replication: &Replication,
+    default_tenant: &TenantId,
+    has_tenancy: bool,
+) {
+    let tenants = rules.0.iter().filter_map(|(selector, _)| selector.tenant.as_ref());
+    for tenant in tenants.filter(|tenant| *tenant != default_tenant && !replication.stores_tenant(tenant)) {
+        let reason = if has_tenancy { "this node has no series of it" } else { "multi-tenancy is off" };
+        tracing::warn!(%tenant, "a rule in isobar.retention names an unknown tenant: {reason}");
     }
 }
 

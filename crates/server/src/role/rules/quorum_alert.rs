@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::Rules;
 use crate::role::alerting::Alerting;
 
-const NAME: &str = "IsobarQuorumLost";
+pub(in crate::role) const NAME: &str = "IsobarQuorumLost";
 /// Between two checks. Periods are counted in checks, not timed: a process that was frozen first has to hear its peers.
 const CHECK: Duration = Duration::from_millis(500);
 /// Checks without a quorum until the node turns to its own replica.

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::rewrite::DayRewrite;
 use crate::StorageError;
 use crate::day_file::{DayFile, DayReader, date, name_prefix};
 use crate::head::day_of;
 use crate::shard::Shard;
+use crate::shard::expired::expired_in_file;
 use crate::shard::read::pick::{overlaps, times_of};
 
 /// Steps of background work before a day is tried again after a failure: about an hour.
 const RETRY_STEPS: u64 = 720;
+/// The same if space was lacking, which an operator may be freeing: about half a minute.
+const NO_SPACE_RETRY_STEPS: u64 = 6;
 
 /// The progress of work on day files.
 #[derive(Debug, Default)]
@@ -66,9 +70,10 @@ impl Shard {
         match stepped {
             Ok(unfinished) => work.rewrite = unfinished,
             Err(error) => {
-                tracing::error!(shard = %self.id, day = date(day), %error, "failed to write a day file; the day stays as it is, and is tried again in an hour");
+                tracing::error!(shard = %self.id, day = date(day), %error, "failed to write a day file; the day stays as it is, and is tried again later");
                 self.metrics.day_file_failures.inc();
-                work.postponed.insert(day, RETRY_STEPS);
+                work.postponed
+                    .insert(day, if error.is_disk_full() { NO_SPACE_RETRY_STEPS } else { RETRY_STEPS });
                 work.checked.remove(&day);
             }
         }
@@ -129,20 +134,8 @@ impl Shard {
     }
 
     fn has_expired_series(&self, file: &DayFile) -> Result<bool, StorageError> {
-        let (floors, tenants) = {
-            let head = &self.state.read().head;
-            (Arc::clone(&head.series_floors), head.tenants.clone())
-        };
-        for (number, tenant) in
-            (0..).zip(&tenants).filter(|(_, tenant)| file.day < day_of(floors.highest(tenant)))
-        {
-            if let Some(loaded) = file.index(number)?
-                && !floors.expired(tenant, &loaded.index, file.day).map_err(|e| file.corrupt(&e))?.is_empty()
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        let floors = Arc::clone(&self.state.read().head.series_floors);
+        Ok(!expired_in_file(file, &self.tenants(), &floors)?.is_empty())
     }
 
     /// Deletes the files that no record names and no reader holds, and reports recorded ones that are missing. No file may
@@ -165,7 +158,18 @@ impl Shard {
         unused.retain(|name| !held.contains(name));
         if !unused.is_empty() {
             // A crash must not bring back a record that names one of them.
-            self.kv.flush()?;
+            match self.kv.flush() {
+                Err(error) if error.is_disk_full() => {
+                    // Days before the floor need not wait: after a crash the WAL restores the floor, and nothing reads them.
+                    let first_kept = name_prefix(self.id) + &date(day_of(self.floor().max(0)));
+                    let mut expired = unused.extract_if(|name| *name < first_kept);
+                    expired.try_for_each(|name| self.files.files.remove(&name)).map_err(failed)?;
+                    self.kv
+                        .flush_without_reserve()
+                        .inspect_err(|_| self.compaction.space.is_exhausted.store(true, Ordering::Relaxed))?;
+                }
+                flushed => flushed?,
+            }
             unused.iter().try_for_each(|name| self.files.files.remove(name)).map_err(failed)?;
         }
         work.is_listed = true;

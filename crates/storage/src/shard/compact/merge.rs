@@ -73,12 +73,21 @@ impl Shard {
         }
         self.seal_closed(usize::MAX, true);
         self.state.write().head.exemplars.trim();
-        let floor = self.floor();
-        let mut progress = MergeProgress::default();
         std::mem::take(&mut *self.fresh_pages.lock()).iter().for_each(|key| position.add(key));
-        self.drop_expired(floor, &mut position)?;
+        self.drop_expired(self.floor(), &mut position)?;
+
+        let progress = self.compact_step(&mut position, max_bytes);
+        // Also after a failure, which may be for lack of the space that this frees.
+        if position.files.day().is_none() {
+            self.remove_unused_files(&mut position.files)?;
+        }
+        progress
+    }
+
+    fn compact_step(&self, position: &mut Position, max_bytes: u64) -> Result<MergeProgress, StorageError> {
+        let mut progress = MergeProgress::default();
         if !position.looked {
-            self.look_through(&mut position)?;
+            self.look_through(position)?;
             position.looked = true;
         }
         // A day that is still being imported would be compacted and sealed again after each flush.
@@ -122,7 +131,6 @@ impl Shard {
             position.waiting.retain(|(day, ..), _| !for_files.contains(day));
             progress.more |= self.forget_series()?;
             self.remove_retired_sources()?;
-            self.remove_unused_files(&mut position.files)?;
         }
         Ok(progress)
     }

@@ -10,6 +10,7 @@ use model::seam::SeriesData;
 use model::{LogIndex, TenantId, TimeRange};
 
 use super::merge::{is_in_memory, series_of};
+use super::space::Reservation;
 use crate::StorageError;
 use crate::day_file::{DayFile, DayWriter, FileRecord, LoadedIndex, SeriesIdentity, SeriesScan, date};
 use crate::entry::SlotId;
@@ -21,6 +22,9 @@ use crate::retention::SeriesFloors;
 use crate::shard::keys::{self, PageKey};
 use crate::shard::read::samples::mask;
 use crate::shard::{Shard, file_key, ranges};
+
+/// The sorted runs and the file exist side by side.
+const SPACE_FACTOR: u64 = 2;
 
 /// A day whose file is being written.
 #[derive(Debug)]
@@ -44,12 +48,14 @@ pub(super) struct DayRewrite {
     /// Tenant, index and ordinal of the series that are indexed in the database.
     indexed: HashMap<SlotId, (u32, Arc<LoadedIndex>, u32)>,
     writer: DayWriter,
+    space: Reservation,
     expired_samples: u64,
 }
 
 impl Shard {
-    /// Begins to write the file of `day`. `None` if it is to include the pages while samples of the day are in memory. No
-    /// series may leave memory, and no page of the day may be rewritten, until it ends.
+    /// Begins to write the file of `day`. `None` if it is to include the pages while samples of the day are in memory, or
+    /// while other shards use the space. No series may leave memory, and no page of the day may be rewritten,
+    /// until it ends.
     pub(super) fn begin_rewrite(
         &self,
         day: i64,
@@ -65,8 +71,14 @@ impl Shard {
         let (floors, tenants) = (Arc::clone(&head.series_floors), head.tenants.clone());
         drop(state);
 
-        // The sorted runs and the file exist side by side.
-        self.compaction.expect_room(2 * self.day_bytes(day))?;
+        let frees_space = !with_pages || tenants.iter().any(|tenant| day < day_of(floors.highest(tenant)));
+        let space = if frees_space {
+            Some(self.compaction.space.reserve_on_demand())
+        } else {
+            self.compaction.space.reserve(SPACE_FACTOR * self.day_bytes(day))?
+        };
+        let Some(space) = space else { return Ok(None) };
+
         let mut indexed = HashMap::new();
         for tenant in (0..tenants.len() as u32).filter(|_| with_pages) {
             let Some(index) = self.page_index(day, tenant)? else { continue };
@@ -91,6 +103,7 @@ impl Shard {
             slots: Vec::new(),
             indexed,
             writer: DayWriter::new(&self.files, day)?,
+            space,
             expired_samples: 0,
         }))
     }
@@ -126,7 +139,9 @@ impl DayRewrite {
             if tenant.is_some_and(|tenant| self.day < day_of(self.floors.of(tenant, &series.labels))) {
                 self.expired_samples += data.stamps.len() as u64;
             } else {
-                done += self.writer.add(&series, &data)?;
+                let bytes = self.writer.add(&series, &data)?;
+                self.space.consume(SPACE_FACTOR * bytes)?;
+                done += bytes;
             }
             // Constant and expired series take time but no space.
             done += 64 + data.stamps.len() as u64 / 4;

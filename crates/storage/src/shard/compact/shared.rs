@@ -1,41 +1,25 @@
 //! What the background work of a node's shards shares: whether day files may be written, and disk space.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 
+use super::space::DiskSpace;
 use crate::StorageError;
 use crate::kv::{Family, Kv};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SharedCompaction {
     pub(crate) writes_day_files: AtomicBool,
-    /// Disk space that a new file may take, bytes.
-    pub(crate) room: AtomicU64,
+    pub(crate) space: Arc<DiskSpace>,
     /// Covers the keys of deleted pages whose space was not reclaimed yet; with about their size.
     deleted: Mutex<Option<(Range<Vec<u8>>, u64)>>,
     reclaiming: Mutex<()>,
 }
 
-impl Default for SharedCompaction {
-    fn default() -> Self {
-        let (deleted, reclaiming) = Default::default();
-        Self { writes_day_files: false.into(), room: u64::MAX.into(), deleted, reclaiming }
-    }
-}
-
 impl SharedCompaction {
-    pub(super) fn expect_room(&self, bytes: u64) -> Result<(), StorageError> {
-        let room = self.room.load(Ordering::Relaxed);
-        if bytes <= room {
-            return Ok(());
-        }
-        let message =
-            format!("about {bytes} bytes are needed, and {room} are available above --storage.min-free");
-        Err(StorageError::Io { what: "no space left".to_owned(), message, full: true })
-    }
-
     pub(super) fn note_deleted(&self, keys: Range<Vec<u8>>, bytes: u64) {
         let mut deleted = self.deleted.lock();
         *deleted = Some(match deleted.take() {

@@ -131,11 +131,11 @@ fn a_replaced_file_stays_until_its_record_is_durable_and_its_readers_are_done() 
 fn without_room_a_day_is_sealed_in_its_pages_and_converted_later() {
     let node = filled(2, 3_600_000);
     let before = all(&node);
-    node.shard.compaction.room.store(100, Ordering::Relaxed);
+    node.shard.compaction.space.room.store(100, Ordering::Relaxed);
     node.compact();
     assert_eq!((node.file_names().len(), node.shard.metrics.day_file_failures.get()), (0, 2));
     assert!(node.shard.days.live().is_empty());
-    node.shard.compaction.room.store(u64::MAX, Ordering::Relaxed);
+    node.shard.compaction.space.room.store(u64::MAX, Ordering::Relaxed);
     (0..1000).for_each(|_| node.compact());
     assert_eq!((node.file_names().len(), node.kv.keys(Family::Index).len(), all(&node)), (2, 2, before));
 }

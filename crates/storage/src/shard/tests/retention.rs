@@ -70,3 +70,65 @@ fn the_first_matching_rule_decides_in_memory_in_pages_and_in_files() {
         assert_eq!(counts(&node, &all).unwrap().values().sum::<usize>(), 11, "the others have left the disk");
     }
 }
+
+/// Five days of the metrics `long` and `short`, and the first day of `ended`.
+fn five_days() -> Node {
+    let mut node = Node { now: FIRST + 6 * DAY_MS, ..Node::new() };
+    write(&mut node, "t1", "long", 0..5);
+    write(&mut node, "t1", "short", 0..5);
+    write(&mut node, "t1", "ended", 0..1);
+    node
+}
+
+/// All series but `long` expire before `day`.
+fn keeping_long(day: i64) -> SeriesFloors {
+    let long = SeriesSelector { tenant: None, matchers: vec![Matcher::equal("__name__", "long")] };
+    SeriesFloors(vec![SelectorTable(vec![
+        (long, i64::MIN),
+        (SeriesSelector::default(), FIRST + day * DAY_MS),
+    ])])
+}
+
+#[test]
+fn lower_floors_reveal_nothing_whether_or_not_the_replica_has_removed_the_samples() {
+    for store in [|_: &mut Node| (), Node::complete_days, Node::seal] {
+        for remove in [|_: &mut Node| (), Node::seal] {
+            let mut node = five_days();
+            store(&mut node);
+            node.commit(node.shard.plan_retention(FIRST + DAY_MS, node.now));
+            node.commit(node.shard.plan_series_floors(&keeping_long(3), node.now));
+            remove(&mut node);
+
+            assert!(node.shard.may_lower_floors(&keeping_long(2)));
+            assert!(!node.shard.may_lower_floors(&keeping_long(4)));
+            for floor in node.shard.distinct_floors() {
+                node.commit(node.shard.plan_delete_expired(floor, node.now));
+            }
+            node.commit(node.shard.plan_retention(i64::MIN, node.now));
+            node.commit(node.shard.plan_series_floors(&SeriesFloors::default(), node.now));
+            assert_eq!(found(&node, "t1", 5), "long=4 short=2 ");
+
+            // The history can be imported again.
+            write(&mut node, "t1", "short", 0..2);
+            node.crash();
+            node.seal();
+            assert_eq!(found(&node, "t1", 5), "long=4 short=4 ");
+        }
+    }
+}
+
+#[test]
+fn expired_series_leave_the_disk_below_the_minimum_of_free_space() {
+    let mut node = five_days();
+    node.seal();
+    let day = FIRST / DAY_MS;
+    let expired = node.shard.expired_bytes(day, &keeping_long(3)).unwrap();
+    assert!(0 < expired && expired < node.shard.day_bytes(day));
+
+    node.shard.compaction.space.room.store(0, Ordering::Relaxed);
+    node.shard.compaction.space.free.store(node.shard.day_bytes(day), Ordering::Relaxed);
+    node.commit(node.shard.plan_series_floors(&keeping_long(3), node.now));
+    node.seal();
+    assert_eq!(node.shard.metrics.expired_samples.get(), 4);
+    assert_eq!(node.shard.expired_bytes(day, &keeping_long(3)).unwrap(), 0);
+}

@@ -55,7 +55,12 @@ pub(crate) fn apply(
             verdict = fold(verdict, applied.markers);
         }
         Entry::Decision(decision) => match decision {
-            Decision::Delete { refs, after, until } => head.delete(index, refs, TimeRange { after, until }),
+            Decision::Delete { mut refs, after, until } => {
+                refs.append(&mut work.expired_refs);
+                if !refs.is_empty() {
+                    head.delete(index, refs, TimeRange { after, until });
+                }
+            }
             Decision::Retention { floor } => {
                 head.floor = floor;
                 head.day_arrivals.forget_before(day_of(floor));

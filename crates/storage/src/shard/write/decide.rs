@@ -35,6 +35,13 @@ impl Shard {
         }))
     }
 
+    /// Leader: an entry that deletes the samples before `floor_ms` of all series with at least that floor. One for each of
+    /// [`Shard::distinct_floors`] must precede an entry that lowers a floor, unless there is no other replica.
+    pub fn plan_delete_expired(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
+        let until = floor_ms.saturating_sub(1);
+        self.decide(now_ms, |_| Some(Decision::Delete { refs: Vec::new(), after: i64::MIN, until }))
+    }
+
     /// Leader: an entry that makes `floor_ms` the retention floor: older samples are no longer read or accepted, and days
     /// that end before it may be dropped from the disk at once. A lower one than before shows again what is still there.
     /// Empty when the floor is there already.

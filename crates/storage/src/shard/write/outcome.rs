@@ -59,6 +59,8 @@ pub(crate) struct ApplyOutcome {
 /// Scratch memory.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyWork {
+    /// For a deletion without refs: the series that it stands for on this replica.
+    pub(crate) expired_refs: Vec<u64>,
     pub(in crate::shard) rows: RowWork,
     pub(in crate::shard) slots: Vec<u32>,
     pub(in crate::shard) bases: Vec<u64>,

@@ -1,0 +1,133 @@
+//! Enforces `retention-size`: measures this node's data, and records the deletion that `size_plan` selects. The record is
+//! shared, so one node above the limit deletes in the whole cluster.
+
+use std::collections::{BTreeMap, HashMap};
+
+use model::{Failure, ShardId, size};
+use storage::{SeriesFloors, Shard};
+
+use super::retention_record;
+use super::retention_state::{RetentionState, day_of};
+use super::size_plan::{DiskUsage, FORECAST_DAYS};
+use crate::shard::LocalShards;
+use crate::shard::contents::date;
+
+/// This node's data beside the limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SizeStatus {
+    pub(super) used: u64,
+    pub(super) limit: Option<u64>,
+    pub(super) days_until_full: Option<i64>,
+}
+
+/// Remembers the sizes of retention classes, which take reads of each day's index.
+#[derive(Default)]
+pub(super) struct SizeLimiter {
+    /// For each class but the longest, floors under which it and all shorter ones have expired.
+    selections: Vec<SeriesFloors>,
+    /// By shard and day. Valid while the sum is the size of the day.
+    class_bytes: HashMap<(ShardId, i64), Vec<u64>>,
+}
+
+impl SizeLimiter {
+    /// Deletes data if this node exceeds the limit. `record` is `state` as it is stored.
+    pub(super) async fn enforce(
+        &mut self,
+        local: &LocalShards,
+        record: Vec<u8>,
+        state: &RetentionState,
+    ) -> SizeStatus {
+        let (days, used) = sizes(local, day_of(state.floor()));
+        let limit = state.limit.value.bytes(local.context.guard.total());
+        let mut status = SizeStatus { used, limit, days_until_full: None };
+
+        let daily = days.range(day_of(state.now) - 1..).map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        let is_near = |limit: &u64| used + daily * FORECAST_DAYS.unsigned_abs() > *limit;
+        let Some(limit) = limit.filter(is_near) else { return status };
+
+        let usage = self.measure(local, state);
+        status.days_until_full = usage.days_until_full(state, limit);
+        if let Some(cut) = usage.next_cut(state, limit) {
+            let mut new = state.clone();
+            new.apply_size_cut(cut.class, cut.until);
+            match retention_record::replace(&local.context, Some(record), &new).await {
+                Ok(true) => {
+                    local.context.metrics.retention.size_deletions.inc();
+                    tracing::warn!(
+                        used = %size::format(used),
+                        limit = %size::format(limit),
+                        "this node's data exceeds retention-size; deleting {}",
+                        new.describe_size_cuts()
+                    );
+                }
+                // The record has changed; the next check decides again.
+                Ok(false) => {}
+                Err(error) => tracing::warn!(%error, "failed to free space for retention-size; will retry"),
+            }
+        }
+        status
+    }
+
+    fn measure(&mut self, local: &LocalShards, state: &RetentionState) -> DiskUsage {
+        let default = state.retention.value;
+        let classes = state.rules.classes(default);
+        let select = |class: &i64| {
+            state.rules.floors(default, |time| if time <= *class { i64::MAX } else { i64::MIN })
+        };
+        let selections: Vec<SeriesFloors> = classes[..classes.len() - 1].iter().map(select).collect();
+
+        let mut known = std::mem::take(&mut self.class_bytes);
+        if selections != self.selections {
+            known.clear();
+            self.selections = selections;
+        }
+
+        let mut usage = DiskUsage { classes, ..DiskUsage::default() };
+        for (id, handle) in local.ready_shards() {
+            let shard = &handle.shard;
+            usage.other += shard.state_bytes();
+            for day in shard.data_days().into_iter().filter(|day| *day >= day_of(state.floor())) {
+                let cached = known.remove(&(id, day));
+                let cached = cached.filter(|bytes| bytes.iter().sum::<u64>() == shard.day_bytes(day));
+                let bytes = match cached.map_or_else(|| self.split_by_class(shard, day), Ok) {
+                    Ok(bytes) => bytes,
+                    Err(error) => {
+                        tracing::warn!(shard = id.0, day = date(day), %error, "failed to measure a day; it does not count for retention-size");
+                        continue;
+                    }
+                };
+                let sums = usage.days.entry(day).or_insert_with(|| vec![0; bytes.len()]);
+                sums.iter_mut().zip(&bytes).for_each(|(sum, bytes)| *sum += bytes);
+                self.class_bytes.insert((id, day), bytes);
+            }
+        }
+        usage
+    }
+
+    fn split_by_class(&self, shard: &Shard, day: i64) -> Result<Vec<u64>, Failure> {
+        let total = shard.day_bytes(day);
+        let mut by_class = Vec::new();
+        let mut shorter = 0;
+        for selection in &self.selections {
+            let selected = shard.expired_bytes(day, selection)?.clamp(shorter, total);
+            by_class.push(selected - shorter);
+            shorter = selected;
+        }
+        by_class.push(total - shorter);
+        Ok(by_class)
+    }
+}
+
+/// About how many bytes the data of the days from `first` on takes here, by day, and all together with what is kept beside.
+pub(super) fn sizes(local: &LocalShards, first: i64) -> (BTreeMap<i64, u64>, u64) {
+    let (mut days, mut used) = (BTreeMap::new(), 0);
+    for (_, handle) in local.ready_shards() {
+        used += handle.shard.state_bytes();
+        for day in handle.shard.data_days().into_iter().filter(|day| *day >= first) {
+            let bytes = handle.shard.day_bytes(day);
+            *days.entry(day).or_insert(0) += bytes;
+            used += bytes;
+        }
+    }
+    (days, used)
+}

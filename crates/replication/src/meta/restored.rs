@@ -1,0 +1,53 @@
+//! The meta state of a restored cluster.
+
+use std::collections::BTreeMap;
+
+use model::{NodeId, ReplicaId, ShardId};
+use storage::MetaWrite;
+
+use super::members::Member;
+use super::settings::RestoreMode;
+use super::{Cluster, PlacedReplica, SETTINGS, encode_placed, member_key, replica_key, sole_member};
+
+/// A new cluster with the data of another one, and one replica of each shard.
+pub(crate) struct RestoredCluster {
+    pub(crate) id: u64,
+    /// Never empty.
+    pub(crate) members: Vec<(NodeId, Member)>,
+    pub(crate) replicas: BTreeMap<ShardId, (ReplicaId, NodeId)>,
+    pub(crate) next_replica: u64,
+    pub(crate) mode: RestoreMode,
+}
+
+impl RestoredCluster {
+    /// The writes that turn the state of `original` into that of this cluster.
+    pub(crate) fn writes(&self, original: &Cluster) -> Vec<MetaWrite> {
+        let (node, member) = &self.members[0];
+        let mut writes = sole_member(original, self.id, *node, member, &BTreeMap::new(), self.next_replica);
+        let mut put = |key, value| writes.push(MetaWrite::Put { key, value });
+
+        for (node, member) in &self.members[1..] {
+            put(member_key(*node), member.encode());
+        }
+        for (shard, (replica, node)) in &self.replicas {
+            put(
+                replica_key(*shard, *replica),
+                encode_placed(PlacedReplica { node: *node, founder: true, leaving: false }),
+            );
+        }
+
+        // With enough nodes, the missing replicas are then added by themselves.
+        let factor = match self.members.len() {
+            _ if self.mode == RestoreMode::Drill => 1,
+            ..3 => 1,
+            3..5 => original.settings.replication_factor().min(3),
+            _ => original.settings.replication_factor(),
+        };
+        let mut settings = original.settings.clone();
+        settings.version += 1;
+        settings.values.insert("replication-factor".to_owned(), factor.to_string());
+        settings.values.insert(RestoreMode::SETTING.to_owned(), self.mode.as_str().to_owned());
+        put(SETTINGS.to_vec(), settings.encode());
+        writes
+    }
+}

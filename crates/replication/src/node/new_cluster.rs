@@ -1,0 +1,196 @@
+//! Turns copied state into the data directory of a new cluster's node, for snapshots and restores.
+//!
+//! The parts of one restore do not communicate. Each derives the same meta state from the backup, with all parts as members,
+//! which learn each other's names and addresses when they start.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::path::Path;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use model::seam::SystemClock;
+use model::{LogIndex, NodeId, ReplicaId, ShardId};
+use prometheus_client::registry::Registry;
+use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
+use storage::{IncomingState, Store, Subject};
+
+use super::recover::with_voters;
+use crate::ReplicationError;
+use crate::data_dir::{MembershipState, random};
+use crate::maintenance::retention_record::suspend_size_limit;
+use crate::meta::Cluster;
+use crate::meta::members::{Member, NodeFacts};
+use crate::meta::restored::RestoredCluster;
+use crate::meta::settings::RestoreMode;
+use crate::raft::target::Target;
+
+/// Bytes of the segments of a copy's log, which has next to nothing in it; the node that starts on it makes larger ones.
+const SEGMENT_BYTES: u64 = 1 << 20;
+const MAX_PARTS: u32 = 1000;
+
+/// Where the state of a shard is.
+pub(super) enum ShardLocation {
+    /// In this node's database, as that replica's.
+    Here(ReplicaId),
+    /// Fetched from another node.
+    Fetched(IncomingState),
+}
+
+/// One of the data directories over which a restore spreads the shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestorePart {
+    index: u32,
+    count: u32,
+}
+
+impl RestorePart {
+    /// Part `number` of `count`, counted from 1.
+    pub fn new(number: u32, count: u32) -> Result<Self, String> {
+        if !(1..=count).contains(&number) || count > MAX_PARTS {
+            return Err(format!("expected K/N with 1 <= K <= N <= {MAX_PARTS}, such as 2/6"));
+        }
+        Ok(Self { index: number - 1, count })
+    }
+
+    /// The number of parts.
+    pub fn count(self) -> u32 {
+        self.count
+    }
+
+    /// Whether this part holds the state of a group.
+    pub fn includes(self, subject: Subject) -> bool {
+        match subject {
+            Subject::Meta => true,
+            Subject::Shard(shard) => self.index_of(shard) == self.index,
+        }
+    }
+
+    fn index_of(self, shard: ShardId) -> u32 {
+        shard.0 % self.count
+    }
+}
+
+/// The only part.
+impl Default for RestorePart {
+    fn default() -> Self {
+        Self { index: 0, count: 1 }
+    }
+}
+
+impl FromStr for RestorePart {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let numbers =
+            text.split_once('/').and_then(|(number, count)| number.parse().ok().zip(count.parse().ok()));
+        let (number, count) = numbers.unwrap_or_default();
+        Self::new(number, count)
+    }
+}
+
+/// The node to create.
+pub(super) struct NewNode<'a> {
+    pub(super) original: &'a Cluster,
+    /// The record of each member until its first start.
+    pub(super) member: Member,
+    pub(super) part: RestorePart,
+    pub(super) mode: RestoreMode,
+    /// The shards of this part.
+    pub(super) shards: BTreeMap<ShardId, ShardLocation>,
+}
+
+impl NewNode<'_> {
+    /// Makes the `store` in `dir` that of this node, closes it and creates its WAL. Returns the contents of its NODE file.
+    pub(super) fn create(
+        self,
+        dir: &Path,
+        store: Arc<Store>,
+    ) -> Result<(NodeId, MembershipState), ReplicationError> {
+        let cluster = self.plan(store.meta().mark().0);
+        let (node, member) = &cluster.members[self.part.index as usize];
+
+        let voters = cluster.members.iter().map(|(node, member)| (ReplicaId(member.meta_replica), *node));
+        let (start, mark) = with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
+        let mut writes = cluster.writes(self.original);
+        writes.extend(suspend_size_limit(store.meta())?);
+        store.meta().apply(LogIndex(start.index), &writes, &mark)?;
+        let mut logs = vec![(ReplicaId(member.meta_replica), start)];
+
+        let mut shards = Vec::new();
+        for (id, location) in self.shards {
+            let (replica, _) = cluster.replicas[&id];
+            if let ShardLocation::Fetched(incoming) = location {
+                store.install(Subject::Shard(id), replica, &incoming)?;
+            }
+            let shard = store.shard(id, replica)?;
+            let (start, mark) = with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
+            shard.set_mark(LogIndex(start.index), &mark);
+            logs.push((replica, start));
+            shards.push(shard);
+        }
+        store.flush(&shards)?;
+        drop((shards, store));
+
+        create_wal(dir, &logs)?;
+        Ok((*node, MembershipState::Member { cluster_id: cluster.id, meta_replica: member.meta_replica }))
+    }
+
+    fn plan(&self, meta_index: LogIndex) -> RestoredCluster {
+        let count = u64::from(self.part.count);
+        // Parts of another backup, or with other options, belong to another cluster and are rejected as peers.
+        let id = match count {
+            1 => random(),
+            _ => derive_id(&[self.original.id, meta_index.0, count, self.mode as u64]),
+        };
+
+        let first_replica = self.original.next_replica;
+        let member = |index: u64| {
+            let mut member = Member {
+                meta_replica: first_replica + index,
+                facts: NodeFacts::default(),
+                ..self.member.clone()
+            };
+            if count > 1 {
+                member.name = format!("restored-part-{}", index + 1);
+                member.zone.clear();
+                member.address.clear();
+            }
+            (NodeId(derive_id(&[id, index])), member)
+        };
+        let members: Vec<_> = (0..count).map(member).collect();
+
+        let mut next_replica = first_replica + count;
+        let mut replicas = BTreeMap::new();
+        for shard in self.original.map.all_shards() {
+            let replica = match self.shards.get(&shard) {
+                Some(ShardLocation::Here(replica)) => *replica,
+                _ => ReplicaId(next_replica),
+            };
+            next_replica += 1;
+            replicas.insert(shard, (replica, members[self.part.index_of(shard) as usize].0));
+        }
+        RestoredCluster { id, members, replicas, next_replica, mode: self.mode }
+    }
+}
+
+fn derive_id(inputs: &[u64]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    inputs.iter().for_each(|input| hasher.write_u64(*input));
+    hasher.finish().max(1)
+}
+
+/// Creates a WAL in which each replica's log begins after the given entry.
+fn create_wal(dir: &Path, logs: &[(ReplicaId, LogId)]) -> Result<(), ReplicationError> {
+    let files = DiskFiles::new(&dir.join("log"))
+        .map_err(ReplicationError::io(dir.display().to_string(), "create WAL"))?;
+    let config = LogConfig { segment_bytes: SEGMENT_BYTES, ..LogConfig::default() };
+    let wal = Wal::open(Arc::new(files), config, Arc::new(SystemClock::new()), &mut Registry::default())?;
+    for (replica, start) in logs {
+        let vote = Vote { term: start.term, voted_for: replica.0, committed: false };
+        // Closing the WAL reports a failure of these writes.
+        wal.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
+        wal.purge(GroupId(replica.0), *start, Box::new(|_| {}))?;
+    }
+    Ok(wal.close()?)
+}

@@ -1,0 +1,194 @@
+//! Keeps a restored cluster from acting as production before it is one.
+//!
+//! The copy has the rules, receivers and firing alerts of the original, but no current samples: it would resolve real incidents
+//! and page about absent series. Its rules run, and `hold` decides which notifications wait. The coordination store records
+//! when each tenant's samples arrived again, under `restored/CLUSTER_ID/TENANT`.
+
+mod hold;
+mod sink;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use api::Notifications;
+use model::seam::{Clock, ClusterView as _};
+use model::{Failure, TenantId};
+use parking_lot::{Mutex, RwLock};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use replication::data_dir::MembershipState;
+use replication::{Operator, Replication, RestoreMode};
+use ruler::notifier::Alertmanagers;
+
+use self::hold::{AlertFacts, NotificationHold};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const DRILL: &str =
+    "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups.";
+/// Without the tenants' names, because all tenants see it.
+const HOLD: &str = "This cluster was restored: each tenant's notifications are held until its samples arrive again \
+                    (isobar_restore_notifications_held). `isobar cluster settings restore-mode=off` releases them all.";
+
+/// The restrictions of a restored cluster, on one node. In other clusters it restricts nothing.
+pub(super) struct RestoreGuard {
+    replication: Weak<Replication>,
+    clock: Arc<dyn Clock>,
+    hold: RwLock<NotificationHold>,
+    /// When this node first stored current samples of each tenant.
+    writing: Mutex<BTreeMap<TenantId, i64>>,
+    held: Family<[(&'static str, String); 1], Gauge>,
+    drill: Gauge,
+}
+
+impl RestoreGuard {
+    pub(super) fn new(
+        replication: &Arc<Replication>,
+        settings: &api::Settings,
+        registry: &mut Registry,
+    ) -> Arc<Self> {
+        let clock = replication.agreed_clock();
+        let hold = NotificationHold::new(settings.default_tenant.clone(), settings.tenancy, clock.now_ms());
+        let guard = Self {
+            replication: Arc::downgrade(replication),
+            clock,
+            hold: RwLock::new(hold),
+            writing: Mutex::default(),
+            held: Family::default(),
+            drill: Gauge::default(),
+        };
+        registry.register(
+            "isobar_restore_notifications_held",
+            "Tenants with alerting rules whose notifications are held until their samples arrive again",
+            guard.held.clone(),
+        );
+        registry.register(
+            "isobar_restore_drill",
+            "Whether this cluster was restored with --drill",
+            guard.drill.clone(),
+        );
+        Arc::new(guard)
+    }
+
+    fn mode(&self) -> Option<RestoreMode> {
+        self.replication.upgrade()?.restore_mode()
+    }
+
+    fn is_drill(&self) -> bool {
+        self.mode() == Some(RestoreMode::Drill)
+    }
+
+    /// Removes from a configuration what a drill must not do.
+    pub(super) fn restrict(&self, loaded: &mut config::LoadedConfig) {
+        if self.is_drill() {
+            loaded.remote_write.clear();
+            loaded.isobar.backup = None;
+        }
+    }
+
+    /// Makes the built-in alerting and the notifier for external Alertmanagers hold notifications.
+    pub(super) fn install(self: &Arc<Self>, alerting: &alert::Alerting, external: &Alertmanagers) {
+        let guard = Arc::clone(self);
+        alerting.set_hold(Arc::new(move |alert, now| {
+            guard.holds(&AlertFacts {
+                labels: &alert.labels,
+                starts_at: alert.starts_at,
+                updated_at: alert.updated_at,
+                is_resolved: alert.is_resolved(now),
+                is_from_rule: alert.expiry == alert::Expiry::Held,
+            })
+        }));
+
+        let guard = Arc::clone(self);
+        external.set_hold(Arc::new(move |alert| {
+            guard.holds(&AlertFacts {
+                labels: &alert.labels,
+                starts_at: alert.starts_at,
+                updated_at: alert.evaluated_at,
+                is_resolved: alert.ends_at <= alert.evaluated_at,
+                is_from_rule: true,
+            })
+        }));
+    }
+
+    fn holds(&self, alert: &AlertFacts<'_>) -> bool {
+        match self.mode() {
+            None => false,
+            Some(RestoreMode::Drill) => true,
+            Some(RestoreMode::Hold) => self.hold.read().holds(alert, self.clock.now_ms()),
+        }
+    }
+
+    /// Sets the rule groups of all tenants, and the global `scrape_interval` in ms.
+    pub(super) fn set_rules(&self, groups: &[ruler::Group], scrape_interval: i64) {
+        self.hold.write().set_rules(groups, scrape_interval);
+    }
+
+    /// Records returning tenants and shows the restrictions. A node that `evaluates_rules` knows all tenants to wait for, and
+    /// ends the hold after the last one.
+    pub(super) async fn run(
+        &self,
+        replication: &Arc<Replication>,
+        banners: &Notifications,
+        evaluates_rules: bool,
+    ) -> Infallible {
+        loop {
+            let mode = self.mode();
+            let note = mode.map(|mode| if mode == RestoreMode::Drill { DRILL } else { HOLD });
+            if replication.set_note("restore", note) {
+                tracing::warn!("{}", note.unwrap_or("notifications are no longer held after the restore"));
+            }
+            banners.replace("restore", note.into_iter().map(str::to_owned).collect(), self.clock.now_ms());
+            self.drill.set(self.is_drill().into());
+
+            if mode != Some(RestoreMode::Hold) {
+                self.held.clear();
+            } else if let Err(error) = self.update_hold(replication, evaluates_rules).await {
+                tracing::warn!(%error, "failed to update which tenants' notifications are held; will retry");
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn update_hold(&self, replication: &Arc<Replication>, may_end: bool) -> Result<(), Failure> {
+        let MembershipState::Member { cluster_id, .. } = replication.identity().standing else {
+            return Ok(());
+        };
+        let prefix = format!("restored/{cluster_id:016x}/");
+        let coordinator = replication.duties();
+        let now = self.clock.now_ms();
+
+        let parse = |(key, time): (Vec<u8>, Vec<u8>)| {
+            let tenant = TenantId::new(std::str::from_utf8(&key[prefix.len()..]).ok()?).ok()?;
+            Some((tenant, String::from_utf8(time).ok()?.parse().ok()?))
+        };
+        let returned: BTreeMap<TenantId, i64> =
+            coordinator.read(prefix.as_bytes())?.into_iter().filter_map(parse).collect();
+        let mut new = self.writing.lock().clone();
+        new.retain(|tenant, _| !returned.contains_key(tenant));
+        self.hold.write().returned = returned;
+
+        self.held.clear();
+        for tenant in self.hold.read().waiting_tenants() {
+            self.held.get_or_create(&[("tenant", tenant.to_string())]).set(1);
+        }
+
+        for (tenant, since) in new {
+            let key = format!("{prefix}{tenant}").into_bytes();
+            if coordinator
+                .change(vec![(key.clone(), None)], vec![(key, Some(since.to_string().into_bytes()))])
+                .await?
+            {
+                tracing::info!(%tenant, "samples arrive again after the restore; the tenant's notifications resume");
+            }
+        }
+
+        if may_end && self.hold.read().is_over(now) {
+            let off = vec![(RestoreMode::SETTING.to_owned(), "off".to_owned())];
+            Operator(Arc::clone(replication)).change_settings(off).await?;
+        }
+        Ok(())
+    }
+}

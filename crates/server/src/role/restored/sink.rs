@@ -1,0 +1,69 @@
+//! Notices when a tenant's samples arrive again after a restore.
+
+use std::sync::Arc;
+
+use model::seam::{BoxFuture, SampleSink, WriteBatch, WriteReport};
+use model::{Failure, Labels};
+use replication::RestoreMode;
+
+use super::RestoreGuard;
+
+/// Older samples are a sender's backlog, which rules do not see: PromQL's default lookback, in ms.
+const MAX_AGE: i64 = 300_000;
+
+struct ObservingSink {
+    guard: Arc<RestoreGuard>,
+    inner: Arc<dyn SampleSink>,
+}
+
+impl RestoreGuard {
+    /// Wraps the sink of senders or of scrapes. The output of rules must bypass it.
+    pub(in crate::role) fn observe(self: &Arc<Self>, inner: Arc<dyn SampleSink>) -> Arc<dyn SampleSink> {
+        Arc::new(ObservingSink { guard: Arc::clone(self), inner })
+    }
+}
+
+impl SampleSink for ObservingSink {
+    fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
+        let guard = &self.guard;
+        if guard.mode() != Some(RestoreMode::Hold)
+            || guard.writing.lock().contains_key(&batch.tenant)
+            || !has_current_samples(&batch, guard.clock.now_ms())
+        {
+            return self.inner.write(batch);
+        }
+
+        Box::pin(async move {
+            let tenant = batch.tenant.clone();
+            let arrived = guard.clock.now_ms();
+            let report = self.inner.write(batch).await?;
+            if report.written.samples + report.written.histograms > 0 {
+                guard.writing.lock().entry(tenant).or_insert(arrived);
+            }
+            Ok(report)
+        })
+    }
+}
+
+fn has_current_samples(batch: &WriteBatch, now: i64) -> bool {
+    let floats = batch.samples.iter().map(|sample| sample.timestamp);
+    let mut timestamps = floats.chain(batch.histograms.iter().map(|(timestamp, _)| *timestamp));
+    !batch.backfill
+        && timestamps.any(|timestamp| timestamp > now - MAX_AGE)
+        && (batch.scrape.is_none() || is_workload_scrape(batch))
+}
+
+/// Failed scrapes and those of Isobar itself happen wherever a copy runs, so they do not show that it is in use.
+fn is_workload_scrape(batch: &WriteBatch) -> bool {
+    let mut has_own_series = false;
+    for series in batch.series.iter() {
+        let bytes = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
+        let Ok(labels) = Labels::from_canonical(bytes) else { continue };
+        let name = labels.metric_name();
+        if name.starts_with("isobar_") {
+            return false;
+        }
+        has_own_series |= name != "up" && !name.starts_with("scrape_");
+    }
+    has_own_series
+}

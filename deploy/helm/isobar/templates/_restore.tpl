@@ -1,0 +1,48 @@
+{{/* The init container that restores a storage pod's part of a backup: (list $ values), with the values of the storage pods. */}}
+{{- define "isobar.restoreContainer" -}}
+{{- $root := first . }}
+{{- $own := last . }}
+{{- $restore := $root.Values.restore }}
+{{- if or (lt (int $restore.parts) 1) (gt (int $restore.parts) (int $root.Values.replicas)) }}
+{{- fail "restore.parts must be the number of storage pods to restore into, from 1 to replicas; remove restore.backup once the restore is complete" }}
+{{- end -}}
+name: restore
+image: {{ include "isobar.image" $root | quote }}
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+args:
+- tsdb
+- restore
+- --storage.tsdb.path=/var/lib/isobar/data
+- {{ printf "--objstore.config-file=/etc/isobar/restore/%s" $restore.objstoreKey | quote }}
+- {{ printf "--backup=%s" $restore.backup | quote }}
+- --pod=$(POD_NAME)
+- --pods={{ int $restore.parts }}
+{{- if $restore.drill }}
+- --drill
+{{- end }}
+{{- if $restore.skipCorrupt }}
+- --skip-corrupt
+{{- end }}
+env:
+- name: POD_NAME
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+{{- with $own.extraEnv }}{{ toYaml . | nindent 0 }}{{ end }}
+{{- with $own.extraEnvFrom }}
+envFrom: {{ toJson . }}
+{{- end }}
+{{- with $own.resources }}
+resources: {{ toJson . }}
+{{- end }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+volumeMounts:
+- {name: data, mountPath: /var/lib/isobar}
+- {name: restore, mountPath: /etc/isobar/restore, readOnly: true}
+{{- if $root.Values.filesSecret }}
+- {name: secrets, mountPath: /etc/isobar/secrets, readOnly: true}
+{{- end }}
+{{- with $own.extraVolumeMounts }}{{ toYaml . | nindent 0 }}{{ end }}
+{{- end }}

@@ -1,0 +1,123 @@
+//! Deletion as the last resort: the size limit, full disks and reverted retention rules.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use tests::cluster::{self, PATIENCE};
+use tests::node::Node;
+use tests::power::{self, Disk};
+use tests::three;
+
+use crate::support::*;
+
+/// Writes a configuration with one retention rule, and returns its flag.
+fn keep(dir: &Path, metric: &str, time: &str) -> Result<String> {
+    let file = dir.join("config.yml");
+    std::fs::write(&file, format!("isobar: {{retention: [{{match: {metric}, time: {time}}}]}}"))?;
+    Ok(format!("--config.file={}", file.display()))
+}
+
+fn count(node: &Node, metric: &str) -> Result<f64> {
+    Ok(node.value(&format!("sum(count_over_time({metric}[30d]))"), None)?.unwrap_or(0.0))
+}
+
+fn file_bytes(data: &Path) -> Result<u64> {
+    day_files(data).iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len())).sum()
+}
+
+#[test]
+fn the_size_limit_takes_from_the_shortest_retention_and_says_so() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
+    let mut node =
+        History::new(8).sealed_node(&data, &[&keep(dir.path(), "latency", "2y")?, ADMIN, TWO_SHARDS])?;
+    let long = count(&node, "latency")?;
+    let short = count(&node, "temperature")?;
+
+    let limit = file_bytes(&data)? * 3 / 4;
+    cluster::command(&node, &["settings", &format!("retention-size={limit}B")])?;
+    wait_for_banner(&mut node, "A deletion is pending")?;
+    ensure!(metric(&node, "isobar_retention_pending_deletion{cause=\"size\"}")? == 1.0);
+    ensure!(count(&node, "temperature")? == short);
+
+    cluster::command(&node, &["settings", "retention-delay=0s"])?;
+    wait_for_banner(&mut node, "of series with a retention of up to 15d")?;
+    node.eventually(PATIENCE, "the data is within the limit", |node| {
+        Ok((metric(node, "isobar_retention_size_used_bytes")? <= limit as f64).then_some(()))
+    })?;
+    ensure!(metric(&node, "isobar_retention_size_deletions_total")? >= 1.0);
+    ensure!(count(&node, "latency")? == long);
+    let left = count(&node, "temperature")?;
+    ensure!(short / 3.0 < left && left < short, "{left} of {short}");
+    Ok(())
+}
+
+#[test]
+fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
+    if !tests::tier("root", power::missing()) {
+        return Ok(());
+    }
+    // Whole days expire with the shorter rule; with the longer one their files are rewritten.
+    for (initial, time) in [("15d", "3d"), ("2y", "2y")] {
+        let dir = tempfile::tempdir()?;
+        let mut disk = Disk::new(256)?;
+        let data = disk.root().join("data");
+        let config = keep(dir.path(), "latency", initial)?;
+        let mut node = History::new(8).sealed_node(&data, &[&config, ADMIN, TWO_SHARDS])?;
+        let before = file_bytes(&data)?;
+
+        disk.fill()?;
+        node.eventually(PATIENCE, "the disk is full", |node| {
+            Ok((metric(node, "isobar_replication_disk_free_bytes")? < 1e6).then_some(()))
+        })?;
+        keep(dir.path(), "latency", time)?;
+        node.signal("HUP")?;
+        cluster::command(&node, &["settings", "retention=3d", "retention-delay=0s"])?;
+        node.eventually(PATIENCE, "space is freed", |_| Ok((file_bytes(&data)? < before / 2).then_some(())))?;
+
+        disk.cut(node.pid())?;
+        drop(node);
+        disk.restore()?;
+        disk.free()?;
+        let node = Node::start(&data, &[&config, TWO_SHARDS])?;
+        ensure!(count(&node, "temperature")? > 6.0 * 1440.0 && count(&node, "latency")? > 0.0);
+        ensure!(metric(&node, "isobar_storage_corruptions_total")? == 0.0);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_replica_that_missed_a_shorter_rule_and_its_reversal_has_the_same_samples() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let history = History::new(6);
+    let flags = [&keep(dir.path(), "temperature", "2y")?, ADMIN, TWO_SHARDS];
+    let (mut nodes, address) = three::start(dir.path(), &flags)?;
+    history.write(&nodes[0])?;
+    cluster::command(&nodes[0], &["settings", "retention-delay=0s"])?;
+    nodes.remove(2).stop()?;
+
+    let first_day = |node: &Node| {
+        node.value("sum(count_over_time(temperature[1d]))", Some(history.start as f64 / 1e3 + 86_000.0))
+    };
+    keep(dir.path(), "temperature", "3d")?;
+    nodes.iter().try_for_each(|node| node.signal("HUP"))?;
+    nodes[0]
+        .eventually(PATIENCE, "old samples expire", |node| Ok(first_day(node)?.is_none().then_some(())))?;
+
+    keep(dir.path(), "temperature", "2y")?;
+    nodes.iter().try_for_each(|node| node.signal("HUP"))?;
+    let again = Vec::from_iter((0..6).map(|target| {
+        let labels =
+            [("__name__", "temperature"), ("job", "history"), ("instance", &format!("host-{target}"))];
+        tests::remote_write::Series::of(&labels).float(history.start + 30_000, 1.0)
+    }));
+    nodes[0].eventually(PATIENCE, "old samples are accepted again", |node| write(node, &again).map(Some))?;
+
+    nodes.push(three::spawn(dir.path(), "c", Some(&address), &flags)?.0);
+    nodes[2].wait_until_ready()?;
+    for node in &mut nodes {
+        let found = node.eventually(PATIENCE, "the query succeeds", first_day)?;
+        ensure!(found == 6.0, "{found} samples");
+    }
+    Ok(())
+}

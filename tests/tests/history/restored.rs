@@ -1,0 +1,135 @@
+//! A restored cluster: in parts, above the size limit, before its senders return, and as a drill.
+
+use anyhow::{Result, ensure};
+use model::seam::{Clock as _, SystemClock};
+use tests::cluster::{self, PATIENCE, is_whole};
+use tests::node::Node;
+use tests::receivers::Receivers;
+use tests::remote_write::Series;
+use tests::sink::Sink;
+use tests::three;
+
+use crate::backup::{fails_with, restore, server, tsdb};
+use crate::support::*;
+
+#[test]
+fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let history = History::new(2);
+    let location = format!("file://{}/backups", dir.path().display());
+    let flags = [ADMIN, "--cluster.shards=4"];
+    let (original, _) = three::start(&dir.path().join("original"), &flags)?;
+    history.write(&original[0])?;
+    let expected = history.results(&original[0])?;
+    tsdb(&["backup", &server(&original[0]), &location])?;
+    drop(original);
+
+    let backup = format!("--backup={}", tsdb(&["restore", "--list", &location])?.trim());
+    let restore_into =
+        |name: &str, part: &[&str]| restore(&dir.path().join(name), &[part, &[&backup, &location]].concat());
+    fails_with(restore_into("a", &["--part=4/3"]), "expected K/N")?;
+    restore_into("a", &["--part=1/3"])?;
+    restore_into("b", &["--part=2/3"])?;
+    restore_into("c", &["--pod=isobar-2", "--pods=3"])?;
+    ensure!(restore_into("c", &["--pod=isobar-2", "--pods=3"])?.contains("nothing to restore"));
+    ensure!(restore_into("d", &["--pod=isobar-3", "--pods=3"])?.contains("nothing to restore"));
+
+    let (mut nodes, _) = three::start(dir.path(), &flags)?;
+    ensure!(cluster::status(&nodes[0])?["settings"]["replication-factor"] == "3");
+    nodes[1].eventually(PATIENCE, "every shard has three replicas", is_whole)?;
+    nodes.remove(0).stop()?;
+    nodes[0].eventually(PATIENCE, "the history is whole", |node| history.check(node, &expected).map(Some))
+}
+
+#[test]
+fn the_size_limit_waits_until_the_restored_data_fits() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let history = History::new(3);
+    let location = format!("file://{}/backups", dir.path().display());
+    let original = history.sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    cluster::command(&original, &["settings", "retention-size=1GB", "retention-delay=0s"])?;
+    tsdb(&["backup", &server(&original), &location])?;
+
+    restore(&dir.path().join("copy"), &[&location])?;
+    let mut copy =
+        Node::start(&dir.path().join("copy"), &[NO_CONFIG, ADMIN, "--storage.tsdb.retention.size=10KB"])?;
+    wait_for_banner(&mut copy, "is suspended after a restore")?;
+    cluster::command(&copy, &["settings", "retention-size=1GB"])?;
+    copy.eventually(PATIENCE, "the limit applies again", |node| {
+        Ok((metric(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
+    })?;
+    history.check(&copy, &history.results(&original)?)
+}
+
+const RULES: &str = "groups: [{name: g, interval: 1s, rules: [\
+    {alert: Outage, expr: 'last_over_time(errors[20s]) > 0'}, {alert: NoSamples, expr: 'absent_over_time(errors[20s])'}]}]";
+
+#[test]
+fn a_copy_notifies_once_its_samples_arrive_and_a_drill_never() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let receivers = Receivers::start()?;
+    let sink = Sink::start()?;
+    let location = format!("file://{}/backups", dir.path().display());
+    std::fs::write(dir.path().join("rules.yml"), RULES)?;
+    let start = |name: &str| {
+        let root = dir.path().display();
+        let hook = &receivers.address;
+        let routes = format!(
+            "route: {{receiver: r, group_by: [alertname], group_wait: 0s, group_interval: 1s}}\n\
+             receivers: [{{name: r, webhook_configs: [{{url: 'http://{hook}/{name}'}}]}}]"
+        );
+        let config = format!(
+            "global: {{scrape_interval: 3s}}\nrule_files: [rules.yml]\n\
+             alerting: {{alertmanagers: [{{path_prefix: /{name}, static_configs: [{{targets: ['{hook}']}}]}}]}}\n\
+             scrape_configs: [{{job_name: down, static_configs: [{{targets: ['{hook}']}}]}}]\n\
+             remote_write: [{{url: 'http://{}/write', write_relabel_configs: [{{target_label: from, replacement: {name}}}]}}]\n\
+             isobar: {{alertmanager_file: {name}-routes.yml, backup: {{destination: 'file://{root}/{name}-backups'}}}}",
+            sink.address
+        );
+        std::fs::write(dir.path().join(format!("{name}-routes.yml")), routes)?;
+        std::fs::write(dir.path().join(format!("{name}.yml")), config)?;
+        Node::start(&dir.path().join(name), &[&format!("--config.file={root}/{name}.yml"), ADMIN, TWO_SHARDS])
+    };
+    let send = |node: &Node, errors| {
+        write(node, &[Series::of(&[("__name__", "errors")]).float(SystemClock::new().now_ms(), errors)])
+    };
+    let outage = |path: &str, status: &str| {
+        receivers.find(path, |body| body["groupLabels"]["alertname"] == "Outage" && body["status"] == status)
+    };
+    let is_quiet = |path: &str| {
+        receivers.got(path).is_empty() && receivers.got(&format!("{path}/api/v2/alerts")).is_empty()
+    };
+
+    let mut original = start("original")?;
+    original.eventually(PATIENCE, "the outage has paged, and that is recorded", |node| {
+        send(node, 1.0)?;
+        let is_recorded = node.get("/api/v1/notification_log")?.1.contains("Outage");
+        Ok(outage("/original", "firing").filter(|_| is_recorded))
+    })?;
+    tsdb(&["backup", &server(&original), &location])?;
+    drop(original);
+
+    restore(&dir.path().join("copy"), &[&location])?;
+    restore(&dir.path().join("drill"), &["--drill", &location])?;
+    let mut copy = start("copy")?;
+    let mut drill = start("drill")?;
+    wait_for_banner(&mut copy, "notifications are held")?;
+    wait_for_banner(&mut drill, "restore drill")?;
+    copy.eventually(PATIENCE, "the copy has missed its samples for several evaluations", |node| {
+        node.value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
+    })?;
+    ensure!(is_quiet("/copy"));
+    ensure!(metric(&copy, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
+
+    copy.eventually(PATIENCE, "the copy resolves the outage and forwards samples", |node| {
+        send(node, 0.0)?;
+        send(&drill, 0.0)?;
+        Ok(outage("/copy", "resolved").filter(|_| !sink.samples("errors", &[("from", "copy")]).is_empty()))
+    })?;
+    copy.wait_for("notifications are no longer held")?;
+    ensure!(receivers.find("/copy", |body| body["status"] == "firing").is_none());
+
+    ensure!(is_quiet("/drill") && sink.samples("errors", &[("from", "drill")]).is_empty());
+    ensure!(dir.path().join("copy-backups").exists() && !dir.path().join("drill-backups").exists());
+    fails_with(cluster::command(&drill, &["settings", "restore-mode=off"]), "a drill stays a drill")
+}
