@@ -110,6 +110,26 @@ groups:
     annotations:
       summary: Tenant {{ $labels.held_tenant }} has sent no samples since the restore and gets no notifications
       runbook_url: docs/operate/runbooks.md#isobarnotificationsheld
+  - alert: IsobarBackupCorrupt
+    expr: increase(isobar_backup_corruptions_total[1d]) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: A scheduled backup on {{ $labels.instance }} found corrupt objects in its destination
+      runbook_url: docs/operate/runbooks.md#isobarbackupcorrupt
+  - alert: IsobarShardsWaitingForSpace
+    expr: max(isobar_cluster_shards_waiting_for_space) > 0
+    for: 5m
+    labels: {severity: ticket}
+    annotations:
+      summary: '{{ $value }} shards need a new replica, but no node has room for it'
+      runbook_url: docs/operate/runbooks.md#isobarshardswaitingforspace
+  - alert: IsobarQuorumInOneZone
+    expr: max(isobar_cluster_shards_with_quorum_in_one_zone and isobar_cluster_zones >= 3) > 0
+    for: 1h
+    labels: {severity: ticket}
+    annotations:
+      summary: '{{ $value }} shards would be unavailable after the failure of one zone'
+      runbook_url: docs/operate/runbooks.md#isobarquoruminonezone
   - alert: IsobarDayFilesFail
     expr: increase(isobar_storage_day_file_failures_total[2h]) > 0
     labels: {severity: ticket}
