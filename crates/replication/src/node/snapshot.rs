@@ -23,7 +23,7 @@ use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use super::{NodeParts, Replication};
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::{Identity, remove_parts, write_identity};
+use crate::data_dir::{Identity, random, remove_parts, write_identity};
 use crate::error::RETRY;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
