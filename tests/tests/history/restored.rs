@@ -18,6 +18,7 @@ fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     let history = History::new(2);
     let location = format!("file://{}/backups", dir.path().display());
     let flags = [ADMIN, "--cluster.shards=4"];
+    std::fs::create_dir(dir.path().join("original"))?;
     let (original, _) = three::start(&dir.path().join("original"), &flags)?;
     history.write(&original[0])?;
     let expected = history.results(&original[0])?;
