@@ -15,7 +15,7 @@ use crate::support::*;
 #[test]
 fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let history = History::new(2);
+    let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
     let flags = [ADMIN, "--cluster.shards=4"];
     std::fs::create_dir(dir.path().join("original"))?;
