@@ -1,5 +1,6 @@
 //! The four S3 operations that backups need. Credentials, signatures and connections are those of `http_client`.
 
+mod checksum;
 mod client;
 mod endpoint;
 mod headers;
@@ -9,7 +10,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use config::backup::S3Config;
+use config::backup::{ChecksumAlgorithm, S3Config};
 use http::{HeaderMap, Method};
 use http_client::api::escape;
 use http_client::xml;
@@ -25,6 +26,7 @@ pub(crate) struct S3Store {
     get_headers: HeaderMap,
     put_headers: HeaderMap,
     send_content_md5: bool,
+    checksum: Option<ChecksumAlgorithm>,
     list_objects_v1: bool,
 }
 
@@ -40,7 +42,9 @@ impl S3Store {
             prefix: segments.flat_map(|segment| [segment, "/"]).collect(),
             get_headers: headers::for_get(config)?,
             put_headers: headers::for_put(config)?,
-            send_content_md5: !config.omit_content_md5,
+            // Directory buckets do not support that header.
+            send_content_md5: !config.omit_content_md5 && !config.is_directory_bucket,
+            checksum: config.checksum,
             list_objects_v1: config.list_objects_v1,
         })
     }
@@ -96,6 +100,10 @@ impl Store for S3Store {
         let mut headers = self.put_headers.clone();
         if self.send_content_md5 {
             headers::insert(&mut headers, "content-md5", &headers::md5_base64(&body))?;
+        }
+        if let Some(algorithm) = self.checksum {
+            let (name, value) = checksum::header(algorithm, &body);
+            headers::insert(&mut headers, name, &value)?;
         }
 
         let request = S3Request { headers, body, ..self.object_request(Method::PUT, key) };

@@ -1,5 +1,6 @@
 //! Where backups go: `isobar.backup`, destination URLs, and object storage configuration files in the format of Thanos.
 
+mod environment;
 mod objstore;
 
 use std::collections::BTreeMap;
@@ -8,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use http_client::auth::aws::Account;
 use http_client::auth::environment::LookUp;
-use http_client::{HttpConfig, ProxyConfig, Secret};
+use http_client::{HttpConfig, Secret};
 
 use crate::section::Section;
 
@@ -85,6 +86,24 @@ pub struct S3Config {
     pub sts_endpoint: Option<String>,
     /// Server-side encryption.
     pub encryption: Option<Encryption>,
+    /// Replaces the account's default KMS key.
+    pub kms_key_id: Option<String>,
+    /// The encryption context for KMS.
+    pub kms_context: BTreeMap<String, String>,
+    /// Overrides whether the bucket uses an S3 Bucket Key.
+    pub bucket_key_enabled: Option<bool>,
+    /// Whether requests accept the charges of a Requester Pays bucket.
+    pub requester_pays: bool,
+    /// Whether requests are anonymous.
+    pub skip_signature: bool,
+    /// Whether signatures leave out the body.
+    pub unsigned_payload: bool,
+    /// Whether the bucket is one of S3 Express One Zone.
+    pub is_directory_bucket: bool,
+    /// Sent with each upload.
+    pub checksum: Option<ChecksumAlgorithm>,
+    /// Of uploads, unless `put_user_metadata` has one.
+    pub default_content_type: Option<String>,
     /// Headers and metadata of each upload.
     pub put_user_metadata: BTreeMap<String, String>,
     /// Whether uploads lack `Content-MD5`, which Object Lock requires.
@@ -97,34 +116,28 @@ pub struct S3Config {
     pub http: HttpConfig,
 }
 
-/// `sse_config`.
+/// The type of server-side encryption.
 #[derive(Clone, Debug)]
 pub enum Encryption {
     /// `SSE-S3`.
     S3,
     /// `SSE-KMS`.
-    Kms {
-        /// Replaces the account's default key.
-        key_id: Option<String>,
-        /// The encryption context.
-        context: BTreeMap<String, String>,
-    },
+    Kms,
+    /// `DSSE-KMS`.
+    DualLayerKms,
     /// `SSE-C`, with the file that holds the key.
-    CustomerKey(PathBuf),
+    CustomerKeyFile(PathBuf),
+    /// `SSE-C`, with the key in base64.
+    CustomerKeyBase64(Secret),
 }
 
-impl S3Config {
-    fn read_environment(&mut self, env: LookUp<'_>) {
-        let look_up = |name: &str| match name {
-            "AWS_ENDPOINT_URL_STS" => self.sts_endpoint.clone().or_else(|| env(name)),
-            // Earlier versions accepted these spellings. Ignoring them would send requests to another server.
-            "AWS_ENDPOINT_URL_S3" => env(name).or_else(|| env("AWS_ENDPOINT")),
-            "AWS_EC2_METADATA_SERVICE_ENDPOINT" => env(name).or_else(|| env("AWS_METADATA_ENDPOINT")),
-            _ => env(name),
-        };
-        self.account.environment = Account::new(&look_up).environment;
-        self.http.proxy = ProxyConfig::from_environment(env);
-    }
+/// An additional checksum of uploads, which the server verifies and stores.
+#[derive(Clone, Copy, Debug)]
+pub enum ChecksumAlgorithm {
+    /// SHA-256.
+    Sha256,
+    /// CRC-64/NVME.
+    Crc64Nvme,
 }
 
 impl fmt::Display for Destination {
@@ -186,7 +199,7 @@ impl Destination {
             {
                 return Err("the name of the bucket is missing or invalid".to_owned());
             }
-            s3.read_environment(env);
+            s3.read_environment(env)?;
         }
         Ok((found, ignored.unwrap_or_default()))
     }
@@ -208,6 +221,8 @@ mod tests {
         let s3 = "{type: s3, prefix: p, config: {bucket: b, endpoint: 'h:1', part_size: 5, sse_config: {type: ''}}}";
         assert_eq!(destination(None, s3), Ok(("s3://b/p".into(), vec!["config.part_size".into()])));
         assert_eq!(destination(Some("s3://c/d/e"), s3).unwrap().0, "s3://c/d/e");
+        let of_store = "{type: S3, hedging_config: {enabled: true}, config: {bucket: b, endpoint: 'h/', bucket_lookup_type: Path}}";
+        assert_eq!(destination(None, of_store), Ok(("s3://b/".into(), vec!["hedging_config".into()])));
         assert_eq!(destination(Some("file:///a b"), "").unwrap().0, "/a b");
         assert_eq!(
             destination(None, "{type: FILESYSTEM, prefix: p, config: {directory: /d}}").unwrap().0,
@@ -221,7 +236,7 @@ mod tests {
             (Some("file://relative"), "", "expected file:///"),
             (Some("s3://key:hunter2@b"), "", "bucket"),
             (None, "type: $(ISOBAR_UNSET)", "line 1: the environment variable ISOBAR_UNSET is not set"),
-            (None, "type: GCS", "expected S3"),
+            (None, "type: GCS", "`type: S3` with `endpoint: storage.googleapis.com`"),
             (None, "{type: S3, config: {bucket: b, secret_key: hunter2}}", "must be set together"),
             (None, "{type: S3, config: {bucket: b, endpoint: 'http://h'}}", "HOST:PORT"),
             (None, "{type: S3, config: {bucket: b, sse_config: {type: SSE-C}}}", "SSE-C"),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use config::backup::S3Config;
 use http::{HeaderMap, Method};
 use http_client::api::{ApiError, text};
-use http_client::auth::aws::S3Signer;
+use http_client::auth::aws::{S3Service, S3Signer};
 use http_client::{HttpConfig, OutboundRequest, OutboundResponse, RequestClient, Secret, xml};
 use model::seam::{Clock, SystemClock};
 use model::text::beginning;
@@ -71,16 +71,16 @@ impl S3Client {
         let http = RequestClient::new(&settings, http_client::USER_AGENT, Arc::clone(&clock));
         http.check().map_err(|error| error.to_string())?;
 
-        let mut common_headers = HeaderMap::new();
-        if let (Some(token), Some(_)) = (&config.session_token, &config.account.keys) {
-            headers::insert(&mut common_headers, "x-amz-security-token", token.expose())?;
+        let service = if config.is_directory_bucket { S3Service::Express } else { S3Service::Standard };
+        if config.is_directory_bucket && endpoint::zone_of(&config.bucket).is_none() {
+            return Err("with AWS_S3_EXPRESS, the name of the bucket must end in --ZONE--x-s3".to_owned());
         }
 
         Ok(Self {
             config: config.clone(),
             http,
-            signer: S3Signer::new(config.account.clone(), settings.proxy, clock),
-            common_headers,
+            signer: S3Signer::new(config.account.clone(), service, settings.proxy, clock),
+            common_headers: headers::for_all(config)?,
             max_retries: config.max_retries.unwrap_or(DEFAULT_RETRIES),
             location: Mutex::default(),
         })
@@ -141,9 +141,13 @@ impl S3Client {
     ) -> Result<OutboundResponse, AttemptError> {
         let mut headers = request.headers.clone();
         headers.extend(self.common_headers.clone());
-        let url = format!("{}{}", location.url, request.target);
-        let url =
-            self.signer.sign(&request.method, &url, &mut headers, &request.body, &location.region).await?;
+        let mut url = format!("{}{}", location.url, request.target);
+        if !self.config.skip_signature {
+            url = self
+                .signer
+                .sign(&request.method, &url, &mut headers, &request.body, &location.region)
+                .await?;
+        }
 
         let signed = OutboundRequest {
             method: request.method.clone(),
@@ -181,10 +185,16 @@ impl S3Client {
             None => self.signer.default_endpoint(&region).await?,
         };
 
-        let url = if *is_virtual_hosted {
-            server.replacen("://", &format!("://{bucket}."), 1)
-        } else {
-            format!("{server}/{bucket}")
+        let zone = endpoint::zone_of(bucket).filter(|_| self.config.is_directory_bucket);
+        let zonal_server = zone.and_then(|zone| endpoint::in_zone(&server, zone));
+        // The endpoint in a variable may include the bucket already.
+        let has_bucket = self.config.endpoint.is_none() && server.contains(&format!("://{bucket}."));
+
+        let url = match zonal_server {
+            Some(server) => server.replacen("://", &format!("://{bucket}."), 1),
+            None if !*is_virtual_hosted => format!("{server}/{bucket}"),
+            None if has_bucket => server,
+            None => server.replacen("://", &format!("://{bucket}."), 1),
         };
         Ok(BucketLocation { region, url })
     }

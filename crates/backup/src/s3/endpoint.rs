@@ -29,6 +29,18 @@ pub(super) fn in_region(endpoint: &str, region: &str) -> String {
     }
 }
 
+/// The availability zone in the name of a directory bucket, or of an access point to one.
+pub(super) fn zone_of(bucket: &str) -> Option<&str> {
+    let base = bucket.strip_suffix("--x-s3").or_else(|| bucket.strip_suffix("--xa-s3"))?;
+    base.rsplit_once("--").map(|(_, zone)| zone)
+}
+
+/// The URL for directory buckets in `zone`, if `server` is the URL of a public endpoint of AWS.
+pub(super) fn in_zone(server: &str, zone: &str) -> Option<String> {
+    let domain = server.strip_prefix("https://s3.").filter(|domain| domain.ends_with(".amazonaws.com"))?;
+    Some(format!("https://s3express-{zone}.{domain}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -48,6 +60,17 @@ mod tests {
         ] {
             assert_eq!(region_of(endpoint), region, "{endpoint}");
         }
+    }
+
+    #[test]
+    fn directory_buckets_have_the_endpoint_of_their_zone() {
+        let zone = zone_of("metrics--usw2-az1--x-s3").unwrap();
+        assert_eq!(
+            in_zone("https://s3.us-west-2.amazonaws.com", zone).as_deref(),
+            Some("https://s3express-usw2-az1.us-west-2.amazonaws.com")
+        );
+        assert_eq!(in_zone("https://s3.example.org", zone), None);
+        assert_eq!(zone_of("metrics"), None);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The request headers for `put_user_metadata` and `sse_config`.
+//! The request headers for `put_user_metadata`, `sse_config` and the `AWS_*` variables.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use config::backup::{Encryption, S3Config};
@@ -23,13 +23,44 @@ pub(super) fn md5_base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(Md5::digest(bytes))
 }
 
+pub(super) fn for_all(config: &S3Config) -> Result<HeaderMap, String> {
+    let mut headers = HeaderMap::new();
+    if let (Some(token), Some(_)) = (&config.session_token, &config.account.keys) {
+        insert(&mut headers, "x-amz-security-token", token.expose())?;
+    }
+    if config.requester_pays {
+        insert(&mut headers, "x-amz-request-payer", "requester")?;
+    }
+    if config.unsigned_payload {
+        insert(&mut headers, "x-amz-content-sha256", "UNSIGNED-PAYLOAD")?;
+    }
+    Ok(headers)
+}
+
+/// The key of SSE-C, if that is configured.
+fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
+    let (origin, key) = match &config.encryption {
+        Some(Encryption::CustomerKeyFile(path)) => {
+            (path.display().to_string(), std::fs::read(path).map_err(|error| error.to_string()))
+        }
+        Some(Encryption::CustomerKeyBase64(text)) => {
+            // The decoder's error would quote a part of the key.
+            let key = BASE64_STANDARD.decode(text.expose().trim()).map_err(|_| "invalid base64".to_owned());
+            ("AWS_SSE_CUSTOMER_KEY_BASE64".to_owned(), key)
+        }
+        _ => return Ok(None),
+    };
+
+    let key = key.map_err(|error| format!("{origin}: {error}"))?;
+    if key.len() != CUSTOMER_KEY_BYTES {
+        return Err(format!("{origin}: an SSE-C key must have {CUSTOMER_KEY_BYTES} bytes"));
+    }
+    Ok(Some(key))
+}
+
 pub(super) fn for_get(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
-    if let Some(Encryption::CustomerKey(path)) = &config.encryption {
-        let key = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        if key.len() != CUSTOMER_KEY_BYTES {
-            return Err(format!("{}: an SSE-C key must have {CUSTOMER_KEY_BYTES} bytes", path.display()));
-        }
+    if let Some(key) = read_customer_key(config)? {
         insert(&mut headers, &format!("{SSE}-customer-algorithm"), "AES256")?;
         insert(&mut headers, &format!("{SSE}-customer-key"), &BASE64_STANDARD.encode(&key))?;
         insert(&mut headers, &format!("{SSE}-customer-key-md5"), &md5_base64(&key))?;
@@ -39,6 +70,9 @@ pub(super) fn for_get(config: &S3Config) -> Result<HeaderMap, String> {
 
 pub(super) fn for_put(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = for_get(config)?;
+    if let Some(content_type) = &config.default_content_type {
+        insert(&mut headers, "content-type", content_type)?;
+    }
     for (name, value) in &config.put_user_metadata {
         let name = name.to_ascii_lowercase();
         let is_header = name.starts_with("x-amz-") || STANDARD_HEADERS.contains(&name.as_str());
@@ -47,17 +81,24 @@ pub(super) fn for_put(config: &S3Config) -> Result<HeaderMap, String> {
 
     match &config.encryption {
         Some(Encryption::S3) => insert(&mut headers, SSE, "AES256")?,
-        Some(Encryption::Kms { key_id, context }) => {
-            insert(&mut headers, SSE, "aws:kms")?;
-            if let Some(key_id) = key_id {
-                insert(&mut headers, &format!("{SSE}-aws-kms-key-id"), key_id)?;
-            }
-            if !context.is_empty() {
-                let json = serde_json::json!(context).to_string();
-                insert(&mut headers, &format!("{SSE}-context"), &BASE64_STANDARD.encode(json))?;
-            }
-        }
-        Some(Encryption::CustomerKey(_)) | None => {}
+        Some(Encryption::Kms) => insert_kms(&mut headers, "aws:kms", config)?,
+        Some(Encryption::DualLayerKms) => insert_kms(&mut headers, "aws:kms:dsse", config)?,
+        Some(Encryption::CustomerKeyFile(_) | Encryption::CustomerKeyBase64(_)) | None => {}
     }
     Ok(headers)
+}
+
+fn insert_kms(headers: &mut HeaderMap, algorithm: &str, config: &S3Config) -> Result<(), String> {
+    insert(headers, SSE, algorithm)?;
+    if let Some(key_id) = &config.kms_key_id {
+        insert(headers, &format!("{SSE}-aws-kms-key-id"), key_id)?;
+    }
+    if let Some(is_enabled) = config.bucket_key_enabled {
+        insert(headers, &format!("{SSE}-bucket-key-enabled"), &is_enabled.to_string())?;
+    }
+    if !config.kms_context.is_empty() {
+        let json = serde_json::json!(config.kms_context).to_string();
+        insert(headers, &format!("{SSE}-context"), &BASE64_STANDARD.encode(json))?;
+    }
+    Ok(())
 }

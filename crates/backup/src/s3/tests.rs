@@ -128,3 +128,62 @@ async fn retries_follow_max_retries() {
         assert_eq!(result == Ok(None), succeeds, "{result:?}");
     }
 }
+
+#[tokio::test]
+async fn the_variables_of_earlier_versions_apply() {
+    const SSE: &str = "x-amz-server-side-encryption";
+    const KMS_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+    const CUSTOMER_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
+    const KMS: [(&str, &str); 2] = [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "env")];
+    type Pairs<'a> = &'a [(&'a str, &'a str)];
+
+    let cases: &[(&str, Pairs<'_>, Pairs<'_>)] = &[
+        ("", &KMS, &[(SSE, "aws:kms"), (KMS_KEY, "env")]),
+        ("sse_config: {type: SSE-KMS}", &KMS[1..], &[(SSE, "aws:kms"), (KMS_KEY, "env")]),
+        ("sse_config: {kms_key_id: file}", &KMS, &[(SSE, "aws:kms"), (KMS_KEY, "file")]),
+        ("sse_config: {type: SSE-S3}", &KMS, &[(SSE, "AES256"), (KMS_KEY, "")]),
+        (KEYS, &KMS, &[(SSE, "")]),
+        ("", &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], &[(SSE, "AES256")]),
+        (
+            "",
+            &[("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms:dsse"), ("AWS_SSE_BUCKET_KEY_ENABLED", "no")],
+            &[(SSE, "aws:kms:dsse"), ("x-amz-server-side-encryption-bucket-key-enabled", "false")],
+        ),
+        (
+            "",
+            &[("AWS_SERVER_SIDE_ENCRYPTION", "sse-c"), ("AWS_SSE_CUSTOMER_KEY_BASE64", CUSTOMER_KEY)],
+            &[("x-amz-server-side-encryption-customer-key", CUSTOMER_KEY)],
+        ),
+        ("", &[("AWS_REQUEST_PAYER", "requester")], &[("x-amz-request-payer", "requester")]),
+        ("", &[("AWS_TOKEN", "env")], &[("x-amz-security-token", "env")]),
+        ("session_token: file", &[("AWS_TOKEN", "env")], &[("x-amz-security-token", "file")]),
+        ("", &[("AWS_SKIP_SIGNATURE", "1")], &[("authorization", "")]),
+        ("", &[("AWS_UNSIGNED_PAYLOAD", "true")], &[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]),
+        ("", &[("AWS_DEFAULT_CONTENT_TYPE", "a/b")], &[("content-type", "a/b")]),
+        ("", &[("AWS_CHECKSUM_ALGORITHM", "CRC64NVME")], &[("x-amz-checksum-crc64nvme", "rosUhgp5mIg=")]),
+        (
+            "",
+            &[("AWS_CHECKSUM_ALGORITHM", "sha256")],
+            &[("x-amz-checksum-sha256", "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU=")],
+        ),
+    ];
+
+    let server = Server::start(|_| text("")).await;
+    for (settings, variables, expected) in cases {
+        let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+        let store = store(&server, settings, &[&keys[..], variables].concat());
+        store.put("a", "123456789".into()).await.unwrap();
+
+        let request = server.take().remove(0);
+        for (name, value) in *expected {
+            assert_eq!(request.header(name), *value, "{name} with {settings:?} and {variables:?}");
+        }
+    }
+}
+
+#[test]
+fn an_unknown_type_of_encryption_is_an_error() {
+    let environment = |name: &str| (name == "AWS_SERVER_SIDE_ENCRYPTION").then(|| "kms".to_owned());
+    let error = Destination::with_environment(Some("s3://b"), None, &environment).unwrap_err();
+    assert!(error.contains("AWS_SERVER_SIDE_ENCRYPTION must be"), "{error}");
+}

@@ -39,7 +39,8 @@ pub(super) fn load(path: &Path, env: LookUp<'_>) -> Result<(Destination, Vec<Str
             reader.join(&config.text_or("directory", "")).join(prefix.trim_start_matches('/')),
         ),
         "GCS" => {
-            let message = "type \"GCS\": expected S3, with `endpoint: storage.googleapis.com` and an HMAC key of the service account";
+            let message = "type \"GCS\" is not supported: write `type: S3` with `endpoint: storage.googleapis.com`, and an HMAC key \
+                           of the service account as `access_key` and `secret_key`";
             return Err(ConfigError::whole(&file, message));
         }
         _ => {
@@ -50,6 +51,7 @@ pub(super) fn load(path: &Path, env: LookUp<'_>) -> Result<(Destination, Vec<Str
         }
     };
     config.finish();
+    ignore(&mut top, &["hedging_config"]);
     top.finish();
     let (problems, ignored, _) = reader.finish();
     if problems.is_empty() { Ok((destination, ignored)) } else { Err(ConfigError { file, problems }) }
@@ -92,6 +94,7 @@ fn s3(config: &mut Section<'_>, prefix: String) -> S3Config {
     let [bucket, endpoint, region, access_key, secret_key, session_token, sts_endpoint] =
         ["bucket", "endpoint", "region", "access_key", "secret_key", "session_token", "sts_endpoint"]
             .map(|key| config.raw(key).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()));
+    let endpoint = endpoint.map(|endpoint| endpoint.trim_end_matches('/').to_owned());
     if access_key.is_some() != secret_key.is_some() {
         config.problem("access_key", "access_key and secret_key must be set together");
     }
@@ -107,13 +110,16 @@ fn s3(config: &mut Section<'_>, prefix: String) -> S3Config {
     // Without keys, the SDK's chain is always used.
     config.flag("aws_sdk_auth");
 
-    let is_virtual_hosted =
-        match config.one_of("bucket_lookup_type", &["auto", "virtual-hosted", "path"]).as_deref() {
-            Some("virtual-hosted") => true,
-            Some("path") => false,
-            // Alibaba Cloud rejects buckets in the path.
-            _ => endpoint.as_ref().is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
-        };
+    let is_virtual_hosted = match config.text_or("bucket_lookup_type", "auto").to_lowercase().as_str() {
+        "virtual-hosted" => true,
+        "path" => false,
+        // Alibaba Cloud rejects buckets in the path.
+        "auto" | "" => endpoint.as_ref().is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
+        _ => {
+            config.problem("bucket_lookup_type", "bucket_lookup_type must be auto, virtual-hosted or path");
+            false
+        }
+    };
     let mut s3 = S3Config {
         bucket: bucket.unwrap_or_default(),
         prefix,
@@ -139,6 +145,8 @@ fn s3(config: &mut Section<'_>, prefix: String) -> S3Config {
         http.finish();
     }
     if let Some(mut sse) = config.section("sse_config") {
+        s3.kms_key_id = sse.raw("kms_key_id").filter(|id| !id.is_empty());
+        s3.kms_context = sse.text_map("kms_encryption_context");
         s3.encryption = encryption(&mut sse);
         sse.finish();
     }
@@ -146,18 +154,16 @@ fn s3(config: &mut Section<'_>, prefix: String) -> S3Config {
 }
 
 fn encryption(sse: &mut Section<'_>) -> Option<Encryption> {
-    let key_id = sse.raw("kms_key_id").filter(|id| !id.is_empty());
-    let context = sse.text_map("kms_encryption_context");
     let key_file = sse.file("encryption_key", "SSE-C key");
 
     match sse.one_of("type", &["", "SSE-S3", "SSE-KMS", "SSE-C"])?.as_str() {
         "SSE-S3" => Some(Encryption::S3),
-        "SSE-KMS" => Some(Encryption::Kms { key_id, context }),
+        "SSE-KMS" => Some(Encryption::Kms),
         "SSE-C" => {
             if key_file.is_none() {
                 sse.problem("type", "SSE-C requires encryption_key");
             }
-            key_file.map(Encryption::CustomerKey)
+            key_file.map(Encryption::CustomerKeyFile)
         }
         _ => None,
     }

@@ -25,7 +25,7 @@ use crate::api::{Api, ApiError, text};
 use crate::secret::Secret;
 use chain::Chain;
 pub use profiles::parse_ini;
-pub use s3::S3Signer;
+pub use s3::{S3Service, S3Signer, sha256};
 use settings::Settings;
 
 const LISTED_VARIABLES: [&str; 17] = [

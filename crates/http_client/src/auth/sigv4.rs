@@ -13,6 +13,9 @@ use crate::url::{Url, decode_percent};
 
 /// The header with the session token of temporary credentials.
 pub(super) const SECURITY_TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
+const CONTENT_SHA256: &str = "x-amz-content-sha256";
+/// As the value of [`CONTENT_SHA256`] in a request to S3, this keeps the body out of the signature.
+const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// The request to sign.
 pub(crate) struct SigningInput<'a> {
@@ -66,10 +69,12 @@ pub(crate) fn sign(
     if !keys.token.is_empty() {
         added.insert(SECURITY_TOKEN, header_value("X-Amz-Security-Token", keys.token.expose())?);
     }
-    let is_s3 = service == "s3";
-    let body_hash = hash(request.body);
-    if is_s3 {
-        added.insert("x-amz-content-sha256", header_value("X-Amz-Content-Sha256", &body_hash)?);
+    let is_s3 = matches!(service, "s3" | "s3express");
+    let is_body_unsigned =
+        is_s3 && request.headers.get(CONTENT_SHA256).is_some_and(|value| value == UNSIGNED_PAYLOAD);
+    let body_hash = if is_body_unsigned { UNSIGNED_PAYLOAD.to_owned() } else { hash(request.body) };
+    if is_s3 && !is_body_unsigned {
+        added.insert(CONTENT_SHA256, header_value("X-Amz-Content-Sha256", &body_hash)?);
     }
     let is_signed = |name: &&HeaderName| {
         **name == CONTENT_TYPE || name.as_str().starts_with("x-amz-") || is_s3 && *name == "content-md5"

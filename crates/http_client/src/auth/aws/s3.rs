@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest;
 use http::{HeaderMap, Method};
 use model::seam::Clock;
 
@@ -16,21 +17,45 @@ use crate::{ConnectionContext, Firewall, USER_AGENT, Url, user_agent};
 
 const SERVICE: &str = "s3";
 
+/// The service that requests are signed for.
+#[derive(Clone, Copy, Debug)]
+pub enum S3Service {
+    /// General purpose buckets, and other servers than AWS.
+    Standard,
+    /// Directory buckets. Requests are signed with the account's keys, without a session.
+    Express,
+}
+
+/// The digest for the header `x-amz-checksum-sha256`.
+pub fn sha256(body: &[u8]) -> Vec<u8> {
+    digest::digest(&digest::SHA256, body).as_ref().to_vec()
+}
+
 /// The credentials for one bucket.
 pub struct S3Signer {
     account: Account,
+    signing_name: &'static str,
     api: Api,
 }
 
 impl S3Signer {
     /// Token servers are reached through `proxy`, and never with the TLS settings of the bucket.
-    pub fn new(account: Account, proxy: Option<ProxyConfig>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(
+        account: Account,
+        service: S3Service,
+        proxy: Option<ProxyConfig>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
         let mut http = HttpConfig { proxy, follow_redirects: false, ..HttpConfig::default() };
         http.tls.ca = account.ca_bundle().map(Pem::File);
 
         let context =
             ConnectionContext { user_agent: user_agent(USER_AGENT), clock, firewall: Firewall::default() };
-        Self { account, api: Api::new(&http, &context, TIMEOUT) }
+        let signing_name = match service {
+            S3Service::Standard => SERVICE,
+            S3Service::Express => "s3express",
+        };
+        Self { account, signing_name, api: Api::new(&http, &context, TIMEOUT) }
     }
 
     /// The region of the environment or the profile.
@@ -69,7 +94,7 @@ impl S3Signer {
         let added = sign(
             &SigningInput { method, url: &url, headers, body },
             &credentials,
-            SERVICE,
+            self.signing_name,
             self.api.now_ms(),
         )?;
         headers.extend(added);
@@ -79,5 +104,21 @@ impl S3Signer {
     /// Makes the next request fetch new credentials.
     pub async fn forget_credentials(&self) {
         self.api.forget().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::seam::SystemClock;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_dual_stack_endpoint_is_in_the_standard_domain() {
+        let account = Account::new(&|name| (name == "AWS_USE_DUALSTACK_ENDPOINT").then(|| "true".to_owned()));
+        let signer = S3Signer::new(account, S3Service::Standard, None, Arc::new(SystemClock::new()));
+
+        let endpoint = signer.default_endpoint("eu-west-1").await.unwrap();
+        assert_eq!(endpoint, "https://s3.dualstack.eu-west-1.amazonaws.com");
     }
 }

@@ -88,9 +88,16 @@ impl<'a> Settings<'a> {
         let partition = PARTITIONS.into_iter().find(|(prefix, ..)| region.starts_with(prefix));
         let (_, domain, dual_domain) = partition.unwrap_or(("", "amazonaws.com", "api.aws"));
         let is_dual = self.is_enabled("use_dualstack_endpoint");
+        let wants_fips = fips.unwrap_or_else(|| self.is_enabled("use_fips_endpoint"));
+        // S3 has no endpoints in the dual-stack domains.
+        if service == "s3" {
+            let suffix = if wants_fips { "-fips" } else { "" };
+            let stack = if is_dual { ".dualstack" } else { "" };
+            return format!("https://s3{suffix}{stack}.{region}.{domain}");
+        }
+
         // GovCloud's standard endpoints are its FIPS endpoints.
-        let is_fips = fips.unwrap_or_else(|| self.is_enabled("use_fips_endpoint"))
-            && (is_dual || !region.starts_with("us-gov-"));
+        let is_fips = wants_fips && (is_dual || !region.starts_with("us-gov-"));
         let (suffix, domain) =
             (if is_fips { "-fips" } else { "" }, if is_dual { dual_domain } else { domain });
         format!("https://{service}{suffix}.{region}.{domain}")
