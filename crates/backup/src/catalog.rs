@@ -1,7 +1,7 @@
 //! The backups of a repository, in an order that does not depend on any clock.
 //!
 //! Each backup has a higher sequence number than all that were complete when it began. Concurrent backups can have the same
-//! number; their names then decide, so that everybody finds the same order.
+//! number; the one that found more others running is then the later one. Names break ties, so that everybody finds the same order.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ impl Catalog {
                 StoredManifest::Intact(manifest) => {
                     catalog.backups.push(CatalogEntry { name, header: manifest.header, modified_ms });
                 }
-                StoredManifest::Corrupt { reason, .. } => drop(catalog.corrupt.insert(name, reason)),
+                StoredManifest::Corrupt { reason } => drop(catalog.corrupt.insert(name, reason)),
                 StoredManifest::Foreign => {}
                 StoredManifest::Missing => return Ok(None),
             }
@@ -79,21 +79,22 @@ impl Catalog {
 
         self.backups.sort_by_cached_key(|CatalogEntry { name, header, modified_ms }| {
             if header.sequence > 0 {
-                return (header.sequence, true, String::new(), name.clone());
+                return (header.sequence, true, header.running_predecessors, String::new(), name.clone());
             }
             // It cannot have begun after it was stored.
             let began = name_prefix(*modified_ms).min(name.clone());
-            (successors.get(name).copied().unwrap_or(u64::MAX), false, began, name.clone())
+            (successors.get(name).copied().unwrap_or(u64::MAX), false, 0, began, name.clone())
         });
     }
 
     /// The header of a backup that begins now.
-    pub(crate) fn next_header(&self, cluster_id: String) -> Header {
+    pub(crate) fn next_header(&self, cluster_id: String, running_predecessors: usize) -> Header {
         let newest = self.backups.iter().map(|entry| &entry.header).rfind(|header| header.sequence > 0);
         let unnumbered = self.backups.iter().filter(|entry| entry.header.sequence == 0);
         Header {
             cluster_id,
             sequence: newest.map_or(1, |header| header.sequence + 1),
+            running_predecessors,
             unnumbered_predecessors: unnumbered.map(|entry| entry.name.clone()).collect(),
             verify_position: newest.map_or(0, |header| header.verify_position),
         }

@@ -3,6 +3,7 @@
 //! ```text
 //! backups/NAME.json                 a complete backup
 //! backups/ID.ACTIVITY.running       a backup, restore or deletion in progress; renewed every minute
+//! backups/MARKER.TIME.expired       notes that such a marker seems to be abandoned
 //! groups/N/days/HASH-SIZE-OFFSET    a part of a day file
 //! groups/N/records/HASH             a piece with records of the database
 //! ```
@@ -40,6 +41,9 @@ pub(crate) struct Header {
     /// Orders the backups, from 1.
     #[serde(default)]
     pub(crate) sequence: u64,
+    /// How many other backups were running when this one began. Orders those with the same sequence number.
+    #[serde(default)]
+    pub(crate) running_predecessors: usize,
     /// The backups without a sequence number that existed when this one began.
     #[serde(default)]
     pub(crate) unnumbered_predecessors: Vec<String>,

@@ -2,7 +2,11 @@
 //!
 //! Everybody writes a marker first and then looks for those of the others, so of two concurrent processes at least one sees the
 //! other. That needs no conditional writes, which not every server has, and a process that dies leaves no lock behind.
+//!
+//! Ages come from the storage's clock, which can jump. So a marker that looks expired is only noted as such, and counts as
+//! running until it has also stayed unchanged for a while after the note. One jump cannot lengthen both periods.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
@@ -11,10 +15,16 @@ use tokio::task::JoinHandle;
 
 use crate::Repository;
 use crate::manifest::BACKUPS;
+use crate::store::ObjectInfo;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// A process whose marker was not renewed for this long has died.
+/// A process whose marker was not renewed for this long appears to have died.
 pub(crate) const EXPIRY: Duration = Duration::from_secs(900);
+/// It has died if the marker is not renewed for this long after that was noted.
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(180);
+const NOTE_SUFFIX: &str = ".expired";
+/// Is written to read the storage's clock.
+const CLOCK_PROBE: &str = "backups/clock-probe";
 /// Earlier versions delete no object while any key has this suffix.
 const SUFFIX: &str = ".running";
 
@@ -104,22 +114,77 @@ async fn renew_periodically(repository: Repository, key: String, content: Vec<u8
     }
 }
 
-/// The markers besides `recent_key`, an object that was just written and so has the storage's time. Deletes the expired ones.
+/// The markers besides `recent_key`, an object that was written recently and so has about the storage's time. Deletes those of
+/// processes that have died.
 pub(crate) async fn running(
     repository: &Repository,
     recent_key: &str,
 ) -> Result<Vec<(String, Activity)>, Failure> {
     let mut objects = repository.list(BACKUPS).await?;
-    let now_ms = objects.remove(recent_key).map_or(0, |object| object.modified_ms);
+    let recent_ms = objects.remove(recent_key).map(|object| object.modified_ms);
 
     let mut running = Vec::new();
-    for (key, object) in objects {
-        let Some(activity) = Activity::of_key(&key) else { continue };
-        if now_ms - object.modified_ms <= EXPIRY.as_millis() as i64 {
-            running.push((key, activity));
-        } else if let Err(failure) = repository.delete(&key).await {
-            tracing::warn!(%failure, "ignoring an expired marker");
+    let mut current_notes = Vec::new();
+    for (key, object) in &objects {
+        let Some(activity) = Activity::of_key(key) else { continue };
+        let looks_expired = recent_ms.is_some_and(|recent_ms| is_expired_at(object, recent_ms));
+        if looks_expired && has_died(repository, key, object, &objects).await? {
+            delete_or_warn(repository, key).await;
+        } else {
+            current_notes.push(note_key(key, object));
+            running.push((key.clone(), activity));
         }
     }
+
+    for key in objects.keys().filter(|key| key.ends_with(NOTE_SUFFIX) && !current_notes.contains(key)) {
+        delete_or_warn(repository, key).await;
+    }
     Ok(running)
+}
+
+/// A marker from the future expires too, or it would outlive its process by as much as the clock was set back.
+fn is_expired_at(marker: &ObjectInfo, time_ms: i64) -> bool {
+    Duration::from_millis(time_ms.abs_diff(marker.modified_ms)) > EXPIRY
+}
+
+/// Includes the marker's time, so that a renewal voids the note.
+fn note_key(key: &str, marker: &ObjectInfo) -> String {
+    format!("{key}.{}{NOTE_SUFFIX}", marker.modified_ms)
+}
+
+/// Whether a marker that looks expired has also outlasted the grace period, which begins with the first call.
+async fn has_died(
+    repository: &Repository,
+    key: &str,
+    marker: &ObjectInfo,
+    listed: &BTreeMap<String, ObjectInfo>,
+) -> Result<bool, Failure> {
+    let note_key = note_key(key, marker);
+    if let Some(note) = listed.get(&note_key).filter(|note| is_expired_at(marker, note.modified_ms)) {
+        // An object from before the note would not do: the clock may have been set back in between.
+        repository.put(CLOCK_PROBE, b"\n".to_vec()).await?;
+        let current = repository.list(BACKUPS).await?;
+        delete_or_warn(repository, CLOCK_PROBE).await;
+
+        let is_renewed = current.get(key).is_some_and(|current| current.modified_ms != marker.modified_ms);
+        // Another process may have deleted the probe.
+        let Some(probe) = current.get(CLOCK_PROBE) else { return Ok(false) };
+        if let Ok(waited_ms) = u64::try_from(probe.modified_ms - note.modified_ms) {
+            return Ok(!is_renewed && Duration::from_millis(waited_ms) >= GRACE_PERIOD);
+        }
+    }
+
+    tracing::warn!(
+        marker = key,
+        "a marker has expired; it is removed unless it is renewed within {GRACE_PERIOD:?}"
+    );
+    repository.put(&note_key, b"\n".to_vec()).await?;
+    Ok(false)
+}
+
+/// An object that stays is recognised as obsolete again the next time.
+async fn delete_or_warn(repository: &Repository, key: &str) {
+    if let Err(failure) = repository.delete(key).await {
+        tracing::warn!(%failure, "ignoring an obsolete object");
+    }
 }

@@ -1,6 +1,6 @@
 //! Deletes old backups: first their manifests, then the objects that no manifest names.
 //!
-//! Only backups that precede the caller's own are deleted, so concurrent runs cannot delete each other's. A running backup
+//! Only backups that were complete before the caller's own began are deleted, so concurrent runs cannot delete each other's. A running backup
 //! relies on objects that no manifest names yet, so none is deleted while there is one.
 
 use std::collections::HashSet;
@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use model::Failure;
 
 use crate::catalog::Catalog;
-use crate::manifest::{BACKUPS, GROUPS, ObjectKind, backup_name, manifest_key};
+use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_name, manifest_key};
 use crate::marker::{self, Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
@@ -38,10 +38,12 @@ impl Repository {
         let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
             return Ok(Vec::new());
         };
-        let cluster_id = &backups[position].header.cluster_id;
+        let Header { cluster_id, sequence, .. } = &backups[position].header;
         let mut old: Vec<_> =
             backups[..=position].iter().filter(|entry| entry.header.cluster_id == *cluster_id).collect();
         old.truncate(old.len().saturating_sub(keep));
+        // A backup that overlapped this one may have newer samples of some shards.
+        old.retain(|entry| entry.header.sequence < *sequence);
 
         let running = marker::running(self, &manifest_key(latest)).await?;
         let mut deleted = Vec::new();
@@ -69,7 +71,15 @@ impl Repository {
                 StoredManifest::Intact(manifest) => {
                     used.extend(manifest.contents().iter().map(|content| content.hash()))
                 }
-                StoredManifest::Corrupt { hashes, .. } => used.extend(hashes),
+                // It may need any object, and may only have been read wrongly or have an intact earlier version.
+                StoredManifest::Corrupt { reason } => {
+                    tracing::warn!(
+                        key = manifest_key(&name),
+                        reason,
+                        "no object is deleted until this corrupt manifest is repaired or deleted"
+                    );
+                    return Ok((backups, Vec::new()));
+                }
                 StoredManifest::Foreign => {}
                 StoredManifest::Missing => continue,
             }

@@ -26,8 +26,6 @@ pub(crate) enum StoredManifest {
     Intact(Manifest),
     Corrupt {
         reason: String,
-        /// Those that are still legible. Their objects are kept, so that the manifest can be repaired.
-        hashes: Vec<u128>,
     },
     /// A file that no backup has written.
     Foreign,
@@ -103,11 +101,7 @@ impl Repository {
                 &key,
                 &format!("it has version {version}, and this binary reads {VERSION}"),
             )),
-            Err(ManifestError::Corrupt(reason)) => {
-                let words = text.split(|c: char| !c.is_ascii_hexdigit()).filter(|word| word.len() == 32);
-                let hashes = words.filter_map(|word| u128::from_str_radix(word, 16).ok()).collect();
-                Ok(StoredManifest::Corrupt { reason, hashes })
-            }
+            Err(ManifestError::Corrupt(reason)) => Ok(StoredManifest::Corrupt { reason }),
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Backups, restores and pruning that meet in one repository, with seeded latencies in virtual time.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
 use model::{Failure, LogIndex};
 use storage::kv::MemoryKv;
@@ -14,8 +14,8 @@ use storage::{MetaWrite, StoreConfig};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::manifest::{GROUPS, manifest_key};
-use crate::marker::{Activity, EXPIRY, Marker};
+use crate::manifest::{BACKUPS, GROUPS, manifest_key};
+use crate::marker::{Activity, EXPIRY, GRACE_PERIOD, Marker};
 use crate::repository::StoredManifest;
 use crate::store::{ObjectInfo, Store};
 use crate::{CompleteBackup, Repository, back_up};
@@ -26,6 +26,7 @@ struct SlowStore {
     objects: Mutex<BTreeMap<String, (Bytes, ObjectInfo)>>,
     random: AtomicU64,
     started: Instant,
+    clock_error_ms: Arc<AtomicI64>,
 }
 
 impl SlowStore {
@@ -53,8 +54,9 @@ impl Store for SlowStore {
 
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
         self.delay().await;
-        let info =
-            ObjectInfo { size: bytes.len() as u64, modified_ms: self.started.elapsed().as_millis() as i64 };
+        let modified_ms =
+            self.started.elapsed().as_millis() as i64 + self.clock_error_ms.load(Ordering::SeqCst);
+        let info = ObjectInfo { size: bytes.len() as u64, modified_ms };
         self.objects.lock().unwrap().insert(key.to_owned(), (bytes, info));
         Ok(())
     }
@@ -67,7 +69,16 @@ impl Store for SlowStore {
 }
 
 fn repository(seed: u64) -> Repository {
-    let store = SlowStore { objects: Mutex::default(), random: (seed << 32).into(), started: Instant::now() };
+    repository_with_clock(seed, Arc::default())
+}
+
+fn repository_with_clock(seed: u64, clock_error_ms: Arc<AtomicI64>) -> Repository {
+    let store = SlowStore {
+        objects: Mutex::default(),
+        random: (seed << 32).into(),
+        started: Instant::now(),
+        clock_error_ms,
+    };
     Repository { store: Arc::new(store), name: "memory".to_owned() }
 }
 
@@ -202,8 +213,41 @@ async fn a_backup_stays_until_its_last_restore_has_ended_or_died() {
     drop(slow);
     sleep(2 * EXPIRY).await;
     back_up_and_prune(&repository, 1, 2, 1).await;
+    sleep(GRACE_PERIOD).await;
+    back_up_and_prune(&repository, 1, 3, 1).await;
     assert_eq!(complete_backups(&repository).await.len(), 1);
     assert_eq!(object_keys(&repository).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_jump_of_the_storage_clock_expires_only_abandoned_markers() {
+    for seed in 0..100 {
+        let clock_error_ms = Arc::new(AtomicI64::new(0));
+        let repository = repository_with_clock(seed, Arc::clone(&clock_error_ms));
+        let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
+        let restore = Marker::create(&repository, &Activity::Restore(name.clone()), &[]).await.unwrap();
+
+        // The jump comes before, during or after a backup, and around a renewal of the marker.
+        sleep(Duration::from_secs(55)).await;
+        let jump = async {
+            sleep(Duration::from_millis(seed * 100)).await;
+            clock_error_ms.store(if seed % 2 == 0 { YEAR_MS } else { -YEAR_MS }, Ordering::SeqCst);
+        };
+        let backups = async {
+            for state in 1..=5 {
+                back_up_and_prune(&repository, state, 0, 1).await;
+            }
+        };
+        join(jump, backups).await;
+        assert!(complete_backups(&repository).await.contains(&name), "seed {seed}");
+
+        drop(restore);
+        clock_error_ms.store(-2 * YEAR_MS, Ordering::SeqCst);
+        back_up_and_prune(&repository, 6, 0, 1).await;
+        sleep(GRACE_PERIOD).await;
+        back_up_and_prune(&repository, 6, 0, 1).await;
+        assert_eq!(repository.list(BACKUPS).await.unwrap().len(), 1, "seed {seed}: only a manifest stays");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +263,7 @@ async fn corrupt_manifests_and_foreign_files_stop_nothing_and_stay() {
     back_up_and_prune(&repository, 1, 1, 1).await;
     let done = back_up_and_prune(&repository, 2, 2, 1).await;
     assert_eq!(complete_backups(&repository).await.len(), 1);
-    assert_eq!(object_keys(&repository).await.len(), 3, "those of states 0 and 2, and the notes");
+    assert_eq!(object_keys(&repository).await.len(), 4, "those of all states, and the notes");
     assert_eq!(done.verify_others(&repository, &mut |_| {}).await.unwrap().len(), 2);
 }
 
@@ -241,4 +285,54 @@ async fn four_backups_verify_each_object_once() {
         reported += done.verify_others(&repository, &mut |_| {}).await.unwrap().len();
     }
     assert_eq!((replaced, reported), (1, 9));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_manifest_that_is_unreadable_for_a_while_keeps_its_objects() {
+    let repository = repository(0);
+    let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 0).await.progress.name);
+    let intact = repository.get(&key).await.unwrap().unwrap();
+
+    repository.put(&key, Vec::new()).await.unwrap();
+    back_up_and_prune(&repository, 1, 1, 0).await;
+    repository.put(&key, intact.into()).await.unwrap();
+
+    assert_eq!(complete_backups(&repository).await.len(), 2);
+}
+
+/// A cluster whose export takes a minute.
+struct SlowCluster(Cluster);
+
+impl BackupSource for SlowCluster {
+    fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+        self.0.plan()
+    }
+
+    fn export(&self, group: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+        Box::pin(async move {
+            sleep(Duration::from_secs(60)).await;
+            self.0.export(group, known).await
+        })
+    }
+
+    fn record_manual_backup(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        self.0.record_manual_backup()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_backup_with_a_clock_ahead_does_not_replace_one_that_began_later() {
+    let repository = repository(0);
+    let slow = async {
+        let source = SlowCluster(Cluster { id: "a", state: 0 });
+        let name = back_up(&source, &repository, YEAR_MS, 0.0, &mut |_| {}).await.unwrap().progress.name;
+        repository.prune(&name, 1).await.unwrap();
+    };
+    let later = async {
+        sleep(Duration::from_secs(20)).await;
+        back_up_and_prune(&repository, 1, 0, 1).await.progress.name
+    };
+
+    let ((), later) = join(slow, later).await;
+    assert_eq!(complete_backups(&repository).await.last(), Some(&later));
 }

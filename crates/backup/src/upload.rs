@@ -64,7 +64,13 @@ pub async fn back_up(
     let marker = Marker::create(repository, &Activity::Backup(Some(cluster_id.clone())), &[]).await?;
 
     let backup = Box::pin(async {
-        let mut header = check_owner(repository, &marker, &cluster_id).await?.next_header(cluster_id);
+        let running = marker.others().await?;
+        let catalog = Catalog::read(repository).await?;
+        catalog.log_corrupt();
+        check_owner(repository, &catalog, &running, &cluster_id)?;
+
+        let running_backups = running.iter().filter(|(_, activity)| matches!(activity, Activity::Backup(_)));
+        let mut header = catalog.next_header(cluster_id, running_backups.count());
         let verifier = Verifier::new(header.verify_position, verify_share);
         header.verify_position = verifier.end();
 
@@ -88,11 +94,12 @@ pub async fn back_up(
 
 /// Fails if the repository belongs to another cluster. An empty cluster that was set up after a disaster would otherwise hide
 /// the backups that it needs.
-async fn check_owner(repository: &Repository, marker: &Marker, cluster_id: &str) -> Result<Catalog, Failure> {
-    let running = marker.others().await?;
-    let catalog = Catalog::read(repository).await?;
-    catalog.log_corrupt();
-
+fn check_owner(
+    repository: &Repository,
+    catalog: &Catalog,
+    running: &[(String, Activity)],
+    cluster_id: &str,
+) -> Result<(), Failure> {
     let is_foreign = match catalog.backups.last() {
         Some(newest) => newest.header.cluster_id != cluster_id,
         None => running
@@ -103,7 +110,7 @@ async fn check_owner(repository: &Repository, marker: &Marker, cluster_id: &str)
         let reason = "holds the backups of another cluster (a restored cluster is a new one); use another directory or prefix";
         return Err(Failure::invalid(format!("{} {reason}", repository.name)));
     }
-    Ok(catalog)
+    Ok(())
 }
 
 struct Upload<'a, 'p> {

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
@@ -313,4 +314,40 @@ fn a_snapshot_fails_if_a_day_file_is_missing() -> Result<()> {
     let name = day_files(dir.path()).remove(0);
     std::fs::remove_file(dir.path().join("db/days").join(&name))?;
     fails_with(post(&node, "/api/v1/admin/tsdb/snapshot", ""), &name)
+}
+
+#[test]
+fn a_clock_jump_does_not_delete_a_backup_that_is_being_restored() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let backups = dir.path().join("repository/backups");
+    let location = format!("file://{}/repository", dir.path().display());
+    let back_up = || tsdb(&["backup", &server(&node), "--keep=1", &location]);
+    let list = || tsdb(&["restore", "--list", &location]);
+    back_up()?;
+    let name = list()?.trim().to_owned();
+
+    let age_by = |path: &Path, seconds: u64| -> Result<()> {
+        let file = std::fs::File::options().write(true).open(path)?;
+        Ok(file.set_modified(file.metadata()?.modified()? - Duration::from_secs(seconds))?)
+    };
+    // The marker of a restore, as it looks after the clock has jumped a day ahead.
+    let marker = backups.join(format!("0123456789abcdef.restore.{name}.running"));
+    std::fs::write(&marker, "\n")?;
+    age_by(&marker, 86_400)?;
+    for _ in 0..2 {
+        back_up()?;
+        ensure!(list()?.contains(&name), "the backup was pruned before its restore could renew the marker");
+    }
+
+    // Ten minutes pass without a renewal, so the restore has died.
+    for entry in std::fs::read_dir(&backups)? {
+        let path = entry?.path();
+        if path != marker {
+            age_by(&path, 600)?;
+        }
+    }
+    back_up()?;
+    ensure!(!list()?.contains(&name) && std::fs::read_dir(&backups)?.count() == 1);
+    Ok(())
 }
