@@ -15,6 +15,7 @@
 //! ```
 
 mod compare;
+mod counters;
 mod replicas;
 
 use std::ops::{AddAssign, Range};
@@ -26,6 +27,7 @@ use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub use compare::{Comparison, LOOKBACK_MS, compare, remove_stored};
+pub use counters::counter_resets;
 pub use replicas::{fill_gaps, join_overlapping};
 
 use crate::limits::DecodedSize;

@@ -1,7 +1,7 @@
 //! Writes blocks that promtool cannot: with staleness markers and overlapping chunks. They have no postings, which the importer
 //! does not read.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use model::seam::SeriesData;
@@ -54,8 +54,8 @@ fn put_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec<(i64, f64
     }
 }
 
-/// Adds a block with the `external` labels of Thanos to `bucket`.
-pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries<'_>]) -> Result<()> {
+/// Adds a block with the `external` labels of Thanos to `bucket`, and returns its directory.
+pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
     let mut segment = vec![0x85, 0xbd, 0x40, 0xdd, 1, 0, 0, 0];
     let mut symbols = Vec::new();
     let mut symbol_count = 0_u32;
@@ -94,5 +94,6 @@ pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries
     std::fs::create_dir_all(dir.join("chunks"))?;
     std::fs::write(dir.join("chunks/000001"), segment)?;
     std::fs::write(dir.join("index"), index)?;
-    Ok(std::fs::write(dir.join("meta.json"), meta.to_string())?)
+    std::fs::write(dir.join("meta.json"), meta.to_string())?;
+    Ok(dir)
 }

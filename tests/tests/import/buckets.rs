@@ -1,6 +1,9 @@
 //! Buckets as Thanos leaves them. Each is imported correctly, or rejected before anything is written.
 
-use anyhow::{Result, ensure};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tests::node::Node;
@@ -25,8 +28,25 @@ impl Migration {
         (0..count).map(|step| (self.start + offset + step * interval, 1.0)).collect()
     }
 
-    fn block(&self, external: &Value, series: &[BlockSeries<'_>]) -> Result<()> {
+    fn block(&self, external: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
         write_block(&self.dir.path().join("bucket"), external, series)
+    }
+
+    /// Writes one block for each period of `length` that has samples.
+    fn split_into_blocks(
+        &self,
+        external: &Value,
+        series: &[(&str, Vec<(i64, f64)>)],
+        length: i64,
+    ) -> Result<()> {
+        let period = |sample: &(i64, f64)| (sample.0 - self.start) / length;
+        let mut blocks: BTreeMap<i64, Vec<BlockSeries<'_>>> = BTreeMap::new();
+        for (name, samples) in series {
+            for part in samples.chunk_by(|a, b| period(a) == period(b)) {
+                blocks.entry(period(&part[0])).or_default().push((name, vec![part.to_vec()]));
+            }
+        }
+        blocks.values().try_for_each(|series| self.block(external, series).map(drop))
     }
 
     /// Imports into `tenant`, which must then have exactly the `expected` series and numbers of values.
@@ -178,4 +198,192 @@ fn samples_beyond_their_retention_rule_are_never_verified() -> Result<()> {
         migration.check("a", &[flag], 4, "10 samples are older", &[("slo", 20), ("other", 10)])?;
     }
     Ok(())
+}
+
+#[test]
+fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
+    const DAYS: i64 = 8;
+    for block_length in [2 * HOUR, 24 * HOUR, DAYS * 24 * HOUR] {
+        let mut migration = Migration::new("")?;
+        migration.start -= DAYS * 24 * HOUR;
+
+        for replica in [0, 1] {
+            let every = |interval: i64| {
+                migration.samples(replica * interval * 2 / 5, interval, DAYS * 24 * HOUR / interval)
+            };
+            let mut interrupted = every(6 * HOUR);
+            let mut flaky = every(6 * HOUR);
+            if replica == 0 {
+                interrupted.drain(10..15);
+                flaky[10].1 = model::stale_nan();
+            }
+            let sporadic_hours = if replica == 0 { [1, 50] } else { [9, 120] };
+            let series = [
+                ("every_96m", every(96 * MINUTE)),
+                ("every_3h", every(3 * HOUR)),
+                ("every_24h", every(24 * HOUR)),
+                ("every_64h", every(64 * HOUR)),
+                ("interrupted", interrupted),
+                ("flaky", flaky),
+                ("sporadic", sporadic_hours.map(|hour| (migration.start + hour * HOUR, 1.0)).into()),
+            ];
+            migration.split_into_blocks(&json!({"replica": replica.to_string()}), &series, block_length)?;
+        }
+
+        let expected = [
+            ("every_96m", 120),
+            ("every_3h", 64),
+            ("every_24h", 8),
+            ("every_64h", 3),
+            ("interrupted", 32),
+            ("flaky", 32),
+            ("sporadic", 4),
+        ];
+        migration
+            .check("a", &[], 0, "", &expected)
+            .with_context(|| format!("blocks of {block_length} ms"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Result<()> {
+    let migration = Migration::new("")?;
+    let series = ["intact", "broken"].map(|name| (name, migration.samples(0, MINUTE, 360)));
+    migration.split_into_blocks(&json!({}), &series, 2 * HOUR)?;
+
+    let segment = migration.dir.path().join(format!("bucket/{:026}/chunks/000001", 2));
+    let mut bytes = std::fs::read(&segment)?;
+    *bytes.last_mut().context("an empty segment")? ^= 1;
+    std::fs::write(&segment, bytes)?;
+
+    migration.check("a", &[], 1, "in the series broken{} from", &[])?;
+    migration.check("a", &["--match=intact"], 0, "selected by --match", &[("intact", 360)])
+}
+
+#[test]
+fn filling_a_gap_creates_no_counter_reset() -> Result<()> {
+    let migration = Migration::new("")?;
+    let counter = |offset: i64, lag: i64| -> Vec<(i64, f64)> {
+        let stamps = migration.samples(offset, MINUTE, 480).into_iter().map(|(timestamp, _)| timestamp);
+        stamps.map(|timestamp| (timestamp, (timestamp - lag) as f64)).collect()
+    };
+    // One scrape fails within a window, one at the end of a window, and one at the start of another.
+    let mut preferred = counter(1000, 0);
+    for step in [50, 119, 240] {
+        preferred[step].1 = model::stale_nan();
+    }
+    let mut ending = counter(1000, 0);
+    ending.truncate(150);
+
+    let lags =
+        [("exact_total", 0), ("behind_total", 50_000), ("ahead_total", -50_000), ("own_total", 9 * HOUR)];
+    let mut of_a: Vec<_> = lags.iter().map(|(name, _)| (*name, preferred.clone())).collect();
+    let mut of_b: Vec<_> = lags.iter().map(|(name, lag)| (*name, counter(21_000, *lag))).collect();
+    of_a.push(("handed_over_total", ending));
+    of_b.push(("handed_over_total", counter(21_000, 9 * HOUR)));
+    migration.split_into_blocks(&json!({"replica": "a"}), &of_a, 2 * HOUR)?;
+    migration.split_into_blocks(&json!({"replica": "b"}), &of_b, 2 * HOUR)?;
+
+    let run = |selector: &str, code: i32, text: &str| {
+        let args = ["--header=X-Scope-OrgID=a", selector, "bucket"];
+        import(migration.dir.path(), &migration.node.address, &args, code, &[text])
+    };
+    run("--match={__name__=~'(exact|behind|ahead|own)_total'}", 0, "Verified.")?;
+    for (labels, samples) in contents(&migration.node.address, Some("a"))? {
+        // The bits of positive floats are ordered as their values are.
+        let values: Vec<u64> = samples
+            .values()
+            .filter_map(|bits| if let Bits::Float(bits) = bits { Some(*bits) } else { None })
+            .collect();
+        let expected = if labels.metric_name() == "exact_total" { 480..=480 } else { 477..=480 };
+        ensure!(
+            values.is_sorted() && expected.contains(&values.len()),
+            "{labels:?}: {} samples",
+            values.len()
+        );
+    }
+    run("--match=handed_over_total", 4, "that no replica has").map(drop)
+}
+
+#[test]
+fn a_replica_label_of_a_target_is_not_merged() -> Result<()> {
+    let migration = Migration::new("isobar: {ha: {enabled: true, replica_label: replica}}")?;
+    let current = migration.samples(0, MINUTE, 10);
+    let lagging = current.iter().map(|(timestamp, _)| (*timestamp, 900.0)).collect();
+    migration
+        .block(&json!({}), &[("lag{replica='1'}", vec![current]), ("lag{replica='2'}", vec![lagging])])?;
+
+    migration.check("a", &[], 1, "not replicas of an HA pair", &[])?;
+    migration.check("a", &["--replica-label=replica"], 1, "not replicas of an HA pair", &[])?;
+    migration.check(
+        "a",
+        &["--replica-label=other", "--match={replica='1'}"],
+        0,
+        "",
+        &[("lag{replica='1'}", 10)],
+    )
+}
+
+fn edit_meta(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
+    let path = block.join("meta.json");
+    let mut meta: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+    edit(&mut meta);
+    Ok(std::fs::write(path, meta.to_string())?)
+}
+
+#[test]
+fn blocks_that_are_left_out_are_never_verified() -> Result<()> {
+    let migration = Migration::new("")?;
+    let series = [("up", vec![migration.samples(0, MINUTE, 10)])];
+    let check = |code: i32, text: &str| migration.check("a", &[], code, text, &[("up", 10)]);
+    let imported = migration.block(&json!({"replica": "a"}), &series)?;
+
+    let nested = migration.dir.path().join("bucket/us");
+    write_block(&nested.join("prefix"), &json!({}), &series)?;
+    check(4, "import each on its own: us")?;
+    std::fs::remove_dir_all(nested)?;
+
+    let other = migration.block(&json!({"replica": "b"}), &series)?;
+    edit_meta(&other, |meta| meta["thanos"]["downsample"] = json!({"resolution": 300_000}))?;
+    check(4, "raw blocks do NOT cover")?;
+
+    edit_meta(&other, |meta| meta["thanos"] = json!({"labels": {"replica": "a"}}))?;
+    std::fs::write(other.join("deletion-mark.json"), r#"{"details": "source of compacted block"}"#)?;
+    check(4, "NO other block replaces it")?;
+
+    let source = other.file_name().context("a block's id")?.to_string_lossy();
+    edit_meta(&imported, |meta| meta["compaction"] = json!({"sources": [source]}))?;
+    check(0, "marked for deletion")
+}
+
+#[test]
+fn tenants_stay_apart_on_a_server_without_tenancy() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = start_node(&dir.path().join("node"), "", &[])?;
+    let series = [("up", vec![vec![(midnight(), 1.0)]])];
+    for tenant in ["shop", "payroll"] {
+        write_block(&dir.path().join("bucket"), &json!({"tenant_id": tenant}), &series)?;
+    }
+
+    for flag in ["--source.tenant=shop", "--source.tenant=payroll"] {
+        import(dir.path(), &node.address, &[flag, "bucket"], 0, &["tenant_id is kept"])?;
+    }
+    ensure!(contents(&node.address, None)?.len() == 2);
+    Ok(())
+}
+
+#[test]
+fn every_write_is_kept_when_receivers_hold_parts_of_a_series() -> Result<()> {
+    let migration = Migration::new("")?;
+    // The first sample after the move is a little early, and the writes of the other series are irregular.
+    let moved = [migration.samples(0, MINUTE, 30), migration.samples(30 * MINUTE - 5, MINUTE, 30)];
+    let spread = [[0, 100, 130], [20, 105, 300]]
+        .map(|seconds| seconds.map(|second| (migration.start + second * 1000, 1.0)).to_vec());
+    for (receiver, (moved, spread)) in moved.into_iter().zip(spread).enumerate() {
+        let external = json!({"receive_replica": receiver.to_string()});
+        migration.block(&external, &[("moved", vec![moved]), ("spread", vec![spread])])?;
+    }
+
+    migration.check("a", &[], 0, "", &[("moved", 60), ("spread", 6)])
 }

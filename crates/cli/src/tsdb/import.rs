@@ -2,7 +2,8 @@
 //!
 //! A `source` (`blocks`, or `remote`) is read in windows of two hours, oldest first, and within a window target by target. So
 //! memory does not depend on its size, samples of a series arrive in order, and one timestamp is enough to resume. The same
-//! pass serves `dry_run`, `send` and `verify`. A survey comes first, and rejects `collisions` and what the `retention` would drop.
+//! pass serves `dry_run`, `send` and `verify`. Before it, a survey rejects `collisions` and what the `retention` would drop,
+//! and a check of the samples rejects corrupt ones.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 
@@ -23,7 +24,9 @@ mod remote;
 mod retention;
 mod selection;
 mod send;
+mod slow_series;
 mod source;
+mod target_replicas;
 mod verify;
 
 use std::path::PathBuf;
@@ -44,7 +47,7 @@ use client::{Client, Endpoint, Limits};
 use label_policy::LabelPolicy;
 use retention::RetentionCheck;
 use selection::Selection;
-use source::Source;
+use source::{Purpose, Source};
 use verify::{Scope, Verdict};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -150,7 +153,7 @@ impl Import {
             server_replica_labels: server.map(|limits| limits.replica_labels.clone()).unwrap_or_default(),
             tenant_label: self.tenant_label.clone(),
             tenant: self.source_tenant.clone(),
-            server_has_tenants: server.is_some_and(|limits| limits.has_tenants),
+            server_has_tenants: server.map(|limits| limits.has_tenants),
         }
     }
 
@@ -216,6 +219,7 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
     if command.dry_run {
         let (mut source, _) = open(command, selection, &command.label_policy(None), &runtime)?;
         let plan = source.survey(&mut RetentionCheck::default())?;
+        source.check_samples(Purpose::Read)?;
         return dry_run::run(&mut *source, &plan).map(|()| Verdict::Equal);
     }
 
@@ -236,6 +240,7 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
     let scope = command.scope(omissions);
     if command.verify_only {
         let plan = source.survey(&mut RetentionCheck::default())?;
+        source.check_samples(Purpose::Read)?;
         return verify::run(&mut *source, &plan, &pipeline, &client, scope);
     }
 
@@ -253,6 +258,12 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
     };
     let plan = source.survey(&mut retention_check)?;
     retention_check.finish()?;
+    source.check_samples(Purpose::Write).map_err(|error| {
+        format!(
+            "{}. Nothing was written. --match, --start and --end can leave out a part of the source",
+            error.trim_end_matches('.')
+        )
+    })?;
 
     let rest = done.map_or_else(|| plan.clone(), |done| plan.after(done));
     send::run(&mut *source, &rest, &pipeline, &client, &limits.retention, &checkpoint)?;

@@ -6,6 +6,7 @@
 use model::TimeRange;
 use model::seam::SeriesData;
 
+use super::counters::ResetGuard;
 use super::{is_stale_at, pick, positions, value_key};
 
 /// Assumed when each replica has a single sample, ms.
@@ -28,7 +29,7 @@ fn shared_timestamps(a: &SeriesData, b: &SeriesData) -> impl Iterator<Item = boo
     })
 }
 
-/// The samples of `preferred`, and those of `other` in its gaps. A staleness marker stays only if the series ends on both.
+/// The samples of `preferred`, and those of `other` in its gaps unless they would make a counter fall. A staleness marker stays only if the series ends on both.
 pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
     // The replicas of Thanos Receive hold the same writes, which need not be regular.
     let identical = shared_timestamps(preferred, other).filter(|is_equal| *is_equal).count();
@@ -36,7 +37,8 @@ pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
     let max_interval = has_same_writes.then_some(SAME_WRITE_INTERVAL);
 
     let values: Vec<usize> = (0..preferred.stamps.len()).filter(|at| !is_stale_at(preferred, *at)).collect();
-    let is_in_gap = |at: usize| {
+    let reset_guard = (!has_same_writes).then(|| ResetGuard::new(preferred, other));
+    let fills_gap = |at: usize| {
         let timestamp = other.stamps[at];
         let next = values.partition_point(|value| preferred.stamps[*value] < timestamp);
         let neighbours = [next.checked_sub(1).map(|before| values[before]), values.get(next).copied()];
@@ -51,15 +53,16 @@ pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
         let interval = interval.unwrap_or(UNKNOWN_INTERVAL);
 
         let distances = neighbours.map(|neighbour| Some(preferred.stamps[neighbour?].abs_diff(timestamp)));
-        is_gap(distances, interval)
-            || neighbours.contains(&None) && has_failed_around(preferred, timestamp, interval)
+        let is_in_gap = is_gap(distances, interval)
+            || neighbours.contains(&None) && has_failed_around(preferred, timestamp, interval);
+        is_in_gap && reset_guard.as_ref().is_none_or(|guard| guard.accepts(at, interval))
     };
 
     let kept = (0..preferred.stamps.len())
         .filter(|at| !is_stale_at(preferred, *at) || !continues(other, preferred.stamps[*at]));
     let added = (0..other.stamps.len()).filter(|at| match is_stale_at(other, *at) {
         true => !continues(preferred, other.stamps[*at]),
-        false => is_in_gap(*at),
+        false => fills_gap(*at),
     });
     let mut merged = pick(preferred, kept);
     merged.join(&pick(other, added));

@@ -17,6 +17,8 @@ pub struct Meta {
     pub max_time: i64,
     /// Whether a compaction has left it to be deleted.
     pub is_deletable: bool,
+    /// The ids of the uncompacted blocks that it was made of; its own if it states none.
+    pub sources: Vec<String>,
     /// Thanos's external labels, or Mimir's internal ones.
     pub labels: BTreeMap<String, String>,
     /// The resolution that Thanos has downsampled it to, ms; 0 for raw samples.
@@ -39,6 +41,7 @@ struct File {
 struct Compaction {
     #[serde(default)]
     deletable: bool,
+    sources: Option<Vec<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -65,7 +68,9 @@ impl Meta {
             return Err(BlockError::Meta("maxTime is before minTime".to_owned()));
         }
         let thanos = file.thanos.unwrap_or_default();
+        let sources = file.compaction.sources.filter(|sources| !sources.is_empty());
         Ok(Self {
+            sources: sources.unwrap_or_else(|| vec![file.ulid.clone()]),
             ulid: file.ulid,
             min_time: file.min_time,
             max_time: file.max_time,

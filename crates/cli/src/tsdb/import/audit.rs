@@ -1,9 +1,9 @@
 //! Checks a merged series against the replicas that it was made of.
 //!
 //! The server is compared with the merged series, so an error in merging would pass unnoticed. This check shares no logic with
-//! the merging: it only counts samples.
+//! the merging: it only counts samples and counter resets.
 
-use formats::import::is_stale_at;
+use formats::import::{counter_resets, is_stale_at};
 use model::seam::SeriesData;
 use model::time::format_rfc3339;
 
@@ -26,8 +26,24 @@ fn is_regular(run: &[i64]) -> bool {
     run.windows(2).all(|pair| pair[1].abs_diff(pair[0]).abs_diff(first) <= first / 10)
 }
 
-/// Describes the first gap or doubling of `merged`.
+/// The time of a counter reset in `merged` while no replica has one.
+fn find_false_reset(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<i64> {
+    let resets = counter_resets(merged);
+    if resets.is_empty() {
+        return None;
+    }
+
+    let real: Vec<(i64, i64)> = replicas.iter().flat_map(|replica| counter_resets(replica)).collect();
+    let is_real = |(from, until): (i64, i64)| real.iter().any(|other| other.0 <= until && other.1 >= from);
+    resets.into_iter().find(|reset| !is_real(*reset)).map(|(_, timestamp)| timestamp)
+}
+
+/// Describes the first false counter reset, gap or doubling of `merged`.
 pub(super) fn find_error(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<String> {
+    if let Some(timestamp) = find_false_reset(merged, replicas) {
+        return Some(format!("has a counter reset at {} that no replica has", format_rfc3339(timestamp)));
+    }
+
     let merged = value_timestamps(merged);
     let replicas: Vec<Vec<i64>> = replicas.iter().map(|replica| value_timestamps(replica)).collect();
 

@@ -8,10 +8,12 @@ use std::path::PathBuf;
 
 use formats::import::join_overlapping;
 use formats::tsdb::{ChunkMeta, Index, MAX_DECODED_CHUNK, Segment, SeriesEntry, Tombstones};
-use model::TimeRange;
 use model::seam::SeriesData;
+use model::time::format_rfc3339;
+use model::{Labels, TimeRange};
 
 use super::catalog::{Block, in_file};
+use super::label_policy::LabelPolicy;
 use super::merge::Replicas;
 use super::selection::{Relabeled, Selection, series_text};
 use super::source::intersection;
@@ -24,7 +26,7 @@ pub(super) struct OpenBlock {
     index_path: PathBuf,
     index: Index<File>,
     tombstones: Tombstones,
-    segments: BTreeMap<u32, (PathBuf, Segment<File>)>,
+    segments: Segments,
     entry: SeriesEntry,
 }
 
@@ -49,7 +51,7 @@ impl OpenBlock {
             index_path,
             index,
             tombstones,
-            segments: BTreeMap::new(),
+            segments: Segments { directory: block.dir.join("chunks"), open: BTreeMap::new() },
             entry: SeriesEntry::default(),
         })
     }
@@ -57,7 +59,7 @@ impl OpenBlock {
     /// Closes the chunk files and empties the cache of symbols, which may then take `bytes`.
     pub(super) fn reset_caches(&mut self, bytes: usize) {
         self.index.reset_cache(bytes);
-        self.segments.clear();
+        self.segments.open.clear();
     }
 
     /// Calls `visit` for each selected series that has a chunk in `range`.
@@ -68,13 +70,43 @@ impl OpenBlock {
         mut visit: impl FnMut(&SeriesEntry, &Relabeled) -> Result<(), String>,
     ) -> Result<(), String> {
         let mut position = 0;
-        while self.index.next_series(&mut position, &mut self.entry).map_err(in_file(&self.index_path))? {
+        while let Some(series) = self.next_selected(&mut position, range, selection)? {
+            visit(&self.entry, &series).map_err(in_file(&self.index_path))?;
+        }
+        Ok(())
+    }
+
+    /// Moves on to the next selected series that has a chunk in `range`. `position` is 0 at first.
+    pub(super) fn next_selected(
+        &mut self,
+        position: &mut u64,
+        range: TimeRange,
+        selection: &Selection,
+    ) -> Result<Option<Relabeled>, String> {
+        while self.index.next_series(position, &mut self.entry).map_err(in_file(&self.index_path))? {
             if self.entry.chunks.iter().any(|chunk| overlap(chunk, range).is_some()) {
                 let series = self.labels(selection)?;
                 if selection.selector_of(&series.labels).is_some() {
-                    visit(&self.entry, &series).map_err(in_file(&self.index_path))?;
+                    return Ok(Some(series));
                 }
             }
+        }
+        Ok(None)
+    }
+
+    /// Decodes the chunks in `range` of the `series` that [`OpenBlock::next_selected`] has returned, one at a time.
+    pub(super) fn visit_chunks(
+        &mut self,
+        series: &Relabeled,
+        range: TimeRange,
+        mut visit: impl FnMut(&SeriesData) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let keep = self.tombstones.survivors(self.entry.id, range);
+        let mut data = SeriesData::default();
+        for chunk in self.entry.chunks.iter().filter(|chunk| overlap(chunk, range).is_some()) {
+            data.clear();
+            self.segments.decode(chunk, &series.own, &keep, &mut data)?;
+            visit(&data)?;
         }
         Ok(())
     }
@@ -105,40 +137,61 @@ impl OpenBlock {
         let (series, _) = self.look_up(id, selection)?;
         let mut data = SeriesData { labels: series.labels, ..SeriesData::default() };
 
+        let keep = self.tombstones.survivors(id, range);
         for chunk in self.entry.chunks.iter().filter(|chunk| overlap(chunk, range).is_some()) {
-            if self.segments.len() >= OPEN_SEGMENTS && !self.segments.contains_key(&chunk.segment) {
-                self.segments.pop_first();
-            }
-            let (path, segment) = match self.segments.entry(chunk.segment) {
-                Entry::Occupied(open) => open.into_mut(),
-                Entry::Vacant(vacant) => {
-                    let path =
-                        self.block.dir.join("chunks").join(format!("{:06}", u64::from(chunk.segment) + 1));
-                    let segment =
-                        Segment::open(File::open(&path).map_err(in_file(&path))?).map_err(in_file(&path))?;
-                    vacant.insert((path, segment))
-                }
-            };
-
-            let keep = self.tombstones.survivors(id, range);
-            let mut decode = |into: &mut SeriesData| {
-                let decoded = segment.read(chunk.offset, MAX_DECODED_CHUNK, &keep, into);
-                decoded.map_err(|error| {
-                    format!("{}: {error}, in the series {}", path.display(), series_text(&series.own))
-                })
-            };
             // Prometheus and Thanos serve blocks whose chunks overlap or are out of order.
             if data.stamps.last().is_some_and(|last| *last >= chunk.min_time) {
                 let mut overlapping = SeriesData::default();
-                decode(&mut overlapping)?;
+                self.segments.decode(chunk, &series.own, &keep, &mut overlapping)?;
                 replicas.conflicts += join_overlapping(&mut data, &overlapping);
             } else {
-                decode(&mut data)?;
+                self.segments.decode(chunk, &series.own, &keep, &mut data)?;
             }
             replicas.chunks += 1;
         }
 
-        replicas.add(series.replica, self.block.replica.clone(), data);
+        replicas.has_scraper_blocks |= !LabelPolicy::has_receiver_replicas(&self.block.meta);
+        replicas.add((series.replica, self.block.replica.clone()), data);
         Ok(())
+    }
+}
+
+/// The chunk files of a block.
+struct Segments {
+    directory: PathBuf,
+    open: BTreeMap<u32, (PathBuf, Segment<File>)>,
+}
+
+impl Segments {
+    /// Appends the samples of a chunk of `series` that `keep` accepts.
+    fn decode(
+        &mut self,
+        chunk: &ChunkMeta,
+        series: &Labels,
+        keep: &dyn Fn(i64) -> bool,
+        into: &mut SeriesData,
+    ) -> Result<(), String> {
+        if self.open.len() >= OPEN_SEGMENTS && !self.open.contains_key(&chunk.segment) {
+            self.open.pop_first();
+        }
+        let (path, segment) = match self.open.entry(chunk.segment) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(vacant) => {
+                let path = self.directory.join(format!("{:06}", u64::from(chunk.segment) + 1));
+                let file = File::open(&path).map_err(in_file(&path))?;
+                let segment = Segment::open(file).map_err(in_file(&path))?;
+                vacant.insert((path, segment))
+            }
+        };
+
+        segment.read(chunk.offset, MAX_DECODED_CHUNK, keep, into).map_err(|error| {
+            format!(
+                "{}: {error}, in the series {} from {} to {}",
+                path.display(),
+                series_text(series),
+                format_rfc3339(chunk.min_time),
+                format_rfc3339(chunk.max_time)
+            )
+        })
     }
 }

@@ -15,17 +15,21 @@ use super::merge::{MergeReport, Replicas};
 use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, series_text};
-use super::source::{Emit, Plan, Source, Survey, Window, intersection, union};
+use super::slow_series::{SlowSampleFinder, SlowSamples};
+use super::source::{Emit, Plan, Purpose, Source, Survey, Window, intersection, union};
+use super::target_replicas::TargetReplicaCheck;
 
 /// For the symbols of all blocks that are read together.
 pub(super) const SYMBOL_CACHE_BYTES: usize = 32 << 20;
-/// How far beyond a window the replicas of a slow series are compared, within the blocks of that window.
+/// How far beyond a window the replicas of a sparse series are read from the blocks of that window.
 const CONTEXT_MS: i64 = 25 * super::HOUR_MS;
 
 pub(super) struct Blocks {
     /// In the order of the catalog.
     all: Vec<Slot>,
     selection: Selection,
+    /// Of the blocks that have replicas, after the check of the samples.
+    slow_samples: SlowSamples,
     report: MergeReport,
 }
 
@@ -42,7 +46,21 @@ impl Blocks {
     pub(super) fn new(blocks: Vec<Block>, selection: Selection) -> Self {
         let slot =
             |block: Block| Slot { has_replicas: !block.replica.is_empty(), block, range: None, open: None };
-        Self { all: blocks.into_iter().map(slot).collect(), selection, report: MergeReport::default() }
+        Self {
+            all: blocks.into_iter().map(slot).collect(),
+            selection,
+            slow_samples: SlowSamples::default(),
+            report: MergeReport::default(),
+        }
+    }
+
+    /// For the progress of a pass that takes one block after the other.
+    fn one_step_per_block(&self) -> Plan {
+        let step = |Slot { block, .. }: &Slot| Window {
+            range: TimeRange::closed(block.meta.min_time, block.meta.max_time),
+            work: 1,
+        };
+        Plan { windows: self.all.iter().map(step).collect() }
     }
 }
 
@@ -60,11 +78,7 @@ impl Source for Blocks {
         let mut survey = Survey::default();
         let mut surveyed = Vec::new();
 
-        let step = |Slot { block, .. }: &Slot| Window {
-            range: TimeRange::closed(block.meta.min_time, block.meta.max_time),
-            work: 1,
-        };
-        let steps = Plan { windows: self.all.iter().map(step).collect() };
+        let steps = self.one_step_per_block();
         let mut progress = Progress::new("reading indexes", &steps);
 
         for (Slot { block, range: selected, has_replicas, .. }, step) in
@@ -102,6 +116,27 @@ impl Source for Blocks {
         survey.finish()
     }
 
+    fn check_samples(&mut self, purpose: Purpose) -> Result<(), String> {
+        let steps = self.one_step_per_block();
+        let mut progress = Progress::new("checking samples", &steps);
+        let mut steps = steps.windows.iter();
+
+        for slots in self.all.chunk_by(|a, b| a.block.external == b.block.external) {
+            let has_replicas = slots.iter().any(|slot| slot.has_replicas);
+            for (slot, step) in slots.iter().zip(&mut steps) {
+                progress.begin(step);
+                if slot.range.is_some() && (has_replicas || purpose == Purpose::Write) {
+                    let slow_samples = has_replicas.then_some(&mut self.slow_samples);
+                    decode_block(&slot.block, &self.selection, slow_samples, &mut progress)?;
+                }
+            }
+        }
+        progress.finish();
+
+        self.slow_samples.sort();
+        Ok(())
+    }
+
     fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String> {
         for slots in self.all.chunk_by_mut(|a, b| a.block.external == b.block.external) {
             let margin = if slots.iter().any(|slot| slot.has_replicas) { CONTEXT_MS } else { 0 };
@@ -122,7 +157,15 @@ impl Source for Blocks {
 
             let cache_bytes = SYMBOL_CACHE_BYTES / blocks.len().max(1);
             blocks.iter_mut().for_each(|open| open.reset_caches(cache_bytes));
-            read_together(&mut blocks, range, context, &self.selection, &mut self.report, emit)?;
+            read_together(
+                &mut blocks,
+                range,
+                context,
+                &self.selection,
+                &self.slow_samples,
+                &mut self.report,
+                emit,
+            )?;
             blocks.iter_mut().for_each(|open| open.reset_caches(0));
         }
         Ok(())
@@ -133,12 +176,48 @@ impl Source for Blocks {
     }
 }
 
-/// Emits the samples in `range` of blocks with the same external labels. Slow series are merged over `context`.
+/// Decodes and checks every selected chunk of `block`, and collects the slow samples if they are needed.
+fn decode_block(
+    block: &Block,
+    selection: &Selection,
+    mut slow_samples: Option<&mut SlowSamples>,
+    progress: &mut Progress,
+) -> Result<(), String> {
+    let mut open = OpenBlock::new(block)?;
+    open.reset_caches(SYMBOL_CACHE_BYTES);
+
+    let mut target_replicas = TargetReplicaCheck::default();
+    let mut position = 0;
+    while let Some(series) = open.next_selected(&mut position, selection.range, selection)? {
+        let mut finder = SlowSampleFinder::default();
+        // For Receive's blocks, the user has had to state what the label means.
+        let mut needs_check = !block.is_from_receive;
+        open.visit_chunks(&series, selection.range, |chunk| {
+            progress.advance(0, chunk.stamps.len());
+            if slow_samples.is_some() {
+                finder.add_chunk(chunk);
+            }
+            if std::mem::take(&mut needs_check) {
+                target_replicas.check(&series, chunk)?;
+            }
+            Ok(())
+        })?;
+
+        if let Some(slow_samples) = &mut slow_samples {
+            slow_samples.add_series(&series.labels, (series.replica, block.replica.clone()), finder);
+        }
+    }
+    Ok(())
+}
+
+/// Emits the samples in `range` of blocks with the same external labels. Sparse series are merged with their samples in
+/// `context`, and with their `slow_samples`.
 fn read_together(
     blocks: &mut [&mut OpenBlock],
     range: TimeRange,
     context: TimeRange,
     selection: &Selection,
+    slow_samples: &SlowSamples,
     report: &mut MergeReport,
     emit: &mut Emit<'_>,
 ) -> Result<(), String> {
@@ -156,9 +235,10 @@ fn read_together(
         for entries in smallest.entries.chunk_by(|a, b| a.key == b.key) {
             let mut replicas = read_series(blocks, entries, range, selection)?;
             let Replicas { chunks, conflicts, .. } = replicas;
-            if entries.len() > 1 && context != range && replicas.is_sparse() {
+            if context != range && replicas.is_sparse() {
                 replicas = read_series(blocks, entries, context, selection)?;
                 replicas.conflicts = conflicts;
+                replicas.add_neighbours(slow_samples, range);
             }
             emit(replicas.merge(range, report), chunks)?;
         }

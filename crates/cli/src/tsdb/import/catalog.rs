@@ -15,6 +15,8 @@ use super::source::intersection;
 
 const META: &str = "meta.json";
 const DELETION_MARK: &str = "deletion-mark.json";
+/// How many levels of subdirectories are searched for blocks that the import would miss.
+const MAX_PREFIX_DEPTH: usize = 4;
 
 /// A block to import.
 #[derive(Clone, Debug)]
@@ -29,6 +31,7 @@ pub(super) struct Block {
     pub(super) series_replica_labels: Vec<String>,
     /// See [`LabelPolicy::is_ambiguous`].
     pub(super) is_replica_ambiguous: bool,
+    pub(super) is_from_receive: bool,
 }
 
 #[derive(Debug, Default)]
@@ -86,40 +89,85 @@ fn block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
 /// The blocks of `source` that overlap `range`.
 pub(super) fn find(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Result<Catalog, String> {
     let mut catalog = Catalog::default();
-    let (mut downsampled, mut newest) = (Vec::new(), None);
+    let mut downsampled = Vec::new();
+    let mut marked = Vec::new();
+    let mut newest = None;
+    let mut has_other_tenants = false;
+
     let dirs = block_dirs(source)?;
     for dir in &dirs {
-        // Mimir has a copy of each mark in one directory.
-        let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", name(dir)));
-        let is_marked = exists(&dir.join(DELETION_MARK))? || exists(&global_mark)?;
-        let block = if is_marked { None } else { Some(read_block(dir, policy)?) };
-        let Some(block) = block.filter(|block| !block.meta.is_deletable) else {
+        let mark = read_deletion_mark(source, dir)?;
+        // The deletion of a block begins with that file.
+        if mark.is_some() && !exists(&dir.join(META))? {
             catalog.notes.push(format!("skipping block {}: it is marked for deletion", name(dir)));
             continue;
-        };
+        }
+        let block = read_block(dir, policy)?;
         if !policy.is_selected(&block.meta) {
+            has_other_tenants = true;
             continue;
         }
-        newest = newest.max(Some(block.meta.max_time));
+        if block.meta.is_deletable {
+            catalog.notes.push(format!("skipping block {}: it is marked for deletion", name(dir)));
+            continue;
+        }
+
+        if mark.is_none() {
+            newest = newest.max(Some(block.meta.max_time));
+        }
         if intersection(range, TimeRange::closed(block.meta.min_time, block.meta.max_time)).is_some() {
-            if block.meta.resolution == 0 { &mut catalog.blocks } else { &mut downsampled }.push(block);
+            match mark {
+                Some(mark) => marked.push((block, mark)),
+                None if block.meta.resolution == 0 => catalog.blocks.push(block),
+                None => downsampled.push(block),
+            }
         }
     }
     catalog.blocks.sort_by(|a, b| (&a.external, &a.replica, &a.dir).cmp(&(&b.external, &b.replica, &b.dir)));
+
+    for (block, mark) in &marked {
+        catalog.skip_marked(block, mark);
+    }
     for block in &downsampled {
         catalog.skip_downsampled(block);
     }
+
     let metas: Vec<&Meta> = catalog.blocks.iter().map(|block| &block.meta).collect();
     policy.check_tenants(&metas).map_err(in_file(source))?;
-    catalog.note_labels();
     catalog.warn_of_kept_labels(policy);
-    if newest.is_none_or(|newest| newest <= range.until) {
-        catalog.omissions.extend(head_warning(source, newest)?);
+    if has_other_tenants && policy.server_has_tenants == Some(false) {
+        catalog.keep_tenant_label(policy);
     }
+    catalog.note_labels();
+
+    let head = match newest {
+        Some(newest) if newest > range.until => out_of_order_warning(source)?,
+        _ => head_warning(source, newest)?,
+    };
+    let nested = subdirectories_with_blocks(source, &dirs)?;
     if dirs.is_empty() {
-        return Err(no_blocks(source, catalog.omissions.first())?);
+        return Err(no_blocks(source, head, &nested));
+    }
+    catalog.omissions.extend(head);
+    if !nested.is_empty() {
+        let nested = nested.join(", ");
+        catalog.omissions.push(format!(
+            "the blocks in these subdirectories are NOT imported; import each on its own: {nested}"
+        ));
     }
     Ok(catalog)
+}
+
+/// The text of the block's deletion mark, if it has one.
+fn read_deletion_mark(source: &Path, dir: &Path) -> Result<Option<String>, String> {
+    // Mimir has a copy of each mark in one directory.
+    let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", name(dir)));
+    for path in [dir.join(DELETION_MARK), global_mark] {
+        if exists(&path)? {
+            return std::fs::read_to_string(&path).map(Some).map_err(in_file(&path));
+        }
+    }
+    Ok(None)
 }
 
 fn read_block(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
@@ -138,32 +186,78 @@ fn read_block(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
         replica: labels.filtered(|name| policy.is_block_replica(name)),
         series_replica_labels: policy.series_replica_labels(&meta),
         is_replica_ambiguous: policy.is_ambiguous(&meta),
+        is_from_receive: policy.is_from_receive(&meta),
         meta,
     })
 }
 
 impl Catalog {
-    fn skip_downsampled(&mut self, block: &Block) {
-        let Meta { min_time, max_time, resolution, .. } = block.meta;
-        let mut raw: Vec<&Meta> =
-            self.blocks.iter().filter(|raw| raw.external == block.external).map(|raw| &raw.meta).collect();
+    /// Whether the imported blocks were compacted from all that `block` was made of.
+    fn has_sources_of(&self, block: &Block) -> bool {
+        let mut missing: BTreeSet<&String> = block.meta.sources.iter().collect();
+        for source in self.blocks.iter().flat_map(|imported| &imported.meta.sources) {
+            missing.remove(source);
+        }
+        missing.is_empty()
+    }
+
+    /// Whether the imported blocks span the time range of `block`. Those of another replica do not count: it may have had an outage.
+    fn spans_range_of(&self, block: &Block) -> bool {
+        let is_same_sender = |raw: &&Block| {
+            raw.external == block.external && (raw.replica == block.replica || raw.replica.is_empty())
+        };
+        let mut raw: Vec<&Meta> = self.blocks.iter().filter(is_same_sender).map(|raw| &raw.meta).collect();
         raw.sort_by_key(|meta| meta.min_time);
+
         // A block begins with its first sample, which is a little after the end of the block before.
         let extend = |covered: i64, meta: &&Meta| match meta.min_time.saturating_sub(covered) {
             ..=formats::import::LOOKBACK_MS => covered.max(meta.max_time),
             _ => covered,
         };
+        raw.iter().fold(block.meta.min_time, extend) >= block.meta.max_time
+    }
+
+    /// A copy that was made during a compaction can have the mark, and lack the block that replaces the marked one.
+    fn skip_marked(&mut self, block: &Block, mark: &str) {
+        let skipping = format!("skipping block {}: it is marked for deletion", name(&block.dir));
+        let was_compacted = mark.contains("compacted block");
+        if block.meta.resolution != 0
+            || self.has_sources_of(block)
+            || !was_compacted && self.spans_range_of(block)
+        {
+            self.notes.push(skipping);
+        } else {
+            self.omissions
+                .push(format!("{skipping}, and NO other block replaces it; remove the mark to import it"));
+        }
+    }
+
+    fn skip_downsampled(&mut self, block: &Block) {
+        let Meta { min_time, max_time, resolution, .. } = block.meta;
         let skipping = format!(
             "skipping block {}: it is downsampled to {}",
             name(&block.dir),
             format_duration(resolution)
         );
-        if raw.iter().fold(min_time, extend) >= max_time {
+        if self.has_sources_of(block) || self.spans_range_of(block) {
             self.notes.push(format!("{skipping}, and raw blocks cover its time range"));
         } else {
             let (from, to) = (format_rfc3339(min_time), format_rfc3339(max_time));
             self.omissions.push(format!("{skipping}, and raw blocks do NOT cover all of {from} to {to}"));
         }
+    }
+
+    /// On a server without tenants, only this label keeps the series of the bucket's tenants apart.
+    fn keep_tenant_label(&mut self, policy: &LabelPolicy) {
+        let Some(tenant) = policy.tenant.as_ref().filter(|tenant| !tenant.is_empty()) else { return };
+        let label = &policy.tenant_label;
+        for block in &mut self.blocks {
+            block.external = block.external.with(label, tenant);
+        }
+        self.notes.push(format!(
+            "warning: the label {label} is kept, because the source has other tenants and the server has no multi-tenancy. If \
+             only this tenant is imported, --remove-label={label}={tenant} removes it"
+        ));
     }
 
     fn warn_of_kept_labels(&mut self, policy: &LabelPolicy) {
@@ -221,19 +315,57 @@ fn head_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, St
     )))
 }
 
-/// The error for a directory without blocks.
-fn no_blocks(source: &Path, head: Option<&String>) -> Result<String, String> {
+/// The warning for a data directory whose head has out-of-order samples, which can be older than the end of its blocks.
+fn out_of_order_warning(source: &Path) -> Result<Option<String>, String> {
+    let log = source.join("wbl");
+    if !exists(&log)? {
+        return Ok(None);
+    }
+    for path in entries(&log)? {
+        if path.metadata().map_err(in_file(&path))?.len() > 0 {
+            return Ok(Some(format!(
+                "out-of-order samples may be only in {} and are NOT imported. To get them, import Prometheus's /api/v1/read URL",
+                log.display()
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// The names of the directories in `source` that hold further blocks, as under a tenant's or a Thanos prefix.
+fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<String>, String> {
+    // In a data directory, these hold links to its own blocks.
+    let copies: &[&str] = if exists(&source.join("wal"))? { &["snapshots", "thanos"] } else { &[] };
+
     let mut nested = Vec::new();
     for dir in entries(source)? {
-        // Only a hint, so a directory such as lost+found that cannot be listed is no error.
-        if block_dirs(&dir).is_ok_and(|blocks| !blocks.is_empty()) {
+        let is_other = blocks.binary_search(&dir).is_err() && !copies.contains(&name(&dir).as_str());
+        if is_other && holds_blocks(&dir, MAX_PREFIX_DEPTH)? {
             nested.push(name(&dir));
         }
     }
+    Ok(nested)
+}
+
+fn holds_blocks(dir: &Path, depth: usize) -> Result<bool, String> {
+    // Only root can list lost+found.
+    if depth == 0 || !dir.is_dir() || name(dir).contains(".tmp") || name(dir) == "lost+found" {
+        return Ok(false);
+    }
+    for entry in entries(dir)? {
+        if is_block(&entry)? || holds_blocks(&entry, depth - 1)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The error for a directory without blocks.
+fn no_blocks(source: &Path, head: Option<String>, nested: &[String]) -> String {
     let hint = match head {
         Some(head) => format!("; {head}"),
         None if nested.is_empty() => String::new(),
         None => format!("; these subdirectories have some, import each on its own: {}", nested.join(", ")),
     };
-    Ok(in_file(source)(format!("no TSDB blocks found{hint}")))
+    in_file(source)(format!("no TSDB blocks found{hint}"))
 }

@@ -26,7 +26,8 @@ pub(super) struct LabelPolicy {
     pub(super) tenant_label: String,
     /// Only this tenant's blocks are imported.
     pub(super) tenant: Option<String>,
-    pub(super) server_has_tenants: bool,
+    /// `None` in a dry run.
+    pub(super) server_has_tenants: Option<bool>,
 }
 
 impl LabelPolicy {
@@ -49,8 +50,14 @@ impl LabelPolicy {
     }
 
     /// Receive stores the external labels of its senders inside the series.
-    fn is_from_receive(&self, meta: &Meta) -> bool {
+    pub(super) fn is_from_receive(&self, meta: &Meta) -> bool {
         meta.labels.contains_key(&self.tenant_label) || meta.labels.contains_key("receive_replica")
+    }
+
+    /// Whether the replicas of a block certainly are receivers, each with a part of the same writes, and not scrapers. A
+    /// sidecar can have a tenant label too.
+    pub(super) fn has_receiver_replicas(meta: &Meta) -> bool {
+        meta.labels.contains_key("receive_replica") || meta.labels.contains_key("receive")
     }
 
     /// The replica labels inside the series of a block.
@@ -60,6 +67,13 @@ impl LabelPolicy {
             names.extend(
                 REPLICA_LABELS.into_iter().filter(|name| *name != AMBIGUOUS_LABEL).map(str::to_owned),
             );
+        }
+        // The user's list is the only way to say that this label is a target's.
+        if !self.replica_labels.is_empty()
+            && !self.replica_labels.iter().any(|name| name == AMBIGUOUS_LABEL)
+            && !self.is_from_receive(meta)
+        {
+            names.retain(|name| name != AMBIGUOUS_LABEL);
         }
         // A sidecar names its replica in the block, so a label of that name inside a series is the target's.
         names.retain(|name| self.is_from_receive(meta) || !meta.labels.contains_key(name));
@@ -88,7 +102,7 @@ impl LabelPolicy {
         let of_mimir: BTreeSet<_> =
             blocks.iter().filter_map(|meta| meta.labels.get(MIMIR_TENANT_LABEL)).collect();
         let of_receive: BTreeSet<_> = blocks.iter().map(|meta| meta.labels.get(&self.tenant_label)).collect();
-        if of_mimir.len() > 1 || self.server_has_tenants && of_receive.len() > 1 {
+        if of_mimir.len() > 1 || self.server_has_tenants == Some(true) && of_receive.len() > 1 {
             let tenants: BTreeSet<&str> = blocks.iter().map(|meta| self.tenant_of(meta)).collect();
             return Err(format!(
                 "blocks of several tenants, {tenants:?}: import each on its own with --source.tenant=NAME"

@@ -9,6 +9,7 @@ use model::{Labels, TimeRange};
 
 use super::audit;
 use super::selection::series_text;
+use super::slow_series::SlowSamples;
 
 /// What merging has left out.
 #[derive(Debug, Default)]
@@ -35,20 +36,25 @@ impl MergeReport {
     }
 }
 
-/// The samples of one series, by the replica labels of the series and then of the block.
+/// The replica labels of a series, and those of its block.
+pub(super) type ReplicaName = (Labels, Labels);
+
+/// The samples of one series, by replica.
 #[derive(Default)]
 pub(super) struct Replicas {
-    samples: BTreeMap<(Labels, Labels), SeriesData>,
+    samples: BTreeMap<ReplicaName, SeriesData>,
     pub(super) chunks: u64,
     pub(super) conflicts: u64,
+    /// Otherwise, the blocks of one sender hold parts of the same writes.
+    pub(super) has_scraper_blocks: bool,
 }
 
 impl Replicas {
-    pub(super) fn add(&mut self, series_replica: Labels, block_replica: Labels, data: SeriesData) {
+    pub(super) fn add(&mut self, name: ReplicaName, data: SeriesData) {
         if data.stamps.is_empty() {
             return;
         }
-        match self.samples.entry((series_replica, block_replica)) {
+        match self.samples.entry(name) {
             Entry::Occupied(known) => self.conflicts += join_overlapping(known.into_mut(), &data),
             Entry::Vacant(vacant) => _ = vacant.insert(data),
         }
@@ -57,6 +63,14 @@ impl Replicas {
     /// Whether there are samples, but too few to show their interval.
     pub(super) fn is_sparse(&self) -> bool {
         self.samples.values().map(|data| data.stamps.len()).max() == Some(1)
+    }
+
+    /// Adds the samples that other blocks have around `range`. They show the interval, and are not part of the result.
+    pub(super) fn add_neighbours(&mut self, slow_samples: &SlowSamples, range: TimeRange) {
+        let Some(labels) = self.samples.values().next().map(|data| data.labels.clone()) else { return };
+        for (name, neighbours) in slow_samples.around(&labels, range) {
+            self.samples.entry(name).and_modify(|known| known.join(&neighbours)).or_insert(neighbours);
+        }
     }
 
     /// The merged samples in `range`.
@@ -83,7 +97,13 @@ impl Replicas {
         for ((sender, _), data) in &self.samples {
             senders
                 .entry(sender)
-                .and_modify(|known| *known = fill_gaps(known, data))
+                .and_modify(|known| {
+                    if self.has_scraper_blocks {
+                        *known = fill_gaps(known, data);
+                    } else {
+                        known.join(data);
+                    }
+                })
                 .or_insert_with(|| data.clone());
         }
         let merged =

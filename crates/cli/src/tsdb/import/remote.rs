@@ -18,7 +18,7 @@ use super::label_policy::REPLICA_LABELS;
 use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, collision_error, series_text};
-use super::source::{Emit, Plan, SeriesKey, Source, Survey};
+use super::source::{Emit, Plan, Purpose, SeriesKey, Source, Survey, Window};
 
 /// Chunks are collected up to this size, to send them by target.
 const BUFFER_BYTES: usize = 32 << 20;
@@ -34,6 +34,8 @@ pub(super) struct RemoteRead {
     has_warned: bool,
     /// During the survey: by the hash of the labels that a series of the window gets, the hash of those that it has.
     origins: Option<HashMap<u128, u128>>,
+    /// The windows that the survey did not have to read.
+    unchecked: Vec<Window>,
 }
 
 impl RemoteRead {
@@ -52,6 +54,7 @@ impl RemoteRead {
             replica_labels,
             has_warned: false,
             origins: None,
+            unchecked: Vec::new(),
         }
     }
 
@@ -227,6 +230,7 @@ impl Source for RemoteRead {
         for window in &plan.windows {
             progress.begin(window);
             if !can_collide && !retention.applies_to(window.range) {
+                self.unchecked.push(*window);
                 continue;
             }
             self.origins = can_collide.then(HashMap::new);
@@ -241,6 +245,24 @@ impl Source for RemoteRead {
         progress.finish();
         self.origins = None;
         Ok(plan)
+    }
+
+    fn check_samples(&mut self, purpose: Purpose) -> Result<(), String> {
+        if purpose == Purpose::Read {
+            return Ok(());
+        }
+
+        let plan = Plan { windows: std::mem::take(&mut self.unchecked) };
+        let mut progress = Progress::new("checking samples", &plan);
+        for window in &plan.windows {
+            progress.begin(window);
+            self.read(window.range, &mut |data, work| {
+                progress.advance(work, data.stamps.len());
+                Ok(())
+            })?;
+        }
+        progress.finish();
+        Ok(())
     }
 
     fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String> {

@@ -21,6 +21,14 @@ pub(super) const NOTHING_SELECTED: &str =
 /// Takes the samples of one series in a window, and the work of the plan that they account for.
 pub(super) type Emit<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
 
+/// What the samples are read for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A dry run or a verification, which may fail halfway.
+    Read,
+    Write,
+}
+
 pub(super) trait Source {
     /// A text that differs between sources.
     fn identity(&self) -> String;
@@ -28,6 +36,9 @@ pub(super) trait Source {
     /// Finds the windows that may have selected samples, and shows their series to `retention`. Fails if different series would
     /// become one. Comes before any read.
     fn survey(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
+
+    /// Follows the survey. For a write, it fails unless every selected sample can be decoded.
+    fn check_samples(&mut self, purpose: Purpose) -> Result<(), String>;
 
     /// What the reads since the last call have left out.
     fn take_report(&mut self) -> MergeReport {

@@ -1,0 +1,45 @@
+//! Recognises series of one target that differ only in a label `replica`, such as the lag of each replica of a database.
+//!
+//! The replicas of an HA pair scrape at different times. Series with the same timestamps and other values come from one scrape,
+//! and merging them would drop all but one.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use model::seam::SeriesData;
+
+use super::label_policy::AMBIGUOUS_LABEL;
+use super::selection::{Relabeled, series_text};
+
+/// The state for one block.
+#[derive(Default)]
+pub(super) struct TargetReplicaCheck {
+    /// By the hash of a series' other labels and of the timestamps of its first chunk, the hash of that chunk's values.
+    first_chunks: HashMap<u64, u64>,
+}
+
+impl TargetReplicaCheck {
+    pub(super) fn check(&mut self, series: &Relabeled, first_chunk: &SeriesData) -> Result<(), String> {
+        // The replicas of a pair evaluate rules at the same times.
+        let name = series.own.metric_name();
+        let is_from_rule = name.contains(':') || name.starts_with("ALERTS");
+        if series.replica.get(AMBIGUOUS_LABEL).is_none() || is_from_rule {
+            return Ok(());
+        }
+
+        let mut identity = DefaultHasher::new();
+        (series.own.hash128(), &first_chunk.stamps).hash(&mut identity);
+        let mut values = DefaultHasher::new();
+        first_chunk.values.iter().for_each(|value| values.write_u64(value.to_bits()));
+
+        match self.first_chunks.insert(identity.finish(), values.finish()) {
+            Some(other) if other != values.finish() => Err(format!(
+                "the series {} that differ in the label {AMBIGUOUS_LABEL} have the same timestamps and other values, so they \
+                 are not replicas of an HA pair. To keep that label, do not name it with --replica-label; if it is the \
+                 server's isobar.ha.replica_label, name any other",
+                series_text(&series.own)
+            )),
+            _ => Ok(()),
+        }
+    }
+}

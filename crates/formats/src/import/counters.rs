@@ -1,0 +1,89 @@
+//! Keeps the merging of replicas from creating counter resets.
+//!
+//! The counter of another replica may lag behind, or be a different one, as with a target on localhost. A single lower value
+//! would make `rate` add the whole counter.
+
+use model::histogram::ResetHint;
+use model::seam::SeriesData;
+
+use super::{histogram_at, is_stale_at};
+
+const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
+
+/// A timestamp, and the counter's value or the histogram's count.
+type CounterSample = (i64, f64);
+
+/// `None` for a staleness marker, and for a series that is not a counter.
+fn counter_at(data: &SeriesData, at: usize) -> Option<CounterSample> {
+    let value = match histogram_at(data, at) {
+        _ if is_stale_at(data, at) => None,
+        Some(histogram) => (histogram.reset_hint != ResetHint::Gauge).then_some(histogram.count),
+        None => has_counter_name(data).then_some(data.values[at]),
+    };
+    Some((data.stamps[at], value?))
+}
+
+fn has_counter_name(data: &SeriesData) -> bool {
+    let name = data.labels.metric_name();
+    COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+}
+
+fn counter_samples(data: &SeriesData) -> Vec<CounterSample> {
+    if data.histograms.is_empty() && !has_counter_name(data) {
+        return Vec::new();
+    }
+    (0..data.stamps.len()).filter_map(|at| counter_at(data, at)).collect()
+}
+
+/// The timestamps of the samples before and after each decrease of a counter.
+pub fn counter_resets(data: &SeriesData) -> Vec<(i64, i64)> {
+    let samples = counter_samples(data);
+    samples.windows(2).filter(|pair| pair[1].1 < pair[0].1).map(|pair| (pair[0].0, pair[1].0)).collect()
+}
+
+/// Decides which samples of the other replica can be put between those of the preferred one.
+pub(super) struct ResetGuard<'a> {
+    preferred: Vec<CounterSample>,
+    other: &'a SeriesData,
+    other_resets: Vec<(i64, i64)>,
+    /// Whether some sample of the other replica is out of line.
+    has_mismatch: bool,
+}
+
+impl<'a> ResetGuard<'a> {
+    pub(super) fn new(preferred: &SeriesData, other: &'a SeriesData) -> Self {
+        let mut guard = Self {
+            preferred: counter_samples(preferred),
+            other,
+            other_resets: counter_resets(other),
+            has_mismatch: false,
+        };
+        guard.has_mismatch = counter_samples(other).into_iter().any(|sample| guard.is_out_of_line(sample));
+        guard
+    }
+
+    /// Whether the other replica's sample at a position is safe to add. `interval` is that of the series, ms.
+    pub(super) fn accepts(&self, at: usize, interval: u64) -> bool {
+        let Some(sample) = counter_at(self.other, at).filter(|_| self.has_mismatch) else { return true };
+        match self.neighbours(sample.0) {
+            // The neighbour on the other side may be just outside the range that was read, so it cannot be compared.
+            [Some(known), None] | [None, Some(known)] => {
+                known.0.abs_diff(sample.0) > interval.saturating_mul(2)
+            }
+            _ => !self.is_out_of_line(sample),
+        }
+    }
+
+    fn neighbours(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
+        let next = self.preferred.partition_point(|sample| sample.0 < timestamp);
+        [self.preferred[..next].last().copied(), self.preferred.get(next).copied()]
+    }
+
+    /// Whether `sample` would cause a reset that neither replica has seen.
+    fn is_out_of_line(&self, (timestamp, value): CounterSample) -> bool {
+        let [Some(before), Some(after)] = self.neighbours(timestamp) else { return false };
+        before.1 <= after.1
+            && (value < before.1 || value > after.1)
+            && !self.other_resets.iter().any(|(from, until)| *from < after.0 && *until > before.0)
+    }
+}
