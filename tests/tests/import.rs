@@ -6,6 +6,8 @@ mod block_writer;
 mod buckets;
 #[path = "import/history.rs"]
 mod history;
+#[path = "import/size_limit.rs"]
+mod size_limit;
 #[path = "import/support.rs"]
 mod support;
 
@@ -142,12 +144,12 @@ fn remote_read_start_timestamps_and_history_behind_live_samples() -> Result<()> 
     import(dir, &node.address, &["--verify-only", snapshot], 0, &["Verified."]).map(drop)
 }
 
-/// Serves `body` as the response to every request, as a server without streamed remote read does.
-fn serve_samples(body: Vec<u8>) -> Result<String> {
+/// Serves `bodies` in turn as the responses to all requests, as a server without streamed remote read does.
+fn serve_samples(bodies: Vec<Vec<u8>>) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}/read", listener.local_addr()?);
     std::thread::spawn(move || -> Result<()> {
-        for stream in listener.incoming() {
+        for (stream, body) in listener.incoming().zip(bodies.iter().cycle()) {
             let (mut stream, mut length) = (BufReader::new(stream?), 0);
             for line in stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()) {
                 length = line.strip_prefix("content-length: ").map_or(Ok(length), str::parse)?;
@@ -158,7 +160,7 @@ fn serve_samples(body: Vec<u8>) -> Result<String> {
                 "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
                 body.len()
             )?;
-            stream.get_mut().write_all(&body)?;
+            stream.get_mut().write_all(body)?;
         }
         Ok(())
     });
@@ -172,7 +174,7 @@ fn external_labels_of_a_remote_read_without_streaming_and_small_requests() -> Re
     let config = "global: {external_labels: {replica: a}}";
     let prometheus = Prometheus::start(&binary, &dir.path().join("source"), config, &[])?;
     history::send(&prometheus.address, start, "plain", 0..120)?;
-    let url = serve_samples(support::read_response(&prometheus.address, None)?)?;
+    let url = serve_samples(vec![support::read_response(&prometheus.address, None)?])?;
     let expected = contents(&prometheus.address, None)?.into_iter();
     let expected = expected
         .map(|(labels, samples)| (labels.without("replica").with("cluster", "eu"), samples))
@@ -224,6 +226,22 @@ fn a_remote_read_is_checked_for_collisions_and_retention_rules() -> Result<()> {
         &["would both become"],
     )?;
     import(dir.path(), &node.address, &[&from, &until, &url], 1, &["up{sender=\"b\"} before"])?;
+    ensure!(contents(&node.address, None)?.is_empty());
+    Ok(())
+}
+
+#[test]
+fn a_remote_read_with_a_corrupt_window_writes_nothing() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let start = midnight();
+    let source = start_node(&dir.path().join("source"), "", &[])?;
+    write(&source.address, None, &[Series::of(&[("__name__", "up")]).float(start, 1.0)])?;
+    let url = serve_samples(vec![support::read_response(&source.address, None)?, b"corrupt".to_vec()])?;
+    let node = start_node(&dir.path().join("node"), "", &[])?;
+
+    let from = format!("--start={}", start / 1000);
+    let until = format!("--end={}", (start + 3 * HOUR) / 1000);
+    import(dir.path(), &node.address, &[&from, &until, &url], 1, &["Nothing was written"])?;
     ensure!(contents(&node.address, None)?.is_empty());
     Ok(())
 }
