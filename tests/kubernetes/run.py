@@ -14,6 +14,7 @@ from pathlib import Path
 
 import chart
 import kube_prometheus
+import restore
 from kube import ROOT, eventually, query, sh
 from writer import Writer
 
@@ -36,6 +37,13 @@ SUITES: dict[str, list[Callable[[], None]]] = {
         chart.kubectl_scale,
         chart.restart_from_zero,
     ],
+    "restore": [
+        restore.install,
+        chart.pod_deletion,
+        restore.restore_into_new_release,
+        chart.lost_volume,
+        restore.remove_restore_values,
+    ],
     "frontend": [chart.install_one_node, chart.standalone_frontend],
     "gitops": [chart.install_rendered, chart.repeated_apply],
     "ipv6": [chart.install_subchart, chart.all_workloads_on_ipv6],
@@ -48,7 +56,7 @@ SUITES: dict[str, list[Callable[[], None]]] = {
     ],
 }
 # These stop the cluster on purpose. All others after a suite's installation run with a writer.
-OUTAGES = (chart.uninstall, chart.restart_from_zero)
+OUTAGES = (chart.uninstall, chart.restart_from_zero, restore.restore_into_new_release)
 
 
 def run_on_node(suite: str) -> None:

@@ -72,7 +72,10 @@ def pods_of(state, things):
         texts[secret["metadata"]["name"]] = {k: base64.b64decode(v).decode() for k, v in secret["data"].items()}
     mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
     files = {}
+    init_mounts = {mount["name"] for init in spec.get("initContainers", []) for mount in init.get("volumeMounts", [])}
     for volume in spec["volumes"]:
+        if volume["name"] in init_mounts - mounts.keys():
+            continue
         path = mounts[volume["name"]]
         if "configMap" in volume:
             files |= {f"{path}/{key}": text for key, text in texts[volume["configMap"]["name"]].items()}
@@ -348,6 +351,7 @@ def check(program, isobar):
     refused(program, "retention", "--set", "retention.time=soon")
     backed_up = str(render(program, "--set=backup.objstoreSecret=bucket,backup.keep=0"))
     assert all(text in backed_up for text in ("/etc/isobar/backup/objstore.yml", "keep: 0", "'secretName': 'bucket'")), "backups"
+    refused(program, "restore.parts must be", "--set", "restore.backup=b,restore.objstoreSecret=bucket")
     refused(program, "needs `regions`", "--set", "standaloneFrontend=true")
     refused(program, "backup", "--set", "backup.interval=daily")
     refused(program, "the chart sets --node.name itself", "--set", "extraArgs={--node.name=a}")
