@@ -9,7 +9,7 @@ use super::placement::{check_replicas, check_zones, member};
 use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, observe_until, wait_for};
 use super::workloads::history;
-use super::{NODES, Production, ZONES, backups};
+use super::{NODES, Production, ZONES, backups, expiry, recovery};
 use crate::cluster::{Cluster, PATIENCE};
 
 /// A step of the schedule.
@@ -41,10 +41,13 @@ pub const ACTIONS: &[Action] = &[
     Action { soak_only: true, ..Action::new("zone-repair", lose_zone_with_space) },
     Action::new("drain", drain_node),
     Action::new("replace", replace_node),
+    Action::new("recover", recovery::lose_quorum_and_recover),
     Action::new("edit-config", edit_and_revert_config),
+    Action { soak_only: true, ..Action::new("expire", expiry::shorten_and_revert_rule) },
     Action { needs_disks: true, ..Action::new("full-disk", fill_disk) },
     Action::new("flip-bit", flip_bit),
     Action::new("restore", backups::run_restore_drill),
+    Action { soak_only: true, ..Action::new("restore-hold", backups::run_restore_without_senders) },
 ];
 
 fn restart_each_node(production: &mut Production) -> Result<()> {

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
-use serde_json::json;
+use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use super::Production;
 use super::client::Api;
@@ -58,57 +59,83 @@ pub(super) fn check_newest_restores(config: &Config) -> Result<()> {
     restore(config, &tempfile::tempdir()?.path().join("data"), &[])
 }
 
-/// Starts a node on the newest backup. It must have all data, and must not notify, forward or back up.
+/// Starts a drill on the newest backup. It must have all data, and must not notify, forward or back up.
 pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
-    let as_of_ms = now_ms().max(production.size_limit.effective_ms());
-    wait_for_backup_after(&production.config, as_of_ms)?;
-
-    let directory = tempfile::tempdir()?;
-    let data = directory.path().join("data");
-    restore(&production.config, &data, &["--drill"])?;
-
     let endpoint = TcpListener::bind("127.0.0.1:0")?;
     endpoint.set_nonblocking(true)?;
-    let repository = directory.path().join(REPOSITORY);
-    let mut node = start_restored_node(production, &data, &endpoint, &repository)?;
-    let api = Api::new(&production.security.start_gateway(&node.address)?);
+    let mut document = production.config.document.clone();
+    merge(
+        &mut document,
+        json!({"remote_write": [{"url": format!("http://{}/api/v1/write", endpoint.local_addr()?)}]}),
+    );
 
-    let started_ms = now_ms();
-    production.checkpoint()?;
-    observe_until(started_ms + RETENTION_INTERVAL_MS + 2_000);
-    production
-        .check_workloads(&api, as_of_ms)
-        .with_context(|| format!("on the restored node, whose log is:\n{}", node.log().join("\n")))?;
+    let restored = RestoredNode::start_and_check(production, &["--drill"], document)?;
 
     let is_unused = endpoint.accept().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     ensure!(is_unused, "I28 drill: the restored node forwarded samples");
-    ensure!(!repository.try_exists()?, "I28 drill: the restored node started a backup");
-    node.kill()
+    ensure!(
+        !restored.directory.path().join(REPOSITORY).try_exists()?,
+        "I28 drill: the restored node started a backup"
+    );
+    restored.node.kill()
 }
 
-/// Uses the cluster's configuration, with an alert, a remote write endpoint and a backup destination that only this node has.
-fn start_restored_node(
-    production: &Production,
-    data: &Path,
-    endpoint: &TcpListener,
-    repository: &Path,
-) -> Result<Node> {
-    let config = &production.config;
-    let rule = json!({"alert": "RestoredNodeNotifies", "expr": "vector(1)"});
-    let rules = json!({"groups": [{"name": "drill", "interval": "1s", "rules": [rule]}]});
+/// Starts a node on the newest backup, as after a disaster. No sample reaches it, so it must hold all notifications.
+pub(super) fn run_restore_without_senders(production: &mut Production) -> Result<()> {
+    let mut document = production.config.document.clone();
+    document["scrape_configs"] = json!([]);
 
-    let mut document = config.document.clone();
-    merge(
-        &mut document,
-        json!({
-            "rule_files": [config.write_file("drill-rules.yml", &rules)?],
-            "remote_write": [{"url": format!("http://{}/api/v1/write", endpoint.local_addr()?)}],
-            "isobar": {"backup": {"destination": file_url(repository)}},
-        }),
-    );
+    let restored = RestoredNode::start_and_check(production, &[], document)?;
 
-    let mut flags = production.security.flags();
-    flags.push("--cluster.name=eu".to_owned());
-    flags.push(format!("--config.file={}", config.write_file("drill.yml", &document)?.display()));
-    Node::start(data, &flags.iter().map(String::as_str).collect::<Vec<_>>())
+    let is_held = restored.api.metric("isobar_restore_notifications_held{tenant=\"shop\"}")? == 1.0;
+    ensure!(is_held, "I28 hold: the restored node does not report that it holds notifications");
+    restored.node.kill()
+}
+
+struct RestoredNode {
+    node: Node,
+    api: Api,
+    directory: TempDir,
+}
+
+impl RestoredNode {
+    /// Runs with the configuration `document`, and an alert and a backup destination that only this node has. The workloads
+    /// check its data, and would report that alert as a false page.
+    fn start_and_check(
+        production: &mut Production,
+        restore_flags: &[&str],
+        mut document: Value,
+    ) -> Result<Self> {
+        let config = &production.config;
+        let as_of_ms = now_ms().max(production.size_limit.effective_ms());
+        wait_for_backup_after(config, as_of_ms)?;
+
+        let directory = tempfile::tempdir()?;
+        let data = directory.path().join("data");
+        restore(config, &data, restore_flags)?;
+
+        let rule = json!({"alert": "RestoredNodeNotifies", "expr": "vector(1)"});
+        let rules = json!({"groups": [{"name": "restored", "interval": "1s", "rules": [rule]}]});
+        merge(
+            &mut document,
+            json!({
+                "rule_files": [config.write_file("restored-rules.yml", &rules)?],
+                "isobar": {"backup": {"destination": file_url(&directory.path().join(REPOSITORY))}},
+            }),
+        );
+
+        let mut flags = production.security.flags();
+        flags.push("--cluster.name=eu".to_owned());
+        flags.push(format!("--config.file={}", config.write_file("restored.yml", &document)?.display()));
+        let mut node = Node::start(&data, &flags.iter().map(String::as_str).collect::<Vec<_>>())?;
+        let api = Api::new(&production.security.start_gateway(&node.address)?);
+
+        let started_ms = now_ms();
+        production.checkpoint()?;
+        observe_until(started_ms + RETENTION_INTERVAL_MS + 2_000);
+        production
+            .check_workloads(&api, as_of_ms)
+            .with_context(|| format!("on the restored node, whose log is:\n{}", node.log().join("\n")))?;
+        Ok(Self { node, api, directory })
+    }
 }
