@@ -6,9 +6,19 @@ use std::collections::BTreeMap;
 
 use model::{NodeId, ShardId};
 
-/// The share of the size limit that moves leave unused, for growth and for samples that are not flushed yet. The same share
+/// The least share of the size limit that moves leave unused, for growth and for samples that are not flushed yet. The same share
 /// of a node's data stays free on its disk, for compaction.
 pub const HEADROOM: f64 = 0.1;
+
+/// The share of the size limit that moves leave unused with this retention (ms; 0 = for ever). Whole days expire, so the data
+/// grows by one day's worth before any does.
+pub fn headroom(retention_ms: i64) -> f64 {
+    const DAY_MS: f64 = 86_400_000.0;
+    if retention_ms == 0 {
+        return HEADROOM;
+    }
+    HEADROOM.max(DAY_MS / (DAY_MS.max(retention_ms as f64) + DAY_MS))
+}
 
 /// The space of one node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -59,6 +69,16 @@ impl Space {
         }
     }
 
+    /// How much a node with the size limit `limit` may take over from a lost one. In a cluster that is bounded by size, the
+    /// estimates can exceed the limit. A node that is no fuller than another one deletes nothing that this one keeps.
+    pub fn replacement_limit(&self, limit: u64) -> u64 {
+        let as_full_as = |space: &NodeSpace| {
+            let scaled = (u128::from(space.used) * u128::from(limit)).checked_div(space.limit?.into())?;
+            u64::try_from(scaled).ok()
+        };
+        self.nodes.values().filter_map(as_full_as).fold(limit, u64::max)
+    }
+
     pub(crate) fn reserve(&mut self, shard: ShardId, node: NodeId) {
         if let Some((space, bytes)) = self.nodes.get_mut(&node).zip(self.shards.get(&shard)) {
             space.used = space.used.saturating_add(*bytes);
@@ -69,5 +89,29 @@ impl Space {
         if let Some((space, bytes)) = self.nodes.get_mut(&node).zip(self.shards.get(&shard)) {
             space.used = space.used.saturating_sub(*bytes);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_retention_needs_room_for_a_whole_day() {
+        let days = |days: i64| headroom(days * 86_400_000);
+        assert_eq!([days(0), days(15), days(3), days(1)], [HEADROOM, HEADROOM, 0.25, 0.5]);
+    }
+
+    #[test]
+    fn a_replacement_exceeds_its_limit_only_as_far_as_another_node_does() {
+        let with_node = |used, limit| {
+            let node = NodeSpace { used, limit, ..NodeSpace::default() };
+            Space { nodes: [(NodeId(1), node)].into(), ..Space::default() }
+        };
+
+        assert_eq!(with_node(700, Some(1000)).replacement_limit(1000), 1000);
+        assert_eq!(with_node(1030, Some(1000)).replacement_limit(1000), 1030);
+        assert_eq!(with_node(1030, Some(1000)).replacement_limit(500), 515);
+        assert_eq!(with_node(1030, None).replacement_limit(500), 500);
     }
 }

@@ -71,12 +71,8 @@ pub(super) async fn check_space(
         needed += loads.get(shard).ok_or_else(|| format!("the size of shard {shard} is not known yet"))?.0;
     }
 
-    // In a cluster that is bounded by size, the estimate can exceed the limit under which the old node held the same replicas.
-    // Only a lower limit than that of the other nodes, from a percentage of a smaller disk, would delete more than before.
-    let others = layout.space.iter().flat_map(|space| space.nodes.values());
-    let highest_limit = others.filter_map(|space| space.limit).max().unwrap_or(u64::MAX);
-    let limit = placement::size_limit(context, cluster, disk).filter(|limit| *limit < highest_limit);
-
+    let others = layout.space.unwrap_or_default();
+    let limit = placement::size_limit(context, cluster, disk).map(|limit| others.replacement_limit(limit));
     let space = NodeSpace { capacity: disk.free, limit, ..NodeSpace::default() };
     if space.fits(needed) {
         return Ok(());

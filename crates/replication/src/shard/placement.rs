@@ -8,7 +8,7 @@ use model::seam::ReplicaView;
 use model::{NodeId, ReplicaId, ShardId};
 use topology::moves::{Layout, NodeCapacity, ShardReplicas};
 use topology::replicas::Site;
-use topology::space::{HEADROOM, NodeSpace, Space};
+use topology::space::{NodeSpace, Space, headroom};
 
 use crate::context::Context;
 use crate::maintenance::retention_record;
@@ -106,7 +106,10 @@ pub(crate) async fn survey(local: &LocalShards, cluster: &Cluster) -> (Layout, L
     });
     let shards = loads.iter().map(|(shard, (bytes, _))| (*shard, *bytes));
     let mut space = Space { nodes: nodes.collect(), shards: shards.collect() };
-    space.reduce_headroom_to_fullest_node();
+    // Under a suspended limit, a full node does not mean that the cluster is bounded by size.
+    if retention_record::stored(&local.context).is_none_or(|(_, state)| !state.is_limit_suspended) {
+        space.reduce_headroom_to_fullest_node();
+    }
     layout.space = Some(space);
 
     #[cfg(feature = "seeded_bugs")]
@@ -160,17 +163,8 @@ fn node_space(
         used,
         capacity: stored.saturating_add(disk.free),
         limit: size_limit(context, cluster, disk),
-        headroom: if is_successor(cluster, node) { 0.0 } else { HEADROOM },
+        headroom: headroom(cluster.settings.retention_or_default()),
     })
-}
-
-/// Whether `node` joined after the lost and drained nodes got their replicas. It may then have to hold all that one of them
-/// did, which can be as much as the limit.
-fn is_successor(cluster: &Cluster, node: NodeId) -> bool {
-    let evicted = cluster.lost.union(&cluster.drained).flat_map(|node| cluster.replicas_on(*node));
-    let newest = evicted.map(|(_, replica, _)| replica.0).max();
-
-    newest.is_some_and(|newest| cluster.members[&node].meta_replica > newest)
 }
 
 /// The size limit of a node with this disk. While a change is pending, the lower value counts.

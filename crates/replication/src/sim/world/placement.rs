@@ -126,3 +126,28 @@ fn a_cluster_at_its_limit_replaces_a_node_but_not_with_a_smaller_disk() -> Check
     world.nodes[2].set_disk_size(used * 10);
     world.settle()
 }
+
+#[test]
+fn a_replacement_waits_if_its_shards_have_outgrown_the_limit() -> CheckResult {
+    let dir = scratch();
+    let mut world = World::new(Options::zoned(6, 2), dir.path());
+    world.form_with_data()?;
+
+    // Node 2 then has both shards, and the nodes of the other zones have one each.
+    let drained = world.nodes[5].node().expect("the node runs");
+    world.drain(0, 5);
+    world.wait("the node is empty", |world| world.cluster_on(0).replicas_on(drained).is_empty())?;
+    world.settle()?;
+    let needed = world.fullest_node();
+
+    world.nodes[2].end(&world.net, ShutdownKind::PowerCut);
+    world.nodes[2].wipe();
+    world.change_setting("retention-size", &format!("{}B", needed * 9 / 10))?;
+    world.start(2)?;
+    world.wait("the replacement is rejected", |world| {
+        world.nodes[2].progress().is_some_and(|progress| progress.waits_for.contains("waiting for space"))
+    })?;
+
+    world.change_setting("retention-size", &format!("{LARGE_DISK}B"))?;
+    world.settle()
+}
