@@ -1,6 +1,7 @@
 //! Deletion as the last resort: the size limit, full disks and reverted retention rules.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use tests::cluster::{self, PATIENCE};
@@ -84,6 +85,36 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
         ensure!(metric(&node, "isobar_storage_corruptions_total")? == 0.0);
     }
     Ok(())
+}
+
+#[test]
+fn a_smaller_disk_lowers_a_limit_in_percent_only_after_the_delay() -> Result<()> {
+    if !tests::tier("root", power::missing()) {
+        return Ok(());
+    }
+    let large = Disk::new(1024)?;
+    let small = Disk::new(256)?;
+    let flags = [NO_CONFIG, ADMIN, TWO_SHARDS];
+    let data = large.root().join("data");
+    let mut node = History::new(8).sealed_node(&data, &flags)?;
+    let samples = count(&node, "temperature")?;
+
+    // Twice the data on the large disk, and half of it on the small one.
+    let percent = 200.0 * file_bytes(&data)? as f64 / f64::from(1 << 30);
+    cluster::command(&node, &["settings", &format!("retention-size={percent:.5}%")])?;
+    node.eventually(PATIENCE, "the limit applies", |node| {
+        Ok((metric(node, "isobar_retention_size_limit_bytes")? > 0.0).then_some(()))
+    })?;
+    node.stop()?;
+    ensure!(Command::new("cp").arg("--archive").arg(&data).arg(small.root()).status()?.success());
+
+    let mut node = Node::start(&small.root().join("data"), &flags)?;
+    wait_for_banner(&mut node, "this node's disk has")?;
+    ensure!(metric(&node, "isobar_retention_pending_deletion{cause=\"disk\"}")? == 1.0);
+    ensure!(count(&node, "temperature")? == samples);
+
+    cluster::command(&node, &["settings", "retention-delay=0s"])?;
+    wait_for_banner(&mut node, "has deleted")
 }
 
 #[test]

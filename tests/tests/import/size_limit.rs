@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::cluster;
+use tests::cluster::{self, PATIENCE};
 
 use crate::block_writer::write_block;
-use crate::support::{contents, count, import, midnight, start_node};
+use crate::support::{HOUR, contents, count, import, midnight, start_node};
 
 const SAMPLES: i64 = 50_000;
 
@@ -27,5 +27,37 @@ fn an_import_that_does_not_fit_stops_and_resumes_after_the_limit_is_raised() -> 
     cluster::command(&node, &["settings", "retention-size=1GB"])?;
     import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
     ensure!(count(&contents(&node.address, None)?) == SAMPLES as usize);
+    Ok(())
+}
+
+#[test]
+fn an_import_that_grows_when_it_is_sealed_suspends_the_limit() -> Result<()> {
+    const SERIES: u64 = 300;
+    const DAYS: i64 = 10;
+
+    let dir = tempfile::tempdir()?;
+    let flags = ["--storage.tsdb.retention.size=200KB", "--cluster.shards=1"];
+    let node = start_node(&dir.path().join("node"), "", &flags)?;
+
+    // A day file repeats the labels, which do not compress, for one sample.
+    let start = midnight() - DAYS * 24 * HOUR;
+    let samples: Vec<_> = (0..DAYS).map(|day| (start + day * 24 * HOUR, 1.0)).collect();
+    let digits = |seed: u64| format!("{:x}", (seed as f64).sin().to_bits());
+    let name = |series: u64| {
+        format!("cost{{id='{}'}}", (1..=10).map(|part| digits(series * 10 + part)).collect::<String>())
+    };
+    let names: Vec<String> = (0..SERIES).map(name).collect();
+    let series: Vec<_> = names.iter().map(|name| (name.as_str(), vec![samples.clone()])).collect();
+    write_block(&dir.path().join("bucket"), &json!({}), &series)?;
+    import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
+
+    // A restart ends the wait for further delayed samples.
+    node.stop()?;
+    let mut node = start_node(&dir.path().join("node"), "", &flags)?;
+    node.wait_for("after an import; suspending the limit")?;
+    node.eventually(PATIENCE, "the suspension is reported", |node| {
+        Ok(node.get("/metrics")?.1.contains("isobar_retention_size_suspended 1").then_some(()))
+    })?;
+    ensure!(node.value("sum(count_over_time(cost[30d]))", None)? == Some(SERIES as f64 * DAYS as f64));
     Ok(())
 }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use model::{Failure, NodeId, size};
 
+use super::retention_record;
+use crate::context::Context;
 use crate::error::RETRY;
 use crate::meta::Cluster;
 use crate::meta::settings::SizeLimit;
@@ -53,14 +55,22 @@ impl ImportBudget {
         let context = &local.context;
         let cluster = context.cluster()?;
         let limit = cluster.settings.size_limit();
-        if limit == SizeLimit::None || bytes == 0 {
+        if bytes == 0 {
             return Ok(None);
+        }
+        if limit == SizeLimit::None {
+            return record_import(context).await.map(|()| None);
         }
 
         if bytes > self.bytes || context.clock.monotonic() >= self.valid_until {
             let (room, node) = fullest_node(local, &cluster).await?;
             *self = Self { bytes: room, valid_until: context.clock.monotonic() + SURVEY_VALIDITY };
             if bytes > room {
+                if retention_record::stored(context)
+                    .is_none_or(|(_, state)| state.limit.next != limit && !state.is_limit_suspended)
+                {
+                    return Err(Failure::unavailable("a new retention-size is about to take effect", RETRY));
+                }
                 let reason = format!(
                     "importing more would take node {} above {IMPORT_PERCENT}% of retention-size={limit}, which deletes \
                      history ({} are left); raise the limit or add nodes, then resume the import",
@@ -72,9 +82,20 @@ impl ImportBudget {
                 return Ok(Some(reason));
             }
         }
+        record_import(context).await?;
         self.bytes -= bytes;
         Ok(None)
     }
+}
+
+/// Lets the size limit know of the import, which must not make it delete anything.
+async fn record_import(context: &Context) -> Result<(), Failure> {
+    let unavailable = || Failure::unavailable("the retention record is being updated", RETRY);
+    let (record, mut state) = retention_record::stored(context).ok_or_else(unavailable)?;
+    if state.record_import() && !retention_record::replace(context, Some(record), &state).await? {
+        return Err(unavailable());
+    }
+    Ok(())
 }
 
 /// The least room that any node has for imports, and that node. An unreachable node counts, because it will catch up.

@@ -21,6 +21,7 @@ use crate::raft::target::Target;
 use crate::shard::LocalShards;
 
 pub(crate) mod cluster_size;
+pub(crate) mod disk_size;
 pub(crate) mod retention;
 pub(crate) mod retention_record;
 pub(crate) mod retention_report;

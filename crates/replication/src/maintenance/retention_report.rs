@@ -1,19 +1,28 @@
 //! Reports pending, expected and recent deletions: in the log, the metrics, the cluster's status and the web UI's banners.
 
-use model::{size, time};
+use std::collections::HashSet;
+
+use model::{ShardId, size, time};
+use parking_lot::Mutex;
+use storage::SeriesFloors;
 
 use super::retention_record;
 use super::retention_state::{DAY_MS, LEAP_MS, RetentionState, day_of, is_longer};
 use super::size_limit::{SizeStatus, sizes};
-use crate::meta::settings::{ClusterSettings, SizeLimit};
+use crate::meta::settings::ClusterSettings;
 use crate::shard::LocalShards;
 use crate::shard::contents::date;
 
 type FindDeletion = fn(&LocalShards, &ClusterSettings, &RetentionState) -> Option<PendingDeletion>;
 
 /// The causes of pending deletions, by their label in the metric.
-const CAUSES: [(&str, FindDeletion); 4] =
-    [("retention", by_retention), ("size", by_size), ("clock", by_clock), ("rules", by_rules)];
+const CAUSES: [(&str, FindDeletion); 5] = [
+    ("retention", by_retention),
+    ("size", by_size),
+    ("disk", by_disk),
+    ("clock", by_clock),
+    ("rules", by_rules),
+];
 
 /// A deletion that waits for its delay.
 pub(crate) struct PendingDeletion {
@@ -110,20 +119,20 @@ pub(crate) fn notes(local: &LocalShards) -> Vec<String> {
 }
 
 fn is_suspended(settings: &ClusterSettings, state: &RetentionState) -> bool {
-    state.is_limit_suspended && settings.size_limit() != SizeLimit::None
+    state.is_limit_suspended && settings.size_limit() != state.limit.value
 }
 
 /// That the size limit is suspended, or has deleted samples within the last two days, as long as its alert fires.
 fn size_note(settings: &ClusterSettings, state: &RetentionState) -> Option<String> {
     if is_suspended(settings, state) {
         return Some(format!(
-            "retention-size={} is suspended after a restore until every node is within it, so disks can fill up; add disk \
+            "retention-size={} is suspended after a restore or an import until every node is within it, so disks can fill up; add disk \
              space or nodes, or raise the limit",
             settings.size_limit()
         ));
     }
     let deleted = state.describe_size_cuts();
-    (!deleted.is_empty() && state.now - state.last_cut_at < 2 * DAY_MS)
+    (!deleted.is_empty() && state.clocks - state.last_cut_at < 2 * DAY_MS)
         .then(|| format!("retention-size={} has deleted {deleted}", state.limit.value))
 }
 
@@ -172,6 +181,26 @@ fn by_size(
     })
 }
 
+fn by_disk(
+    local: &LocalShards,
+    settings: &ClusterSettings,
+    state: &RetentionState,
+) -> Option<PendingDeletion> {
+    let disk = local.disk_size.pending()?;
+    Some(PendingDeletion {
+        description: format!(
+            "this node's disk has {} instead of {}: with retention-size={} that deletes the oldest days of the series with \
+             the shortest retention",
+            rounded(disk.bytes),
+            rounded(disk.previous_bytes),
+            state.limit.value
+        ),
+        remaining_ms: settings.retention_delay_ms() - disk.waited_ms(&local.context),
+        remedy: "a larger disk, or a higher `isobar cluster settings retention-size=…`, keeps them"
+            .to_owned(),
+    })
+}
+
 fn by_clock(local: &LocalShards, _: &ClusterSettings, state: &RetentionState) -> Option<PendingDeletion> {
     // A smaller lead, as after a short outage, deletes only the day that is due next.
     let lead = Some(state.clocks.saturating_sub(state.now)).filter(|lead| *lead >= DAY_MS)?;
@@ -208,18 +237,39 @@ fn by_rules(
     })
 }
 
+/// The sealed days from which a pending change of the rules deletes nothing. Finding that out reads each day's index.
+#[derive(Default)]
+pub(crate) struct UnaffectedDays(Mutex<(SeriesFloors, HashSet<SealedDay>)>);
+
+/// Shard, day and size. The size changes when the day is rewritten.
+type SealedDay = (ShardId, i64, u64);
+
 /// False if the current rules keep all stored series that the replaced ones keep, as after a mistyped rule was corrected.
 fn rules_may_delete(local: &LocalShards, state: &RetentionState, until: i64) -> bool {
     let in_force = state.series_floors();
     let mut requested = in_force.clone();
     requested.0.truncate(1);
 
-    local.ready_shards().iter().any(|(_, handle)| {
+    let (checked_floors, unaffected) = &mut *local.unaffected_days.0.lock();
+    if *checked_floors != in_force {
+        checked_floors.clone_from(&in_force);
+        unaffected.clear();
+    }
+
+    local.ready_shards().iter().any(|(id, handle)| {
         let shard = &handle.shard;
         let is_unaffected = |day: i64| {
+            if !shard.is_in_file(day) {
+                return false;
+            }
+            let key = (*id, day, shard.day_bytes(day));
             let expired = |floors| shard.expired_bytes(day, floors);
-            shard.is_in_file(day)
+            if !unaffected.contains(&key)
                 && matches!((expired(&requested), expired(&in_force)), (Ok(new), Ok(old)) if new == old)
+            {
+                unaffected.insert(key);
+            }
+            unaffected.contains(&key)
         };
         shard.days_in_memory().first().is_some_and(|day| *day < until)
             || !shard.data_days().into_iter().filter(|day| *day < until).all(is_unaffected)

@@ -25,6 +25,13 @@ pub(super) const DAY_MS: i64 = 86_400_000;
 pub(super) const LEAP_MS: i64 = DAY_MS;
 /// How much wall clocks may gain on monotonic ones before that counts as a leap, ms.
 pub(crate) const JITTER_MS: i64 = 60_000;
+/// How long a restored cluster must be within its size limit before the suspension ends, ms. Its settings are those of the
+/// backup at first, and the nodes' configuration may have a lower limit.
+const RESUME_LIMIT_MS: i64 = 60_000;
+/// For how long after an import an exceeded size limit is attributed to it, ms. Its days are sealed long before.
+const IMPORT_EFFECT_MS: i64 = DAY_MS;
+/// How often the time of a running import is recorded, ms.
+const IMPORT_RECORD_INTERVAL_MS: i64 = 3_600_000;
 
 /// What the cluster keeps.
 #[derive(Clone, Debug, PartialEq)]
@@ -45,8 +52,12 @@ pub(crate) struct RetentionState {
     class_cuts: BTreeMap<i64, i64>,
     /// When the size limit last deleted samples, ms; 0 = never.
     pub(crate) last_cut_at: i64,
-    /// After a restore, no size limit takes effect until every node is within it.
+    /// About when history was last imported, ms; 0 = never, or the limit has been lowered on purpose since.
+    last_import_at: i64,
+    /// After a restore, or an import that exceeded it, no size limit takes effect until every node is within it.
     pub(crate) is_limit_suspended: bool,
+    /// How long the data has been within the suspended limit, ms of monotonic time. Not stored.
+    fitted_for: i64,
     /// The series that have another retention.
     pub(crate) rules: RetentionRules,
 }
@@ -105,7 +116,9 @@ impl RetentionState {
             cut: 0,
             class_cuts: BTreeMap::new(),
             last_cut_at: 0,
+            last_import_at: 0,
             is_limit_suspended: false,
+            fitted_for: 0,
             rules: RetentionRules::default(),
         }
     }
@@ -140,14 +153,27 @@ impl RetentionState {
         }
 
         let limit = self.limit.value;
-        self.is_limit_suspended &= !asked.fits;
-        if !self.is_limit_suspended {
+        if self.is_limit_suspended {
+            self.follow_suspended_limit(asked, elapsed);
+        } else {
             self.limit.follow(asked.limit, !asked.fits, asked.delay, elapsed);
+            if self.limit.value != limit && !asked.fits {
+                self.last_import_at = 0;
+            }
         }
         if self.limit.value != limit {
             // What had to go for the old limit says nothing about the new one.
             self.cut = 0;
             self.class_cuts.clear();
+        }
+    }
+
+    fn follow_suspended_limit(&mut self, asked: &RequestedRetention, elapsed: i64) {
+        self.limit = HeldSetting::new(if asked.fits { asked.limit } else { SizeLimit::None });
+        self.fitted_for = if asked.fits { self.fitted_for.saturating_add(elapsed) } else { 0 };
+        if self.fitted_for >= RESUME_LIMIT_MS {
+            self.is_limit_suspended = false;
+            self.fitted_for = 0;
         }
     }
 
@@ -167,6 +193,19 @@ impl RetentionState {
         self.is_limit_suspended = true;
     }
 
+    /// Records that an import is running, and returns whether the record has changed.
+    pub(super) fn record_import(&mut self) -> bool {
+        let is_due = self.now - self.last_import_at >= IMPORT_RECORD_INTERVAL_MS;
+        if is_due {
+            self.last_import_at = self.now;
+        }
+        is_due
+    }
+
+    pub(super) fn has_recent_import(&self) -> bool {
+        self.last_import_at > 0 && self.now - self.last_import_at < IMPORT_EFFECT_MS
+    }
+
     /// Deletes the days before `until` of the series whose retention is at most `class`.
     pub(super) fn apply_size_cut(&mut self, class: i64, until: i64) {
         let floor = until.saturating_mul(DAY_MS);
@@ -175,7 +214,7 @@ impl RetentionState {
         } else {
             self.class_cuts.insert(class, floor);
         }
-        self.last_cut_at = self.now;
+        self.last_cut_at = self.clocks;
     }
 
     /// The samples that the size limit has deleted within their retention, in words; empty if there are none.
@@ -252,11 +291,15 @@ impl RetentionState {
             cut,
             class_cuts,
             last_cut_at,
+            last_import_at,
             is_limit_suspended,
+            fitted_for: _,
             rules,
         } = self;
         let times = format!("version {VERSION}\nnow {now}\nclocks {clocks}\nwaited {waited}\ncut {cut}\n");
-        let mut size = format!("last-cut-at {last_cut_at}\nlimit-suspended {is_limit_suspended}\n");
+        let mut size = format!(
+            "last-cut-at {last_cut_at}\nlast-import-at {last_import_at}\nlimit-suspended {is_limit_suspended}\n"
+        );
         size.extend(class_cuts.iter().map(|(class, cut)| format!("class-cut {class} {cut}\n")));
         (times + &size + &held("retention", retention) + &held("limit", limit) + &rules.encode()).into_bytes()
     }
@@ -284,7 +327,9 @@ impl RetentionState {
         Some(Self {
             class_cuts: class_cuts.collect::<Option<_>>()?,
             last_cut_at: value(text, "last-cut-at").unwrap_or(0),
+            last_import_at: value(text, "last-import-at").unwrap_or(0),
             is_limit_suspended: value(text, "limit-suspended").unwrap_or(false),
+            fitted_for: 0,
             now: value(text, "now")?,
             clocks: value(text, "clocks")?,
             waited: value(text, "waited")?,
@@ -509,6 +554,34 @@ mod tests {
         world.asked.fits = true;
         world.run(MINUTE, 0);
         assert_eq!(world.kept.limit.value, SizeLimit::Bytes(1000));
+    }
+
+    #[test]
+    fn a_lower_limit_in_the_configuration_of_a_restored_node_is_suspended_too() {
+        let mut world = World::new();
+        world.kept.suspend_limit();
+        world.kept.follow(&world.asked, 10_000);
+
+        world.asked.limit = SizeLimit::Bytes(1000);
+        world.asked.fits = false;
+        world.run(3 * DAY_MS, 0);
+        assert_eq!(world.kept.limit.value, SizeLimit::None);
+    }
+
+    #[test]
+    fn an_import_counts_for_a_day_unless_the_limit_is_lowered_on_purpose() {
+        let mut world = World::new();
+        assert!(world.kept.record_import() && !world.kept.record_import());
+        world.run(DAY_MS - MINUTE, 0);
+        assert!(world.kept.has_recent_import());
+        world.run(MINUTE, 0);
+        assert!(!world.kept.has_recent_import());
+
+        assert!(world.kept.record_import());
+        world.asked =
+            RequestedRetention { limit: SizeLimit::Bytes(1000), fits: false, delay: 0, ..world.asked };
+        world.run(MINUTE, 0);
+        assert!(!world.kept.has_recent_import());
     }
 
     #[test]

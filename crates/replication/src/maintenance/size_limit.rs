@@ -38,7 +38,11 @@ impl SizeLimiter {
         state: &RetentionState,
     ) -> SizeStatus {
         let (days, used) = sizes(local, day_of(state.floor()));
-        let limit = state.limit.value.bytes(local.context.guard.total());
+        let limit = local.disk_size.limit_bytes(local, state.limit.value, used).await;
+        let limit = limit.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to determine this node's retention-size; will retry");
+            None
+        });
         let mut status = SizeStatus { used, limit, days_until_full: None };
 
         let daily = days.range(day_of(state.now) - 1..).map(|(_, bytes)| *bytes).max().unwrap_or(0);
@@ -47,23 +51,30 @@ impl SizeLimiter {
 
         let usage = self.measure(local, state);
         status.days_until_full = usage.days_until_full(state, limit);
-        if let Some(cut) = usage.next_cut(state, limit) {
-            let mut new = state.clone();
+        let Some(cut) = usage.next_cut(state, limit) else { return status };
+
+        // An import checks an estimate. Its days can grow when they are sealed, because each file repeats their labels.
+        let is_from_import = state.has_recent_import();
+        let mut new = state.clone();
+        if is_from_import {
+            new.suspend_limit();
+        } else {
             new.apply_size_cut(cut.class, cut.until);
-            match retention_record::replace(&local.context, Some(record), &new).await {
-                Ok(true) => {
-                    local.context.metrics.retention.size_deletions.inc();
-                    tracing::warn!(
-                        used = %size::format(used),
-                        limit = %size::format(limit),
-                        "this node's data exceeds retention-size; deleting {}",
-                        new.describe_size_cuts()
-                    );
-                }
-                // The record has changed; the next check decides again.
-                Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "failed to free space for retention-size; will retry"),
+        }
+
+        let used = size::format(used);
+        let limit = size::format(limit);
+        match retention_record::replace(&local.context, Some(record), &new).await {
+            Ok(true) if is_from_import => {
+                tracing::warn!(%used, %limit, "this node's data exceeds retention-size after an import; suspending the limit");
             }
+            Ok(true) => {
+                local.context.metrics.retention.size_deletions.inc();
+                tracing::warn!(%used, %limit, "this node's data exceeds retention-size; deleting {}", new.describe_size_cuts());
+            }
+            // The record has changed; the next check decides again.
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "failed to free space for retention-size; will retry"),
         }
         status
     }

@@ -23,7 +23,7 @@ impl RetentionMetrics {
         let registry = registry.sub_registry_with_prefix("isobar_retention");
         registry.register(
             "pending_deletion",
-            "Whether a changed setting or clock will delete samples of this node after its delay",
+            "Whether a changed setting, disk or clock will delete samples of this node after its delay",
             metrics.pending.clone(),
         );
 
@@ -40,7 +40,7 @@ impl RetentionMetrics {
         );
         registry.register(
             "suspended",
-            "Whether retention-size is suspended after a restore",
+            "Whether retention-size is suspended after a restore or an import",
             metrics.suspended.clone(),
         );
         registry.register(

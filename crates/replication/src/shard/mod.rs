@@ -15,6 +15,8 @@ use tokio::sync::{Semaphore, watch};
 use crate::ReplicationError;
 use crate::context::Context;
 use crate::error::RETRY;
+use crate::maintenance::disk_size::DiskSize;
+use crate::maintenance::retention_report::UnaffectedDays;
 use crate::shard::compare::DivergedReplicas;
 use crate::shard::contents::Digests;
 use crate::shard::quarantine::Quarantine;
@@ -114,6 +116,8 @@ pub(crate) struct LocalShards {
     pub(crate) connectivity: Connectivity,
     pub(crate) restarts: Restarts,
     pub(crate) rejected_replacement: placement_report::RejectedReplacement,
+    pub(crate) disk_size: DiskSize,
+    pub(crate) unaffected_days: UnaffectedDays,
     pub(crate) admission: std::sync::OnceLock<Arc<dyn admission::SeriesAdmission>>,
 }
 
@@ -138,6 +142,8 @@ impl LocalShards {
             connectivity: Connectivity::default(),
             restarts: Restarts::default(),
             rejected_replacement: placement_report::RejectedReplacement::default(),
+            disk_size: DiskSize::default(),
+            unaffected_days: UnaffectedDays::default(),
             admission: std::sync::OnceLock::new(),
         }))
     }

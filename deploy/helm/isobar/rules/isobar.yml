@@ -95,7 +95,7 @@ groups:
     for: 15m
     labels: {severity: ticket}
     annotations:
-      summary: The restored data exceeds retention-size, which is suspended
+      summary: Restored or imported data exceeds retention-size, which is suspended
       runbook_url: docs/operate/runbooks.md#isobarsizelimitsuspended
   - alert: IsobarImportStopped
     expr: increase(isobar_retention_size_rejected_imports_total[1h]) > 0

@@ -1,0 +1,88 @@
+//! Delays the effect of a smaller disk on a `retention-size` that is a percentage.
+//!
+//! Moving a data directory to a smaller disk lowers the limit without any change of a setting. Like any lower limit, that
+//! deletes only after `retention-delay`. The meta state keeps the size from which each node's limit is computed.
+
+use std::time::Duration;
+
+use model::Failure;
+use parking_lot::Mutex;
+use storage::MetaWrite;
+
+use super::retention::ms;
+use crate::context::Context;
+use crate::meta::settings::SizeLimit;
+use crate::raft::command::Command;
+use crate::shard::LocalShards;
+
+/// A change by less than this fraction is ignored: the size of some file systems varies with their use.
+const TOLERANCE_DIVISOR: u64 = 100;
+
+/// A disk that is too small for this node's data under the limit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ShrunkDisk {
+    pub(super) previous_bytes: u64,
+    pub(super) bytes: u64,
+    /// Monotonic time. A restart begins the delay again.
+    since: Duration,
+}
+
+impl ShrunkDisk {
+    pub(super) fn waited_ms(&self, context: &Context) -> i64 {
+        ms(context.clock.monotonic().saturating_sub(self.since))
+    }
+}
+
+/// Tracks the size of this node's disk.
+#[derive(Debug, Default)]
+pub(crate) struct DiskSize(Mutex<Option<ShrunkDisk>>);
+
+impl DiskSize {
+    /// The reduction that waits for its delay, if any.
+    pub(super) fn pending(&self) -> Option<ShrunkDisk> {
+        *self.0.lock()
+    }
+
+    /// The bytes that `limit` allows this node, which has `used` bytes of data.
+    pub(super) async fn limit_bytes(
+        &self,
+        local: &LocalShards,
+        limit: SizeLimit,
+        used: u64,
+    ) -> Result<Option<u64>, Failure> {
+        let context = &local.context;
+        let bytes = context.guard.total();
+        if !matches!(limit, SizeLimit::Percent(_)) || bytes == 0 {
+            *self.0.lock() = None;
+            return Ok(limit.bytes(bytes).filter(|limit| *limit > 0));
+        }
+
+        let key = format!("disk-size/{}", context.node).into_bytes();
+        let stored = context.store.meta().get(&key)?;
+        let previous_bytes = stored.and_then(|stored| stored.try_into().ok()).map_or(0, u64::from_le_bytes);
+        let has_changed = bytes.abs_diff(previous_bytes) > previous_bytes / TOLERANCE_DIVISOR;
+
+        if has_changed && bytes < previous_bytes {
+            let cluster = context.cluster()?;
+            // Replicas that are still starting or arriving are not part of `used`.
+            if local.ready_shards().len() < cluster.replicas_on(context.node).len() {
+                return Ok(limit.bytes(previous_bytes));
+            }
+
+            let since = self.pending().map_or_else(|| context.clock.monotonic(), |shrunk| shrunk.since);
+            let shrunk = ShrunkDisk { previous_bytes, bytes, since };
+            let deletes = limit.bytes(bytes).is_some_and(|limit| used > limit);
+            if deletes && shrunk.waited_ms(context) < cluster.settings.retention_delay_ms() {
+                *self.0.lock() = Some(shrunk);
+                return Ok(limit.bytes(previous_bytes));
+            }
+        }
+
+        if has_changed {
+            let writes = vec![MetaWrite::Put { key, value: bytes.to_le_bytes().to_vec() }];
+            context.command(&Command { expect: Vec::new(), writes }).await?;
+        }
+        *self.0.lock() = None;
+        Ok(limit.bytes(bytes))
+    }
+}
