@@ -169,6 +169,9 @@ pub(super) async fn settle(
     let own = Own::read(&membership.context, stored.as_ref(), &voters, founders.len(), meta_replica);
     let past = membership.context.folder.past();
     let mut members = stored.map_or(founders, |cluster| cluster.members);
+    // A part of a restore has no address before its first start. If it was restored again, any member may be the only one to know.
+    let is_new_part = members.get(&membership.context.node).is_some_and(|member| member.address.is_empty());
+    let needs_all = past.copied || is_new_part;
     if members.len() <= 1 && !membership.context.config.join.is_empty() {
         // The folder may be from before others joined.
         membership.greet().await;
@@ -190,7 +193,7 @@ pub(super) async fn settle(
             members.iter().filter(|(node, _)| **node != membership.context.node && !told.contains_key(node));
         let mut silent: Vec<&str> = silent.map(|(_, member)| member.name.as_str()).collect();
         silent.sort_unstable();
-        if told.len() >= own.needed && (!past.copied || silent.is_empty()) {
+        if told.len() >= own.needed && (!needs_all || silent.is_empty()) {
             break;
         }
         let names = silent.join(", ");
@@ -200,6 +203,8 @@ pub(super) async fn settle(
                  if that node is lost, replace it first (isobar cluster replace), or start this node with an empty directory \
                  and --cluster.replace"
             )
+        } else if is_new_part {
+            format!("this data directory is one part of a restore: waiting for the other parts, {names}")
         } else {
             format!("waiting for a response from {names}: another node must confirm that this data directory is the latest")
         });

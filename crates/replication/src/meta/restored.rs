@@ -9,6 +9,12 @@ use super::members::Member;
 use super::settings::RestoreMode;
 use super::{Cluster, PlacedReplica, SETTINGS, encode_placed, member_key, replica_key, sole_member};
 
+/// Holds the id under which a cluster that was restored in parts owns its backups; empty until the first one. Its cluster id
+/// is derived from the backup, so every such restore of that backup has the same.
+pub(crate) fn backup_owner_key(cluster_id: u64) -> Vec<u8> {
+    format!("backup-owner/{cluster_id:016x}").into_bytes()
+}
+
 /// A new cluster with the data of another one, and one replica of each shard.
 pub(crate) struct RestoredCluster {
     pub(crate) id: u64,
@@ -26,6 +32,9 @@ impl RestoredCluster {
         let mut writes = sole_member(original, self.id, *node, member, &BTreeMap::new(), self.next_replica);
         let mut put = |key, value| writes.push(MetaWrite::Put { key, value });
 
+        if self.members.len() > 1 {
+            put(backup_owner_key(self.id), Vec::new());
+        }
         for (node, member) in &self.members[1..] {
             put(member_key(*node), member.encode());
         }

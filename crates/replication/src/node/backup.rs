@@ -6,11 +6,15 @@ use futures::StreamExt as _;
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
 use model::{Failure, LogIndex, NodeId};
 use storage::transfer::Piece;
-use storage::{SelectorTable, SeriesSelector, Subject};
+use storage::{MetaWrite, SelectorTable, SeriesSelector, Subject};
 use tokio::sync::mpsc;
 
 use super::Replication;
+use crate::context::Context;
+use crate::data_dir::random;
 use crate::error::RETRY;
+use crate::meta::Cluster;
+use crate::meta::restored::backup_owner_key;
 use crate::raft::command::Command;
 use crate::shard::{LocalShards, catch_up};
 
@@ -96,19 +100,15 @@ impl Replication {
 impl BackupSource for Replication {
     fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async {
-            let cluster = self.parts.context.cluster()?;
-            // The meta group last: its retention floor must not be behind those of the shards.
-            let subjects = cluster.map.all_shards().into_iter().map(Subject::Shard).chain([Subject::Meta]);
-            Ok(BackupPlan {
-                cluster_id: format!("{:016x}", cluster.id),
-                groups: subjects.map(Subject::number).collect(),
-            })
+            let context = &self.parts.context;
+            let cluster = context.cluster()?;
+            Ok(BackupPlan { cluster_id: owner_id(context, cluster.id).await?, groups: groups(&cluster) })
         })
     }
 
     fn export(&self, group: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
-            let exists = self.plan().await?.groups.contains(&group);
+            let exists = groups(&*self.parts.context.cluster()?).contains(&group);
             let subject = Subject::from_number(group).filter(|_| exists);
             let subject =
                 subject.ok_or_else(|| Failure::invalid(format!("the cluster has no group {group}")))?;
@@ -131,6 +131,29 @@ impl BackupSource for Replication {
     fn record_manual_backup(&self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(self.record_backup(BackupTrigger::Manual))
     }
+}
+
+/// The meta group is last: its retention floor must not be behind those of the shards.
+fn groups(cluster: &Cluster) -> Vec<u64> {
+    let subjects = cluster.map.all_shards().into_iter().map(Subject::Shard).chain([Subject::Meta]);
+    subjects.map(Subject::number).collect()
+}
+
+/// The id that tells this cluster's backups from those of any other.
+async fn owner_id(context: &Context, cluster_id: u64) -> Result<String, Failure> {
+    let key = backup_owner_key(cluster_id);
+    let Some(stored) = context.store.meta().get(&key)? else { return Ok(format!("{cluster_id:016x}")) };
+    if !stored.is_empty() {
+        return Ok(String::from_utf8_lossy(&stored).into_owned());
+    }
+
+    let id = format!("{:016x}", random());
+    let expect = vec![(key.clone(), Some(stored))];
+    let writes = vec![MetaWrite::Put { key, value: id.clone().into_bytes() }];
+    if context.command(&Command { expect, writes }).await? {
+        return Ok(id);
+    }
+    Err(Failure::unavailable("another backup is starting at the same time; try again", RETRY))
 }
 
 /// The node to export a group from, and the log index that its state must have reached.
