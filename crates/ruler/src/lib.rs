@@ -34,6 +34,7 @@ mod templates;
 mod turn;
 pub mod unit;
 mod view;
+mod warm_up;
 mod wire;
 
 pub use aggregation::{Aggregation, AggregationOutput};
@@ -52,3 +53,4 @@ pub use slo::{SLO_ID_LABEL, Slo, parse_slos};
 pub use step::{Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, step};
 pub use templates::{TemplateEnvironment, TemplateQueryResults, Text};
 pub use view::{AlertView, AlertingView, GroupView, Health, RuleView};
+pub use warm_up::{RecordedWindows, WarmUp};

@@ -35,11 +35,41 @@ fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     ensure!(restore_into("c", &["--pod=isobar-2", "--pods=3"])?.contains("nothing to restore"));
     ensure!(restore_into("d", &["--pod=isobar-3", "--pods=3"])?.contains("nothing to restore"));
 
-    let (mut nodes, _) = three::start(dir.path(), &flags)?;
+    // Two parts are a quorum, but the third may have moved on with an earlier restore of them.
+    let (first, address) = three::spawn(dir.path(), "a", None, &flags)?;
+    let (mut second, _) = three::spawn(dir.path(), "b", Some(&address), &flags)?;
+    second.wait_for_http()?;
+    second.eventually(PATIENCE, "only the third part is missing", |node| {
+        Ok(node.get("/-/ready")?.1.contains("waiting for the other parts, restored-part-3").then_some(()))
+    })?;
+
+    let mut nodes = vec![first, second, three::spawn(dir.path(), "c", Some(&address), &flags)?.0];
+    nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::status(&nodes[0])?["settings"]["replication-factor"] == "3");
     nodes[1].eventually(PATIENCE, "every shard has three replicas", is_whole)?;
     nodes.remove(0).stop()?;
     nodes[0].eventually(PATIENCE, "the history is whole", |node| history.check(node, &expected).map(Some))
+}
+
+#[test]
+fn two_restores_in_parts_of_one_backup_do_not_share_a_destination() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let location = format!("file://{}/backups", dir.path().display());
+    let original = Node::start(&dir.path().join("original"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    tsdb(&["backup", &server(&original), &location])?;
+    let backup = format!("--backup={}", tsdb(&["restore", "--list", &location])?.trim());
+
+    let restore_and_back_up = |copy: &str| -> Result<String> {
+        let root = dir.path().join(copy);
+        for (name, part) in [("a", "--part=1/3"), ("b", "--part=2/3"), ("c", "--part=3/3")] {
+            restore(&root.join(name), &[part, &backup, &location])?;
+        }
+        let (mut nodes, _) = three::start(&root, &[ADMIN, TWO_SHARDS])?;
+        nodes[0].eventually(PATIENCE, "every shard has three replicas", is_whole)?;
+        tsdb(&["backup", &server(&nodes[0]), "--keep=1", &format!("{location}-new")])
+    };
+    restore_and_back_up("production")?;
+    fails_with(restore_and_back_up("staging"), "another cluster")
 }
 
 #[test]
@@ -121,6 +151,7 @@ fn a_copy_notifies_once_its_samples_arrive_and_a_drill_never() -> Result<()> {
     })?;
     ensure!(is_quiet("/copy"));
     ensure!(metric(&copy, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
+    ensure!(metric(&copy, "isobar_restore_withheld_alerts_total")? >= 1.0);
 
     copy.eventually(PATIENCE, "the copy resolves the outage and forwards samples", |node| {
         send(node, 0.0)?;
@@ -131,6 +162,6 @@ fn a_copy_notifies_once_its_samples_arrive_and_a_drill_never() -> Result<()> {
     ensure!(receivers.find("/copy", |body| body["status"] == "firing").is_none());
 
     ensure!(is_quiet("/drill") && sink.samples("errors", &[("from", "drill")]).is_empty());
-    ensure!(dir.path().join("copy-backups").exists() && !dir.path().join("drill-backups").exists());
+    ensure!(dir.path().join("copy-backups").try_exists()? && !dir.path().join("drill-backups").try_exists()?);
     fails_with(cluster::command(&drill, &["settings", "restore-mode=off"]), "a drill stays a drill")
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use model::ReplicaId;
 use prometheus_client::registry::Registry;
@@ -89,11 +90,25 @@ impl Replication {
     /// The restrictions that are left from a restore. Known before the meta group has started.
     pub fn restore_mode(&self) -> Option<RestoreMode> {
         let context = &self.parts.context;
-        match context.cluster.load().as_ref() {
-            Some(cluster) => cluster.settings.restore_mode(),
-            None => {
-                ClusterSettings::decode(&context.store.meta().get(meta::SETTINGS).ok()??).ok()?.restore_mode()
+        if let Some(cluster) = context.cluster.load().as_ref() {
+            return cluster.settings.restore_mode();
+        }
+
+        match read_settings(&context.store) {
+            Ok(settings) => settings?.restore_mode(),
+            Err(error) => {
+                // Every write asks until the cluster state is repaired.
+                static LOGGED: Once = Once::new();
+                LOGGED.call_once(|| {
+                    tracing::warn!(%error, "failed to read the cluster settings; assuming that this is no restored cluster until they are repaired");
+                });
+                None
             }
         }
     }
+}
+
+fn read_settings(store: &Store) -> Result<Option<ClusterSettings>, String> {
+    let stored = store.meta().get(meta::SETTINGS).map_err(|error| error.to_string())?;
+    stored.map(|bytes| ClusterSettings::decode(&bytes).map_err(|error| error.to_string())).transpose()
 }

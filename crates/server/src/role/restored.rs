@@ -9,6 +9,7 @@ mod sink;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use api::Notifications;
 use model::seam::{Clock, ClusterView as _};
 use model::{Failure, TenantId};
 use parking_lot::{Mutex, RwLock};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -37,9 +39,11 @@ pub(super) struct RestoreGuard {
     replication: Weak<Replication>,
     clock: Arc<dyn Clock>,
     hold: RwLock<NotificationHold>,
+    knows_all_rules: AtomicBool,
     /// When this node first stored current samples of each tenant.
     writing: Mutex<BTreeMap<TenantId, i64>>,
     held: Family<[(&'static str, String); 1], Gauge>,
+    withheld: Counter,
     drill: Gauge,
 }
 
@@ -55,14 +59,21 @@ impl RestoreGuard {
             replication: Arc::downgrade(replication),
             clock,
             hold: RwLock::new(hold),
+            knows_all_rules: AtomicBool::new(false),
             writing: Mutex::default(),
             held: Family::default(),
+            withheld: Counter::default(),
             drill: Gauge::default(),
         };
         registry.register(
             "isobar_restore_notifications_held",
             "Tenants with alerting rules whose notifications are held until their samples arrive again",
             guard.held.clone(),
+        );
+        registry.register(
+            "isobar_restore_withheld_alerts",
+            "Alerts that were not sent to external Alertmanagers because this cluster was restored",
+            guard.withheld.clone(),
         );
         registry.register(
             "isobar_restore_drill",
@@ -103,13 +114,15 @@ impl RestoreGuard {
 
         let guard = Arc::clone(self);
         external.set_hold(Arc::new(move |alert| {
-            guard.holds(&AlertFacts {
+            let is_held = guard.holds(&AlertFacts {
                 labels: &alert.labels,
                 starts_at: alert.starts_at,
                 updated_at: alert.evaluated_at,
                 is_resolved: alert.ends_at <= alert.evaluated_at,
                 is_from_rule: true,
-            })
+            });
+            guard.withheld.inc_by(is_held.into());
+            is_held
         }));
     }
 
@@ -121,9 +134,11 @@ impl RestoreGuard {
         }
     }
 
-    /// Sets the rule groups of all tenants, and the global `scrape_interval` in ms.
-    pub(super) fn set_rules(&self, groups: &[ruler::Group], scrape_interval: i64) {
+    /// Sets the rule groups of all tenants, and the global `scrape_interval` in ms. Unless the list `is_complete`, this node
+    /// does not end the hold.
+    pub(super) fn set_rules(&self, groups: &[ruler::Group], scrape_interval: i64, is_complete: bool) {
         self.hold.write().set_rules(groups, scrape_interval);
+        self.knows_all_rules.store(is_complete, Ordering::Relaxed);
     }
 
     /// Records returning tenants and shows the restrictions. A node that `evaluates_rules` knows all tenants to wait for, and
@@ -185,7 +200,7 @@ impl RestoreGuard {
             }
         }
 
-        if may_end && self.hold.read().is_over(now) {
+        if may_end && self.knows_all_rules.load(Ordering::Relaxed) && self.hold.read().is_over(now) {
             let off = vec![(RestoreMode::SETTING.to_owned(), "off".to_owned())];
             Operator(Arc::clone(replication)).change_settings(off).await?;
         }

@@ -120,7 +120,9 @@ impl Running {
             group.clone().identified_by(source)
         };
         let mut groups: Vec<Group> = files.groups.iter().map(of_file).collect();
-        let stored = self.stored.groups(files.defaults).unwrap_or_else(|error| {
+        let stored = self.stored.groups(files.defaults);
+        let is_complete = stored.is_ok() && !*self.suspended.borrow();
+        let stored = stored.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the rule groups stored through the API");
             Vec::new()
         });
@@ -141,7 +143,7 @@ impl Running {
             }
             group
         }));
-        self.restored.set_rules(&groups, files.scrape_interval);
+        self.restored.set_rules(&groups, files.scrape_interval, is_complete);
         self.rules.apply(groups, files.around.clone()).await;
     }
 

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use model::{Labels, TenantId};
-use ruler::{Group, RuleKind};
+use ruler::{Group, RecordedWindows, RuleKind};
 
 use crate::role::rules::QUORUM_ALERT;
 
 /// Scrape intervals after a tenant's first sample until all its series have the two samples that a rate needs.
 const WARM_UP_SCRAPES: i64 = 3;
+/// The shipped alerts are about this cluster and need no tenant's samples. They report the hold itself, and pending deletions.
+const SELF_MONITORING_PREFIX: &str = "Isobar";
 
 /// What the decision needs to know about an alert.
 pub(super) struct AlertFacts<'a> {
@@ -25,6 +27,8 @@ pub(super) struct AlertFacts<'a> {
 struct RuleDelays {
     to_resolve: i64,
     to_fire: i64,
+    /// Whether the rule can fire because its windows have not filled yet.
+    fires_on_undercount: bool,
 }
 
 pub(super) struct NotificationHold {
@@ -53,14 +57,20 @@ impl NotificationHold {
     pub(super) fn set_rules(&mut self, groups: &[Group], scrape_interval: i64) {
         self.scrape_interval = scrape_interval;
         self.rules.clear();
+        let windows = RecordedWindows::new(groups);
         for group in groups {
-            for rule in group.rules.iter() {
+            for rule in group.rules.iter().filter(|rule| !rule.name.starts_with(SELF_MONITORING_PREFIX)) {
                 let RuleKind::Alerting { hold, keep_firing, .. } = rule.kind else { continue };
                 let of_tenant = self.rules.entry(group.tenant.clone()).or_default();
                 let longest = of_tenant.entry(rule.name.clone()).or_default();
+
                 let evaluations = group.query_offset + 2 * group.interval;
-                longest.to_resolve = longest.to_resolve.max(keep_firing + evaluations);
-                longest.to_fire = longest.to_fire.max(hold + evaluations);
+                let warm_up = windows.warm_up(&group.tenant, rule);
+                let to_resolve = warm_up.false_firing.saturating_add(keep_firing + evaluations);
+                let to_fire = warm_up.false_resolution.saturating_add(hold + evaluations);
+                longest.to_resolve = longest.to_resolve.max(to_resolve);
+                longest.to_fire = longest.to_fire.max(to_fire);
+                longest.fires_on_undercount |= warm_up.false_firing > 0;
             }
         }
     }
@@ -75,26 +85,27 @@ impl NotificationHold {
         let tenant = owner.unwrap_or(labeled);
 
         // What other senders post to this cluster does not depend on its samples.
-        let is_external = !alert.is_from_rule && !(alert.is_resolved && delays.is_some());
+        let is_external = !(alert.is_from_rule || alert.is_resolved && delays.is_some());
         let is_current =
             self.started_at <= if alert.is_resolved { alert.starts_at } else { alert.updated_at };
-        if name == QUORUM_ALERT || is_external && is_current {
+        if name == QUORUM_ALERT || (is_external || name.starts_with(SELF_MONITORING_PREFIX)) && is_current {
             return false;
         }
 
         let Some(returned) = self.returned.get(tenant) else { return true };
-        if alert.starts_at >= *returned {
+        let delays = delays.unwrap_or_default();
+        if alert.starts_at >= *returned && (alert.is_resolved || !delays.fires_on_undercount) {
             return false;
         }
         // The alert began or ended for lack of samples, perhaps. Its rule gets the time to correct that.
-        now < returned + self.settling_time(delays.unwrap_or_default(), alert.is_resolved)
+        now - returned < self.settling_time(delays, alert.is_resolved)
     }
 
     fn settling_time(&self, delays: RuleDelays, is_resolved: bool) -> i64 {
         if is_resolved {
-            WARM_UP_SCRAPES * self.scrape_interval + delays.to_fire
+            delays.to_fire.saturating_add(WARM_UP_SCRAPES * self.scrape_interval)
         } else {
-            self.scrape_interval + delays.to_resolve
+            delays.to_resolve.saturating_add(self.scrape_interval)
         }
     }
 
@@ -106,7 +117,7 @@ impl NotificationHold {
     /// Whether the cluster is in use and no rule's notification is held any more.
     pub(super) fn is_over(&self, now: i64) -> bool {
         let has_settled = |returned: &i64, delays: &RuleDelays| {
-            now >= returned + self.settling_time(*delays, true).max(self.settling_time(*delays, false))
+            now - returned >= self.settling_time(*delays, true).max(self.settling_time(*delays, false))
         };
         self.returned.values().any(|returned| has_settled(returned, &RuleDelays::default()))
             && self.rules.iter().all(|(tenant, rules)| {
@@ -126,8 +137,11 @@ mod tests {
         let [shop, bank] = ["shop", "bank"].map(|name| TenantId::new(name).unwrap());
         let mut hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
         hold.scrape_interval = 10;
-        hold.rules
-            .insert(shop.clone(), [("Down".to_owned(), RuleDelays { to_resolve: 5, to_fire: 100 })].into());
+        hold.rules.insert(
+            shop.clone(),
+            [("Down".to_owned(), RuleDelays { to_resolve: 5, to_fire: 100, fires_on_undercount: false })]
+                .into(),
+        );
         let labels = &Labels::from_pairs([("alertname", "Down"), ("tenant", "shop")]).unwrap();
         let firing =
             AlertFacts { labels, starts_at: 0, updated_at: 1500, is_resolved: false, is_from_rule: true };
@@ -142,5 +156,31 @@ mod tests {
         assert!(hold.holds(&firing, 2014) && !hold.holds(&firing, 2015));
         assert!(hold.holds(&resolved, 2129) && !hold.holds(&resolved, 2130));
         assert!(!hold.is_over(2129) && hold.is_over(2130));
+    }
+
+    #[test]
+    fn a_new_alert_on_a_low_rate_waits_until_its_window_has_filled() {
+        let tenant = TenantId::anonymous();
+        let mut hold = NotificationHold::new(tenant.clone(), false, 1000);
+        let delays = RuleDelays { to_resolve: 600, to_fire: 600, fires_on_undercount: true };
+        hold.rules.insert(tenant.clone(), [("LowTraffic".to_owned(), delays)].into());
+        hold.returned.insert(tenant, 2000);
+
+        let labels = &Labels::from_pairs([("alertname", "LowTraffic")]).unwrap();
+        let firing =
+            AlertFacts { labels, starts_at: 2100, updated_at: 2100, is_resolved: false, is_from_rule: true };
+        assert!(hold.holds(&firing, 2599) && !hold.holds(&firing, 2600));
+    }
+
+    #[test]
+    fn alerts_about_the_restored_cluster_itself_are_not_held() {
+        let hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
+        let labels = &Labels::from_pairs([("alertname", "IsobarDeletionPending")]).unwrap();
+        let firing =
+            AlertFacts { labels, starts_at: 0, updated_at: 1500, is_resolved: false, is_from_rule: true };
+
+        assert!(!hold.holds(&firing, 1500));
+        let resolved = AlertFacts { is_resolved: true, ..firing };
+        assert!(hold.holds(&resolved, 1500), "it began in the original cluster, where it may still fire");
     }
 }

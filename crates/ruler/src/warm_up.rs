@@ -1,0 +1,135 @@
+//! How long after a gap in its samples an alerting rule undercounts.
+//!
+//! `rate(requests[10m])` is too low until its window has filled. A rule that tests for a high value then resolves too early,
+//! and one that tests for a low value fires. A ratio of such values is not affected.
+
+use std::collections::BTreeMap;
+
+use model::TenantId;
+use promql::ast::BinaryOp;
+use promql::{Expr, ExprKind};
+
+use crate::rule::{Group, Rule};
+
+/// Functions whose result grows with the part of the window that has samples.
+const ACCUMULATING: [&str; 7] =
+    ["rate", "increase", "delta", "changes", "resets", "count_over_time", "sum_over_time"];
+/// Functions that divide parts of their input by each other.
+const NORMALIZING: [&str; 3] = ["histogram_quantile", "histogram_fraction", "histogram_avg"];
+/// How many recording rules in a chain are followed.
+const MAX_DEPTH: usize = 5;
+
+/// The times after a gap during which a rule's result may be wrong, in ms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WarmUp {
+    /// It may resolve although the condition holds.
+    pub false_resolution: i64,
+    /// It may fire although the condition does not hold.
+    pub false_firing: i64,
+}
+
+/// The windows behind the metrics that recording rules write.
+#[derive(Debug, Default)]
+pub struct RecordedWindows(BTreeMap<TenantId, BTreeMap<String, i64>>);
+
+impl RecordedWindows {
+    /// Analyses the recording rules of all tenants.
+    pub fn new(groups: &[Group]) -> Self {
+        let mut known = Self::default();
+        for _ in 0..MAX_DEPTH {
+            let mut next = Self::default();
+            for group in groups {
+                for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
+                    let of_tenant = next.0.entry(group.tenant.clone()).or_default();
+                    let longest = of_tenant.entry(rule.name.clone()).or_default();
+                    *longest = known.window(&group.tenant, &rule.tree).max(*longest);
+                }
+            }
+            known = next;
+        }
+        known
+    }
+
+    /// The warm-up of an alerting rule of `tenant`.
+    pub fn warm_up(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
+        WarmUp {
+            false_resolution: self.window(tenant, &rule.tree),
+            false_firing: self.lower_bound_window(tenant, &rule.tree),
+        }
+    }
+
+    /// How long the value of `expr` is too low.
+    fn window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
+        let children: Vec<i64> =
+            expr.children().into_iter().map(|child| self.window(tenant, child)).collect();
+        let longest = children.iter().copied().max().unwrap_or(0);
+        let recorded = |name: &str| self.0.get(tenant).and_then(|windows| windows.get(name)).copied();
+
+        match &expr.kind {
+            ExprKind::Selector(selector) => recorded(&selector.name).unwrap_or(0),
+            ExprKind::Matrix(matrix) => recorded(&matrix.selector.name).unwrap_or(0),
+            ExprKind::Call(call) if NORMALIZING.contains(&call.function.name) => 0,
+            ExprKind::Call(call) if ACCUMULATING.contains(&call.function.name) => {
+                longest.saturating_add(call.args.first().map_or(0, range_of))
+            }
+            ExprKind::Binary(binary) if binary.op == BinaryOp::Div && children == [longest, longest] => 0,
+            _ => longest,
+        }
+    }
+
+    /// The longest window of a value that `expr` requires to be low.
+    fn lower_bound_window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
+        let operands = match &expr.kind {
+            ExprKind::Binary(binary) => match binary.op {
+                BinaryOp::Lt | BinaryOp::Le => Some((&binary.lhs, &binary.rhs)),
+                BinaryOp::Gt | BinaryOp::Ge => Some((&binary.rhs, &binary.lhs)),
+                _ => None,
+            },
+            _ => None,
+        };
+        // Two sides with the same window are too low by the same factor.
+        let own = operands.map_or(0, |(low, high)| {
+            let window = self.window(tenant, low);
+            if window > self.window(tenant, high) { window } else { 0 }
+        });
+
+        expr.children().into_iter().map(|child| self.lower_bound_window(tenant, child)).fold(own, i64::max)
+    }
+}
+
+fn range_of(expr: &Expr) -> i64 {
+    match &expr.kind {
+        ExprKind::Matrix(matrix) => matrix.range_ms,
+        ExprKind::Subquery(subquery) => subquery.range_ms,
+        ExprKind::Paren(inner) => range_of(inner),
+        _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_values_that_accumulate_over_a_window_need_to_warm_up() {
+        let tenant = TenantId::anonymous();
+        let recorded = [("job:errors:rate1h".to_owned(), 3_600_000)];
+        let windows = RecordedWindows([(tenant.clone(), recorded.into())].into());
+
+        for (query, false_resolution, false_firing) in [
+            ("up == 0", 0, 0),
+            ("sum(rate(errors[10m])) > 5", 600_000, 0),
+            ("sum(rate(requests[10m])) < 5", 600_000, 600_000),
+            ("up and 5 > increase(requests[1m])", 60_000, 60_000),
+            ("job:errors:rate1h > 5", 3_600_000, 0),
+            ("rate(good[1h]) / rate(all[1h]) < 0.99", 0, 0),
+            ("rate(errors[1h]) > 0.01 * rate(all[1h])", 3_600_000, 0),
+            ("histogram_quantile(0.9, rate(latency[1h])) > 1", 0, 0),
+            ("predict_linear(free[6h], 3600) < 0", 0, 0),
+        ] {
+            let expr = promql::parse(query, &promql::ParseOptions::default()).unwrap();
+            assert_eq!(windows.window(&tenant, &expr), false_resolution, "{query}");
+            assert_eq!(windows.lower_bound_window(&tenant, &expr), false_firing, "{query}");
+        }
+    }
+}
