@@ -56,6 +56,15 @@ fn needs(cluster: &Cluster, told: &Statuses, shard: ShardId, node: NodeId) -> Op
         let how = "`isobar tsdb salvage` recovers the intact data of a stopped node";
         return Some(format!("shard {shard} has no other replica; {how}, or restore a snapshot"));
     }
+    let is_learner = |replica: ReplicaId, on: NodeId| {
+        told.get(&on).is_some_and(|own| own.replicas.get(&replica.0).is_none_or(|view| !view.votes))
+    };
+    if others.iter().all(|(replica, placed)| is_learner(*replica, placed.node)) {
+        return Some(format!(
+            "the new replicas of shard {shard} have no data yet, and none can be built from a corrupt one: if that lasts, \
+             stop this node and run `isobar tsdb salvage`, which gives up only the unreadable data"
+        ));
+    }
     let well = others.iter().filter(|(replica, placed)| is_well(*replica, placed.node)).count();
     (well * 2 <= others.len() + 1)
         .then(|| format!("too few other replicas of shard {shard} are healthy: {well} of {}", others.len()))
