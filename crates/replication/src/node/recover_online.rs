@@ -104,6 +104,11 @@ async fn resolve_lost(
     }
 
     let statuses = membership.local.statuses().await;
+    // A recovered replica restarts, which needs space.
+    if let Some((node, _)) = statuses.iter().find(|(node, status)| status.is_full() && !lost.contains(node)) {
+        let reason = format!("the disk of node {} is full: free space there first", cluster.called(*node));
+        return Err(Failure::unavailable(reason, RETRY));
+    }
     for node in lost.iter().filter(|node| cluster.members.contains_key(node)) {
         let name = cluster.called(*node);
         if statuses.contains_key(node) {

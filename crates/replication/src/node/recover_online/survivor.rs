@@ -61,9 +61,7 @@ fn report_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog
         let membership = match running {
             Ok(running) => running.membership(),
             Err(_) if last.is_none() => types::Membership::default(),
-            Err(_) => {
-                return Err(Failure::unavailable(format!("its replica {replica} has not started"), RETRY));
-            }
+            Err(_) => return Err(not_running(local, group, replica)),
         };
         logs.push(ReplicaLog {
             node: context.node,
@@ -74,6 +72,15 @@ fn report_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog
         });
     }
     Ok(logs)
+}
+
+fn not_running(local: &LocalShards, group: Subject, replica: u64) -> Failure {
+    if let Subject::Shard(shard) = group
+        && let Some(ShardState::Failed(reason)) = local.shards.read().get(&shard)
+    {
+        return Failure::unavailable(format!("its replica {replica} has failed: {reason}"), RETRY);
+    }
+    Failure::unavailable(format!("its replica {replica} has not started"), RETRY)
 }
 
 async fn promote(membership: Arc<Membership>, expected: ReplicaLog) -> Result<(), Failure> {
