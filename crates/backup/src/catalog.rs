@@ -29,6 +29,8 @@ pub(crate) struct Catalog {
     pub(crate) backups: Vec<CatalogEntry>,
     /// The backups whose manifest is corrupt, with the reason.
     pub(crate) corrupt: BTreeMap<String, String>,
+    /// The cluster ids that are still legible in those manifests.
+    pub(crate) owners_of_corrupt: Vec<String>,
 }
 
 impl Catalog {
@@ -59,7 +61,10 @@ impl Catalog {
                 StoredManifest::Intact(manifest) => {
                     catalog.backups.push(CatalogEntry { name, header: manifest.header, modified_ms });
                 }
-                StoredManifest::Corrupt { reason } => drop(catalog.corrupt.insert(name, reason)),
+                StoredManifest::Corrupt { reason, cluster_id } => {
+                    catalog.corrupt.insert(name, reason);
+                    catalog.owners_of_corrupt.extend(cluster_id);
+                }
                 StoredManifest::Foreign => {}
                 StoredManifest::Missing => return Ok(None),
             }

@@ -97,7 +97,7 @@ impl Download<'_, '_> {
     async fn restore_if_present(&mut self, dir: &Path) -> Result<bool, Failure> {
         match self.repository.manifest(&self.progress.name).await? {
             StoredManifest::Intact(manifest) => self.restore_groups(&manifest, dir).await.map(|()| true),
-            StoredManifest::Corrupt { reason } => Err(self.invalid_manifest(&reason)),
+            StoredManifest::Corrupt { reason, .. } => Err(self.invalid_manifest(&reason)),
             StoredManifest::Foreign | StoredManifest::Missing => Ok(false),
         }
     }

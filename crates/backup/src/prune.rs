@@ -72,7 +72,7 @@ impl Repository {
                     used.extend(manifest.contents().iter().map(|content| content.hash()))
                 }
                 // It may need any object, and may only have been read wrongly or have an intact earlier version.
-                StoredManifest::Corrupt { reason } => {
+                StoredManifest::Corrupt { reason, .. } => {
                     tracing::warn!(
                         key = manifest_key(&name),
                         reason,

@@ -26,6 +26,7 @@ pub(crate) enum StoredManifest {
     Intact(Manifest),
     Corrupt {
         reason: String,
+        cluster_id: Option<String>,
     },
     /// A file that no backup has written.
     Foreign,
@@ -101,9 +102,17 @@ impl Repository {
                 &key,
                 &format!("it has version {version}, and this binary reads {VERSION}"),
             )),
-            Err(ManifestError::Corrupt(reason)) => Ok(StoredManifest::Corrupt { reason }),
+            Err(ManifestError::Corrupt(reason)) => {
+                Ok(StoredManifest::Corrupt { reason, cluster_id: legible_cluster_id(&text) })
+            }
         }
     }
+}
+
+/// The owner that a corrupt manifest names, if that part looks intact.
+fn legible_cluster_id(manifest: &str) -> Option<String> {
+    let id = manifest.split_once("\"cluster_id\"")?.1.split('"').nth(1)?;
+    id.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| id.to_owned())
 }
 
 /// The data directory of a node that contains `dir`, which need not exist yet.

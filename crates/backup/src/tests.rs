@@ -183,6 +183,20 @@ async fn at_most_one_of_two_clusters_gets_a_repository() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_destination_whose_only_manifest_is_corrupt_keeps_its_owner() {
+    let repository = repository(0);
+    let name = back_up_and_prune(&repository, 0, 0, 0).await.progress.name;
+    repository
+        .put(&manifest_key(&name), br#"{"version": 1, "cluster_id": "a", "gro"#.to_vec())
+        .await
+        .unwrap();
+
+    let foreign = back_up(&Cluster { id: "b", state: 0 }, &repository, 1, 0.0, &mut |_| {}).await;
+    assert!(foreign.is_err_and(|failure| failure.message.contains("another cluster")));
+    back_up(&Cluster { id: "a", state: 0 }, &repository, 1, 0.0, &mut |_| {}).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn backups_are_ordered_despite_wrong_clocks_and_earlier_versions() {
     let repository = repository(0);
     let mut names = Vec::new();

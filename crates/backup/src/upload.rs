@@ -102,6 +102,9 @@ fn check_owner(
 ) -> Result<(), Failure> {
     let is_foreign = match catalog.backups.last() {
         Some(newest) => newest.header.cluster_id != cluster_id,
+        None if !catalog.owners_of_corrupt.is_empty() => {
+            !catalog.owners_of_corrupt.iter().any(|owner| is_nearly_equal(owner, cluster_id))
+        }
         None => running
             .iter()
             .any(|(_, activity)| matches!(activity, Activity::Backup(Some(id)) if id != cluster_id)),
@@ -111,6 +114,11 @@ fn check_owner(
         return Err(Failure::invalid(format!("{} {reason}", repository.name)));
     }
     Ok(())
+}
+
+/// The corruption may be in the id itself. Ids are random, so those of two clusters differ in most digits.
+fn is_nearly_equal(a: &str, b: &str) -> bool {
+    2 * a.bytes().zip(b.bytes()).filter(|(a, b)| a != b).count() < b.len()
 }
 
 struct Upload<'a, 'p> {

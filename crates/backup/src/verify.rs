@@ -85,7 +85,7 @@ impl Verifier {
             let Some(name) = backup_name(key).filter(|name| *name != progress.name) else { continue };
             let contents = match repository.manifest(name).await? {
                 StoredManifest::Intact(manifest) => manifest.contents(),
-                StoredManifest::Corrupt { reason } => {
+                StoredManifest::Corrupt { reason, .. } => {
                     problems.push(format!("the manifest {key} is corrupt: {reason}"));
                     continue;
                 }
