@@ -185,15 +185,15 @@ async fn at_most_one_of_two_clusters_gets_a_repository() {
 #[tokio::test(start_paused = true)]
 async fn a_destination_whose_only_manifest_is_corrupt_keeps_its_owner() {
     let repository = repository(0);
-    let name = back_up_and_prune(&repository, 0, 0, 0).await.progress.name;
-    repository
-        .put(&manifest_key(&name), br#"{"version": 1, "cluster_id": "a", "gro"#.to_vec())
-        .await
-        .unwrap();
+    let owner = Cluster { id: "0123456789abcdef", state: 0 };
+    let name = back_up(&owner, &repository, 0, 0.0, &mut |_| {}).await.unwrap().progress.name;
+    let truncated = br#"{"version": 1, "cluster_id": "0123456789abcdef", "gro"#;
+    repository.put(&manifest_key(&name), truncated.to_vec()).await.unwrap();
 
-    let foreign = back_up(&Cluster { id: "b", state: 0 }, &repository, 1, 0.0, &mut |_| {}).await;
-    assert!(foreign.is_err_and(|failure| failure.message.contains("another cluster")));
-    back_up(&Cluster { id: "a", state: 0 }, &repository, 1, 0.0, &mut |_| {}).await.unwrap();
+    let other = Cluster { id: "fedcba9876543210", state: 0 };
+    let rejected = back_up(&other, &repository, 1, 0.0, &mut |_| {}).await;
+    assert!(rejected.is_err_and(|failure| failure.message.contains("another cluster")));
+    back_up(&owner, &repository, 1, 0.0, &mut |_| {}).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

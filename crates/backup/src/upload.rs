@@ -118,7 +118,7 @@ fn check_owner(
 
 /// The corruption may be in the id itself. Ids are random, so those of two clusters differ in most digits.
 fn is_nearly_equal(a: &str, b: &str) -> bool {
-    2 * a.bytes().zip(b.bytes()).filter(|(a, b)| a != b).count() < b.len()
+    a.bytes().zip(b.bytes()).filter(|(a, b)| a != b).count() <= 2
 }
 
 struct Upload<'a, 'p> {
