@@ -42,7 +42,7 @@ export RUST_BACKTRACE=0
 target=${CARGO_TARGET_DIR:-target}
 
 # One build for all: a test without a bug chosen runs the product's code, with the feature too.
-build=(--locked --quiet --workspace --features server/seeded_bugs)
+build=(--locked --quiet --workspace --features isobar/seeded_bugs)
 # With a test target, dependencies get the same features as in the test runs and are compiled once.
 cargo build "${build[@]}" --bin isobar --test production
 cp "$target/debug/isobar" "$folder/isobar"
