@@ -13,6 +13,7 @@ use model::ShardId;
 use model::seam::Clock;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 use crate::ReplicationError;
 use crate::context::Context;
@@ -73,9 +74,22 @@ pub(crate) struct MaintenanceTasks {
 struct Stop {
     stopped: Mutex<bool>,
     changed: Condvar,
+    /// The same as `stopped`, for futures.
+    cancellation: CancellationToken,
 }
 
 impl Stop {
+    fn trigger(&self) {
+        *self.stopped.lock() = true;
+        self.changed.notify_all();
+        self.cancellation.cancel();
+    }
+
+    /// Runs `work` until it ends or it is time to stop. The groups stop first, so it could wait for them in vain.
+    fn block_on(&self, data: &Handle, work: impl Future<Output = ()>) {
+        data.block_on(self.cancellation.run_until_cancelled(work));
+    }
+
     /// Waits for `pause`; true when it is time to stop.
     fn wait(&self, pause: Duration) -> bool {
         let mut stopped = self.stopped.lock();
@@ -108,8 +122,7 @@ impl MaintenanceTasks {
 
     /// Ends the threads at their next step.
     pub(crate) fn stop(&self) {
-        *self.stop.stopped.lock() = true;
-        self.stop.changed.notify_all();
+        self.stop.trigger();
         for thread in self.threads.lock().drain(..) {
             thread.thread().unpark();
             if thread.join().is_err() {
@@ -326,7 +339,7 @@ fn background(local: &LocalShards, stop: &Stop, data: &Handle) {
         if stop.wait(FIRST_CHECK) {
             return;
         }
-        data.block_on(keeper.look(local));
+        stop.block_on(data, keeper.look(local));
     }
     let mut retained = None;
     let mut swept = started;
@@ -345,15 +358,15 @@ fn background(local: &LocalShards, stop: &Stop, data: &Handle) {
         }
         if retained.is_none_or(|at| now.saturating_sub(at) >= RETAIN) {
             retained = Some(now);
-            data.block_on(keeper.look(local));
+            stop.block_on(data, keeper.look(local));
             if swept == started {
                 // Days that ended while the node was down need not wait for the first sweep.
-                data.block_on(retire(local));
+                stop.block_on(data, retire(local));
             }
         }
         if now.saturating_sub(swept) >= SWEEP {
             swept = now;
-            data.block_on(evict(local, now_ms, now.saturating_sub(started) >= SETTLE));
+            stop.block_on(data, evict(local, now_ms, now.saturating_sub(started) >= SETTLE));
         }
         let more = AtomicBool::new(false);
         in_parallel(context, &local.ready_shards(), |(_, handle)| {
@@ -479,5 +492,16 @@ mod tests {
             [says(9_000, 1), says(1_002, 2), says(9_003, 3), says(1_004, 4)],
             [9_000, 1_002, 1_003, 1_004]
         );
+    }
+
+    #[test]
+    fn a_stop_ends_work_that_waits_for_stopped_groups() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let stop = Stop::default();
+        stop.block_on(runtime.handle(), async {
+            stop.trigger();
+            std::future::pending().await
+        });
+        assert!(stop.wait(Duration::MAX));
     }
 }
