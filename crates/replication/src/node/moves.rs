@@ -53,6 +53,8 @@ impl Mover {
         }
 
         let mut layout = survey(local, cluster).await.0;
+        #[cfg(feature = "seeded_bugs")]
+        crate::raft::seeded::distort_layout(&context.log, &mut layout);
         if let Some(command) = meta::add_replicas(cluster, &layout.add_missing()) {
             return context.command(&command).await.map(|_| ());
         }

@@ -112,8 +112,6 @@ pub(crate) async fn survey(local: &LocalShards, cluster: &Cluster) -> (Layout, L
     }
     layout.space = Some(space);
 
-    #[cfg(feature = "seeded_bugs")]
-    crate::raft::seeded::distort_layout(&local.context.log, &mut layout);
     (layout, loads)
 }
 
