@@ -29,13 +29,15 @@ pub use actions::{ACTIONS, Action};
 use client::Api;
 use config::Config;
 use size_limit::SizeLimit;
-use wait::{now_ms, wait_for};
+use wait::{POLL_INTERVAL, now_ms, wait_for};
 use workloads::Workload;
 
 const NODES: usize = 6;
 const ZONES: usize = 3;
 /// Gives each node three replicas, one more than can be transferred to a node at once.
 const SHARDS: u32 = 6;
+/// Longer than a restarted node takes to seal its days.
+const SEALING_GRACE_MS: i64 = 10_000;
 
 /// What a run does.
 pub struct Plan {
@@ -136,11 +138,27 @@ impl Production {
 
     fn check_recovery(&mut self) -> Result<()> {
         placement::wait_until_balanced(&self.api())?;
-        wait_for("the history is sealed", || workloads::history::check_sealed(&self.cluster))?;
+        self.seal_history()?;
         self.size_limit.tighten(&self.cluster)?;
 
         self.checkpoint()?;
         backups::check_newest_restores(&self.config)
+    }
+
+    /// A new replica that replays the Raft log, instead of fetching a snapshot, seals its days only after ten minutes or a restart.
+    fn seal_history(&mut self) -> Result<()> {
+        let deadline_ms = now_ms() + SEALING_GRACE_MS;
+        while now_ms() < deadline_ms {
+            if workloads::history::check_sealed(&self.cluster).is_ok() {
+                return Ok(());
+            }
+            std::thread::park_timeout(POLL_INTERVAL);
+        }
+
+        self.report("restarting the nodes to seal the history of new replicas");
+        (actions::ROLLING_RESTART.run)(self)?;
+        placement::wait_until_balanced(&self.api())?;
+        wait_for("the history is sealed", || workloads::history::check_sealed(&self.cluster))
     }
 
     /// Requires that all workloads make progress and that their results are correct. Actions call this during their fault.
