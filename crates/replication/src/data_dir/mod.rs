@@ -113,7 +113,7 @@ pub struct DataDir {
     dir: PathBuf,
     /// With its data format.
     noted: Mutex<(Identity, DataDirHistory, u32)>,
-    _lock: File,
+    _lock: DirectoryLock,
 }
 
 impl DataDir {
@@ -167,8 +167,8 @@ impl DataDir {
             Some((found, past, format)) => {
                 // What copied it may have left it in the system's memory, where a power cut would take parts of it away after
                 // this node has promised what follows from them.
-                if past.copied || born(&lock).map_err(ReplicationError::io(at(), "read metadata"))? == 0 {
-                    rustix::fs::syncfs(&lock)
+                if past.copied || born(&lock.0).map_err(ReplicationError::io(at(), "read metadata"))? == 0 {
+                    rustix::fs::syncfs(&lock.0)
                         .map_err(|error| ReplicationError::io(at(), "sync to disk")(error.into()))?;
                 }
                 (agree(dir, found, cluster_name)?, past, format)
@@ -385,13 +385,26 @@ pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }
 
-pub(crate) fn lock(dir: &Path) -> Result<File, ReplicationError> {
+/// Keeps other processes out of a data directory until it is dropped.
+#[derive(Debug)]
+pub(crate) struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process shares it, and its lock, between fork and exec.
+        if let Err(error) = self.0.unlock() {
+            tracing::warn!(%error, "failed to unlock the data directory");
+        }
+    }
+}
+
+pub(crate) fn lock(dir: &Path) -> Result<DirectoryLock, ReplicationError> {
     let path = dir.join("LOCK");
     let at = || path.display().to_string();
     let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
     let file = file.map_err(ReplicationError::io(at(), "open"))?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(DirectoryLock(file)),
         Err(std::fs::TryLockError::WouldBlock) => Err(refused(
             dir,
             "another process uses it; stop that process, or give each its own --storage.tsdb.path",
@@ -568,6 +581,15 @@ mod tests {
         assert!(error(temp.path(), None).contains("another process uses it"));
         drop(first);
         DataDir::open(temp.path(), None).unwrap();
+    }
+
+    #[test]
+    fn a_descriptor_that_a_child_process_inherited_does_not_keep_the_lock() {
+        let temp = tempfile::tempdir().unwrap();
+        let first = lock(temp.path()).unwrap();
+        let _inherited = first.0.try_clone().unwrap();
+        drop(first);
+        lock(temp.path()).unwrap();
     }
 
     #[test]

@@ -12,7 +12,7 @@ use storage::{IncomingState, StorageError, Store, StoreConfig, Subject};
 use super::Replication;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use crate::config::DATA_FORMAT;
-use crate::data_dir::{Identity, RESTORING, keep_private, lock, refused, write_identity};
+use crate::data_dir::{DirectoryLock, Identity, RESTORING, keep_private, lock, refused, write_identity};
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
 
@@ -20,7 +20,7 @@ use crate::{ReplicationError, meta};
 #[derive(Debug)]
 pub struct RestoreDir {
     dir: PathBuf,
-    _lock: File,
+    _lock: DirectoryLock,
 }
 
 impl RestoreDir {

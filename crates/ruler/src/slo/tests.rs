@@ -1,3 +1,5 @@
+//! Tests of the expansion of SLO files into rules.
+
 use super::*;
 use crate::{Defaults, RuleScope};
 
