@@ -50,7 +50,7 @@ pub use windows::Windows;
 pub use write::{
     BatchSeries, Counts, DecodeLabels, LabelResolver, MAX_ENTRY_BYTES, RejectReason, RunningTotal,
     SampleSink, ScrapeMark, ShardBatch, ShardReport, ShardSeries, ShardWriteError, ShardWriter,
-    WeakSeriesRef, WriteBatch, WriteReport, decode_canonical,
+    WeakSeriesRef, WriteBatch, WriteOrigin, WriteReport, decode_canonical,
 };
 
 /// A boxed future, so that traits with async methods stay object-safe and free of a runtime.

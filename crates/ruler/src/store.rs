@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use model::seam::{RejectReason, WriteBatch};
+use model::seam::{RejectReason, WriteBatch, WriteOrigin};
 use model::{Failure, Labels, LabelsBuilder, TenantId, stale_nan};
 
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
@@ -185,7 +185,7 @@ pub(crate) fn with_external(
 
 /// A batch with one sample a series.
 pub(crate) fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], timestamp: i64) -> WriteBatch {
-    let mut batch = WriteBatch::new(tenant.clone());
+    let mut batch = WriteBatch { origin: WriteOrigin::Rule, ..WriteBatch::new(tenant.clone()) };
     for (labels, value) in samples {
         match value {
             SampleValue::Float(value) => batch.push(labels, [model::Sample { timestamp, value: *value }], []),

@@ -44,6 +44,16 @@ pub struct BatchSeries {
     pub untracked: bool,
 }
 
+/// What produced a batch, which decides the limits that apply to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WriteOrigin {
+    /// A client or a scrape target.
+    #[default]
+    External,
+    /// A rule, an SLO or an aggregation.
+    Rule,
+}
+
 /// Samples of one tenant as they came in, not yet routed.
 #[derive(Clone, Debug)]
 pub struct WriteBatch {
@@ -80,6 +90,8 @@ pub struct WriteBatch {
     pub is_delta: bool,
     /// Set for remote write, the only samples in which HA pairs are deduplicated.
     pub is_remote_write: bool,
+    /// What produced it.
+    pub origin: WriteOrigin,
 }
 
 impl WriteBatch {
@@ -102,6 +114,7 @@ impl WriteBatch {
             backfill: false,
             is_delta: false,
             is_remote_write: false,
+            origin: WriteOrigin::External,
         }
     }
 

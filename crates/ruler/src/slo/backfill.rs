@@ -93,7 +93,11 @@ impl RunningGroup {
 
     async fn backfill_range(&self, rule: &Rule, expr: &str, grid: StepGrid) -> Result<u64, Failure> {
         let (_turn, tenant) = (self.shared.backfill.lock().await, &self.group.tenant);
-        let mut batch = WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
+        let mut batch = WriteBatch {
+            backfill: true,
+            origin: model::seam::WriteOrigin::Rule,
+            ..WriteBatch::new(tenant.clone())
+        };
         for series in self.queries.range(tenant, expr, grid).await? {
             let samples =
                 series.floats.iter().map(|point| Sample { timestamp: point.timestamp, value: point.value });
