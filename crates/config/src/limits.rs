@@ -28,11 +28,29 @@ fn number(section: &mut Section<'_>, key: &str) -> Option<u64> {
     section.raw_number(key).inspect(|value| section.put(key, EffectiveValue::Number(*value)))
 }
 
+/// In ms. As with [`number`], 0 is a value.
+fn duration(section: &mut Section<'_>, key: &str) -> Option<i64> {
+    section.get(key)?;
+    let ms = section.raw_duration(key).unwrap_or(0);
+    section.put(key, EffectiveValue::Text(format_duration(ms)));
+    Some(ms)
+}
+
+/// In bytes. As with [`number`], 0 is a value.
+fn size(section: &mut Section<'_>, key: &str) -> Option<u64> {
+    section.get(key)?;
+    let bytes = section.size_or(key, 0);
+    if bytes == 0 {
+        section.put(key, EffectiveValue::Number(0));
+    }
+    Some(bytes)
+}
+
 /// `limits` with the changes under `key`.
 fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> TenantLimits {
     let Some(mut section) = parent.section(key) else { return limits };
     // The second names are Mimir's.
-    let numbers: [(&[&str], _); 10] = [
+    let numbers: [(&[&str], _); 11] = [
         (&["max_series", "max_global_series_per_user"], &mut limits.max_series),
         (&["max_series_per_metric", "max_global_series_per_metric"], &mut limits.max_series_per_metric),
         (&["max_new_series_per_day"], &mut limits.max_new_series_per_day),
@@ -41,6 +59,7 @@ fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> Tena
         (&["max_label_names"], &mut limits.max_label_names),
         (&["max_label_name_length"], &mut limits.max_label_name_length),
         (&["max_label_value_length"], &mut limits.max_label_value_length),
+        (&["max_query_samples"], &mut limits.max_query_samples),
         (&["max_rule_groups"], &mut limits.max_rule_groups),
         (&["max_rules_per_group"], &mut limits.max_rules_per_group),
     ];
@@ -53,10 +72,10 @@ fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> Tena
     }
     limits.max_alerts = number(&mut section, "max_alerts").or(limits.max_alerts);
     limits.max_silences = number(&mut section, "max_silences").or(limits.max_silences);
-    if section.get("min_rule_interval").is_some() {
-        limits.min_rule_interval = section.raw_duration("min_rule_interval").unwrap_or(0);
-        section.put("min_rule_interval", EffectiveValue::Text(format_duration(limits.min_rule_interval)));
-    }
+    limits.min_rule_interval =
+        duration(&mut section, "min_rule_interval").unwrap_or(limits.min_rule_interval);
+    limits.query_timeout_ms = duration(&mut section, "query_timeout").unwrap_or(limits.query_timeout_ms);
+    limits.max_query_memory = size(&mut section, "max_query_memory").unwrap_or(limits.max_query_memory);
     if section.get("limits_per_label_set").is_some() {
         limits.limits_per_label_set = label_sets(&mut section);
     }
@@ -115,6 +134,16 @@ mod tests {
         assert_eq!((of("a").max_series, of("a").max_alerts, of("a").min_rule_interval), (0, Some(7), 0));
         assert_eq!((of("b").max_series, of("b").min_rule_interval), (5, 1000));
         assert_eq!(loaded.not_active, [""; 0]);
+    }
+
+    #[test]
+    fn query_limits_are_inherited() {
+        let limits = "{query_timeout: 30s, max_query_samples: 7, max_query_memory: 1MiB}";
+        let loaded =
+            load(&format!("{{limits: {limits}, overrides: {{a: {{max_query_memory: 0}}}}}}")).unwrap();
+        let (a, b) = (loaded.isobar.limits.of("a"), loaded.isobar.limits.of("b"));
+        assert_eq!((a.query_timeout_ms, a.max_query_samples, a.max_query_memory), (30_000, 7, 0));
+        assert_eq!(b.max_query_memory, 1 << 20);
     }
 
     #[test]

@@ -29,6 +29,12 @@ pub struct TenantLimits {
     pub max_label_name_length: u64,
     /// In bytes.
     pub max_label_value_length: u64,
+    /// How long a query may run, ms; with 0 the node's flag decides.
+    pub query_timeout_ms: i64,
+    /// Samples that a query may read, likewise.
+    pub max_query_samples: u64,
+    /// Bytes that a query may hold, likewise.
+    pub max_query_memory: u64,
     /// Rule groups stored through the API.
     pub max_rule_groups: u64,
     /// Rules of such a group.
@@ -55,6 +61,9 @@ impl Default for TenantLimits {
             max_label_names: 0,
             max_label_name_length: 0,
             max_label_value_length: 0,
+            query_timeout_ms: 0,
+            max_query_samples: 0,
+            max_query_memory: 0,
             max_rule_groups: 2_000,
             max_rules_per_group: 2_000,
             min_rule_interval: 1_000,
