@@ -119,3 +119,47 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
+    let temporary = tempfile::tempdir()?;
+    let node = Node::start(temporary.path(), &["--config.file=/dev/null"])?;
+    let begin = (node.value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
+    // The deltas of a round are in the same millisecond. Workers differ only in nanoseconds, or only in an attribute.
+    let export = |worker: i64, mut client: benches::http::Client| -> Result<()> {
+        let resource = json!({"attributes": [{"key": "process.pid", "value": {"intValue": worker / 2}}]});
+        for round in [0, 2, 1, 2, 3, 4, 0] {
+            let start = begin + round * 1_000_000_000 + worker % 2;
+            let point =
+                json!({"startTimeUnixNano": start, "timeUnixNano": start + 1_000_000_000, "asInt": 1});
+            let sum = json!({"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": [point]});
+            let scopes = json!([{"metrics": [{"name": "jobs", "sum": sum}]}]);
+            let body =
+                json!({"resourceMetrics": [{"resource": resource, "scopeMetrics": scopes}]}).to_string();
+            let headers = [("Content-Type", "application/json")];
+            let response = loop {
+                let response = client.request("POST", "/v1/metrics", &headers, body.as_bytes())?;
+                if response.0 != 503 {
+                    break response;
+                }
+            };
+            ensure!(response == (200, b"{}".to_vec()), "{}", String::from_utf8_lossy(&response.1));
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let spawn = |worker| {
+            let (client, export) = (node.client(), &export);
+            scope.spawn(move || export(worker, client))
+        };
+        let workers: Vec<_> = (0..20).map(spawn).collect();
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker panicked"))
+    })?;
+
+    for (expression, expected) in
+        [("jobs_total", 100.0), ("min_over_time(jobs_total[1h])", 0.0), ("resets(jobs_total[1h])", 0.0)]
+    {
+        assert_eq!(node.value(expression, None)?, Some(expected), "{expression}");
+    }
+    Ok(())
+}

@@ -18,6 +18,7 @@ mod budget;
 mod cardinality;
 mod clock;
 mod cluster;
+mod delta;
 pub mod fake;
 mod fence;
 mod ha;
@@ -35,6 +36,7 @@ pub use cluster::{
     ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ReplicaView,
     ShardStatus,
 };
+pub use delta::{DELTA_RECEIPTS, DeltaOrigin, visible_start};
 pub use fence::{Fence, FencingToken};
 pub use ha::{HaConfig, HaFailover, HaPairStatus, HaReplica};
 pub use read::{

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use model::histogram::ResetHint;
-use model::seam::{BatchSeries, WriteBatch};
+use model::seam::{BatchSeries, DeltaOrigin, WriteBatch};
 use model::text::shortened;
 use model::{Exemplar, Histogram, MetricKind, MetricMetadata, Sample, TYPE_LABEL, UNIT_LABEL, stale_nan};
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use super::histogram::{custom_histogram, exponential_histogram};
 use super::labels::{LabelSet, Resource, Scope, of_point, push_canonical};
@@ -55,6 +55,8 @@ pub(super) fn translate(
         target_infos: HashSet::new(),
         size: DecodedSize::new(&context.limits),
         times: None,
+        resource_hash: 0,
+        scope_hash: 0,
     };
     let mut wire = Wire::new(body, "request");
     while !wire.is_done() {
@@ -89,6 +91,10 @@ struct Walk<'a> {
     size: DecodedSize,
     /// The first and last time of the points of the resource, ms.
     times: Option<(i64, i64)>,
+    /// Of the current resource, and of it with the current scope. They identify the sender of a delta, also by attributes that
+    /// become no labels.
+    resource_hash: u64,
+    scope_hash: u64,
 }
 
 /// What the points of a metric have in common.
@@ -122,11 +128,13 @@ struct MetricFields<'a> {
 impl<'a> Walk<'a> {
     fn resource(&mut self, wire: Wire<'a>) -> Result<(), DecodeError> {
         let mut attributes = Attributes::new();
+        self.resource_hash = 0;
         let mut pass = wire;
         while !pass.is_done() {
             match pass.tag()? {
                 (1, Kind::Bytes) => {
                     let mut message = pass.message("resource")?;
+                    self.resource_hash = hash_of(message, self.resource_hash);
                     while !message.is_done() {
                         match message.tag()? {
                             (1, Kind::Bytes) => attributes.read(message.message("resource attribute")?)?,
@@ -158,12 +166,14 @@ impl<'a> Walk<'a> {
 
     fn scope(&mut self, wire: Wire<'a>, resource: &Result<Resource<'a>, String>) -> Result<(), DecodeError> {
         let (mut name, mut version, mut schema_url) = ("", "", "");
+        self.scope_hash = self.resource_hash;
         let mut attributes = Attributes::new();
         let mut pass = wire;
         while !pass.is_done() {
             match pass.tag()? {
                 (1, Kind::Bytes) => {
                     let mut message = pass.message("scope")?;
+                    self.scope_hash = hash_of(message, self.scope_hash);
                     while !message.is_done() {
                         match message.tag()? {
                             (1, Kind::Bytes) => name = message.text()?,
@@ -265,7 +275,7 @@ impl<'a> Walk<'a> {
                 self.times = Some((first.min(at), last.max(at)));
             }
             if metric.delta_mode == Some(DeltaMode::Accumulate) {
-                return self.store_delta(&mut point, metric);
+                return self.store_delta(&mut point, wire, metric);
             }
             self.store(&mut point, metric)
         });
@@ -292,10 +302,11 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// As [`Self::store`], into the batch of deltas.
+    /// As [`Self::store`], into the batch of deltas. `wire` is the message of the point, which a retry repeats exactly.
     fn store_delta(
         &mut self,
         point: &mut Point<'a>,
+        wire: Wire<'a>,
         metric: &Metric<'a, '_>,
     ) -> Result<Result<(), String>, DecodeError> {
         // There is nothing to add, and a staleness marker would restart the total.
@@ -312,9 +323,15 @@ impl<'a> Walk<'a> {
         if let Some(problem) = problem {
             return Ok(Err(format!("metric {:?}: {problem}", shortened(metric.sent_name))));
         }
+        let before = (self.out.deltas.starts.len(), self.out.deltas.histogram_starts.len());
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
         let outcome = self.store(point, metric);
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
+
+        let sender = self.scope_hash;
+        let origin = DeltaOrigin::new(point.start(), point.timestamp(), sender, hash_of(wire, sender)).pack();
+        self.out.deltas.starts[before.0..].fill(origin);
+        self.out.deltas.histogram_starts[before.1..].fill(origin);
         outcome
     }
 
@@ -589,6 +606,10 @@ impl<'a> Walk<'a> {
             unit: String::new(),
         })
     }
+}
+
+fn hash_of(message: Wire<'_>, seed: u64) -> u64 {
+    xxh3_64_with_seed(&message.buf[message.at..message.end], seed)
 }
 
 /// A bound or quantile, without an exponent.

@@ -355,7 +355,8 @@ fn deltas_follow_the_mode() {
     let accumulated = translated(DeltaMode::Accumulate);
     assert_eq!(lines(&accumulated.batch), ["__name__=m,__type__=gauge 1.5@1"]);
     assert!(accumulated.deltas.is_delta && !accumulated.batch.is_delta);
-    assert_eq!(lines(&accumulated.deltas)[0], "__name__=d_total,__type__=counter 1@2 start=1");
+    assert!(lines(&accumulated.deltas)[0].starts_with("__name__=d_total,__type__=counter 1@2 start="));
+    assert_eq!(model::seam::DeltaOrigin::unpack(accumulated.deltas.starts[0], 2).age_ms, 1);
     assert_eq!(
         (accumulated.deltas.series.len(), kinds(&accumulated)),
         (2, vec!["counter", "histogram", "gauge"])

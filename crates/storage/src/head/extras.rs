@@ -87,6 +87,13 @@ impl Extras {
         self.slot(slot).map_or(0, |state| state.start)
     }
 
+    /// The start timestamp of the open tile's sample at (`slot`, `timestamp`), 0 = unknown.
+    pub(crate) fn start_at(&self, slot: u32, timestamp: i64) -> i64 {
+        let change =
+            self.slot(slot).and_then(|state| state.starts.iter().rfind(|(from, _)| *from <= timestamp));
+        change.map_or(0, |(_, start)| *start)
+    }
+
     /// The histogram of the open tile at (`slot`, `timestamp`).
     pub(crate) fn at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
         let all = &self.slot(slot)?.histograms;

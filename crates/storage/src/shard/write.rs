@@ -4,6 +4,7 @@
 pub(super) mod apply;
 pub(super) mod apply_write;
 pub(super) mod decide;
+mod delta_receipt;
 mod ha_churn;
 mod ha_pair;
 mod ha_series;

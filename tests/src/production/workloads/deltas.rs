@@ -1,6 +1,6 @@
 //! OTLP deltas, sent through all nodes and retried. Every stored sample is the true running total.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use super::Workload;
@@ -39,10 +39,17 @@ impl Workload for Deltas {
     }
 
     fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let total = |round: usize| ((round + 1) * (round + 2) / 2) as f64;
-        self.sender
-            .check_series(&api.with_user(User::Shop), "orders_total", as_of_ms, total)
-            .context("I27 total of deltas")
+        let stored = api.with_user(User::Shop).samples("orders_total[1d]", now_ms())?;
+        let required = self.sender.acknowledged_before(as_of_ms).len();
+        let counted = stored.len().saturating_sub(1);
+        ensure!(counted >= required, "I27 total of deltas: {counted} of {required} are counted");
+
+        let sent = self.sender.sent();
+        let zero = sent.first().map(|first| (first.time_ms - INTERVAL_MS, 0.0));
+        let total = |round: &Round| (round.time_ms, ((round.number + 1) * (round.number + 2) / 2) as f64);
+        let expected: Vec<_> = zero.into_iter().chain(sent.iter().map(total)).collect();
+        ensure!(expected.starts_with(&stored), "I27 total of deltas: {stored:?} instead of {expected:?}");
+        Ok(())
     }
 
     fn finish(&mut self, _api: &Api) -> Result<String> {

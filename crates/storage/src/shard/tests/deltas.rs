@@ -1,7 +1,7 @@
-//! Running totals of deltas: retries, reordering, failover.
+//! Running totals of deltas: retries, reordering, several senders, failover.
 
 use model::Code;
-use model::seam::RejectReason;
+use model::seam::{DeltaOrigin, RejectReason};
 use proptest::prelude::*;
 
 use super::*;
@@ -32,6 +32,17 @@ fn deltas(points: &[(i64, u32)]) -> ShardBatch {
     out
 }
 
+/// Deltas of `worker` as a current node routes them: start and end in ms after `START`, and amount.
+fn deltas_of(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
+    let mut out = deltas(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
+    for (at, (start, end, _)) in points.iter().enumerate() {
+        let origin = DeltaOrigin::new(START + start, START + end, worker + 1, worker + 1).pack();
+        (out.samples[at].timestamp, out.starts[at]) = (START + end, origin);
+        (out.histograms[at].0, out.histogram_starts[at]) = (START + end, origin);
+    }
+    out
+}
+
 fn stored(node: &Node, i: usize) -> SeriesData {
     let request = request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
     let (reader, mut data) = (node.shard.reader(), SeriesData::default());
@@ -57,12 +68,11 @@ fn reported(report: &ShardReport) -> Vec<f64> {
 #[test]
 fn deltas_are_added_once_across_retries_and_a_failover() {
     let mut node = Node::new();
-    assert_eq!(reported(&node.write(deltas(&[(20, 2), (10, 1)]))), [1.0, 3.0]);
+    assert_eq!(reported(&node.write(deltas(&[(20, 2), (10, 1)]))), [0.0, 1.0, 3.0]);
     node.crash();
     let retry = node.write(deltas(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
     assert_eq!((reported(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
-    assert_eq!(totals(&node), [(10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
-    assert_eq!(stored(&node, 0).starts, [START + 9000; 3], "the start of the first delta");
+    assert_eq!(totals(&node), [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
 }
 
 #[test]
@@ -74,7 +84,7 @@ fn an_out_of_order_delta_is_added_after_the_newest_sample() {
         assert!(node.write(deltas(&[(10, 1), (30, 4)])).rejected.is_empty());
         assert_eq!(
             totals(&node),
-            [(10_000, 0.0), (20_000, 2.0), (30_000, 2.0), (40_000, 10.0), (40_001, 15.0)]
+            [(10_000, 0.0), (19_000, 0.0), (20_000, 2.0), (30_000, 2.0), (40_000, 10.0), (40_001, 15.0)]
         );
     }
     assert!(store.order_warnings().is_empty());
@@ -85,12 +95,57 @@ fn an_out_of_order_delta_is_added_after_the_newest_sample() {
 }
 
 #[test]
-fn another_delta_at_the_same_timestamp_is_rejected() {
+fn deltas_with_the_same_timestamp_are_all_counted() {
     let mut node = Node::new();
-    let conflict = [(RejectReason::DuplicateTimestamp, 2)].into();
-    assert_eq!(node.write(deltas(&[(10, 1), (20, 0), (10, 5)])).rejected, conflict);
-    assert_eq!(node.write(deltas(&[(20, 5)])).rejected, conflict);
-    assert_eq!(totals(&node), [(10_000, 1.0), (20_000, 1.0)]);
+    for _retry in 0..2 {
+        for (worker, amount) in [(0, 1), (1, 1), (0, 5)] {
+            assert!(node.write(deltas_of(worker, &[(0, 1000, amount)])).rejected.is_empty());
+        }
+        assert_eq!(totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
+        node.crash();
+    }
+}
+
+#[test]
+fn a_delta_without_a_free_millisecond_is_rejected() {
+    let mut node = Node::new();
+    node.write(deltas_of(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));
+    let report = node.write(deltas_of(1, &[(0, 1, 1), (0, 2, 1)]));
+    assert_eq!(report.rejected, [(RejectReason::DuplicateTimestamp, 2)].into());
+    assert_eq!(totals(&node).last(), Some(&(1001, 1001.0)));
+}
+
+#[test]
+fn the_receipts_of_a_single_sender_repeat() {
+    let mut node = Node::new();
+    for end in (1..10).map(|second| second * 1000) {
+        node.write(deltas_of(0, &[(end - 1000, end, 1)]));
+    }
+    let mut starts = stored(&node, 0).starts;
+    starts.dedup();
+    assert_eq!(starts.len(), 3, "the zero, the first delta, and all others");
+}
+
+#[test]
+fn the_zero_is_at_most_a_minute_before_the_first_delta() {
+    for (start, zero_at) in [(-5000, -5000), (-600_000, -60_000), (-START, -60_000), (0, -60_000)] {
+        let mut node = Node::new();
+        node.write(deltas_of(0, &[(start, 0, 50)]));
+        assert_eq!(totals(&node), [(zero_at, 0.0), (0, 50.0)]);
+    }
+}
+
+#[test]
+fn a_retry_is_recognised_across_versions() {
+    // An older leader has stored this total, without a receipt.
+    let mut node = Node::new();
+    node.write(ShardBatch { is_delta: false, ..deltas(&[(10, 3)]) });
+    node.write(deltas_of(0, &[(9000, 10_000, 3)]));
+    // These arrive through an older node and through a current one, in both orders.
+    node.write(deltas(&[(20, 1)]));
+    node.write(deltas_of(0, &[(19_000, 20_000, 1), (29_000, 30_000, 1)]));
+    node.write(deltas(&[(30, 1)]));
+    assert_eq!(totals(&node), [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]);
 }
 
 #[test]
@@ -120,7 +175,7 @@ fn a_total_restarts_after_a_staleness_marker() {
     let mut node = Node::new();
     node.write(deltas(&[(10, 5)]));
     node.write(batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
-    assert_eq!(reported(&node.write(deltas(&[(20, 1)]))), [1.0]);
+    assert_eq!(reported(&node.write(deltas(&[(20, 1)]))), [0.0, 1.0]);
 }
 
 proptest! {
@@ -147,5 +202,37 @@ proptest! {
         let totals: Vec<f64> = totals(&node).into_iter().map(|(_, total)| total).collect();
         prop_assert!(totals.is_sorted(), "{totals:?}");
         prop_assert_eq!(totals.last().copied(), Some(f64::from(sent.values().sum::<u32>())));
+    }
+
+    /// The workers' intervals are a few milliseconds long, so timestamps and values often coincide.
+    #[test]
+    fn the_deltas_of_several_workers_are_each_counted_once(
+        workers in prop::collection::vec(prop::collection::vec((1..5_i64, 0..3_u32), 30), 1..5),
+        requests in prop::collection::vec((0..4_usize, 0..12_usize, 1..4_usize, 0..10_u8), 1..80),
+    ) {
+        let points = |intervals: &Vec<(i64, u32)>| {
+            let mut end = 29_950;
+            let point = |(length, amount): &(i64, u32)| {
+                end += length;
+                (end - length, end, *amount)
+            };
+            intervals.iter().map(point).collect::<Vec<_>>()
+        };
+        let workers: Vec<_> = workers.iter().map(points).collect();
+        let (mut node, mut sent) = (Node::new(), BTreeMap::new());
+        for (number, (worker, delay, length, event)) in requests.into_iter().enumerate() {
+            let (worker, first) = (worker % workers.len(), (number / 3).saturating_sub(delay * delay / 12));
+            let points = &workers[worker][first..first + length];
+            prop_assert!(node.write(deltas_of(worker as u64, points)).rejected.is_empty());
+            sent.extend(points.iter().map(|(_, end, amount)| ((worker, *end), *amount)));
+            let totals: Vec<f64> = totals(&node).into_iter().map(|(_, total)| total).collect();
+            prop_assert!(totals[0] == 0.0 && totals.is_sorted(), "{totals:?}");
+            prop_assert_eq!(totals.last().copied(), Some(f64::from(sent.values().sum::<u32>())));
+            match event {
+                0 => node.crash(),
+                1 => drop(node.shard.flush().unwrap()),
+                _ => {}
+            }
+        }
     }
 }

@@ -70,18 +70,29 @@ impl<'a> SampleLookup<'a> {
 
     /// The sample stored at (`source`, `slot`, `timestamp`). A damaged page is no answer: apply decides without it, and
     /// readers say it.
-    pub(in crate::shard) fn get(
+    pub(in crate::shard) fn get(&mut self, place: (u32, u32), timestamp: i64) -> Option<StoredSample> {
+        self.get_with_start(place, timestamp).map(|(stored, _)| stored)
+    }
+
+    /// The same with its start timestamp.
+    pub(super) fn get_with_start(
         &mut self,
         (source, slot): (u32, u32),
         timestamp: i64,
-    ) -> Option<StoredSample> {
+    ) -> Option<(StoredSample, i64)> {
         let state = self.head.sources.get(source)?;
         if let Some(stored) = state.stored(slot, timestamp) {
-            return Some(stored);
+            let start = match state.extras.as_deref() {
+                // The newest sample may have left the open tile.
+                Some(extras) if state.slots[slot as usize].last == timestamp => extras.newest_start(slot),
+                Some(extras) => extras.start_at(slot, timestamp),
+                None => 0,
+            };
+            return Some((stored, start));
         }
         let reference = self.head.series.reference(state.slots.get(slot as usize)?.series);
-        let mut found: Option<(Precedence, StoredSample)> = None;
-        let mut consider = |precedence: Precedence, stored: StoredSample| {
+        let mut found: Option<(Precedence, (StoredSample, i64))> = None;
+        let mut consider = |precedence: Precedence, stored: (StoredSample, i64)| {
             if found.as_ref().is_none_or(|(best, _)| precedence < *best) {
                 found = Some((precedence, stored));
             }
@@ -93,7 +104,8 @@ impl<'a> SampleLookup<'a> {
                 let histogram = closed.extras.as_deref().and_then(|extras| extras.at(slot, timestamp));
                 let stored =
                     histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h)));
-                consider(closed.meta().precedence(), stored);
+                let start = closed.extras.as_deref().map_or(0, |extras| extras.start_at(slot, timestamp));
+                consider(closed.meta().precedence(), (stored, start));
             }
         }
         self.open((source, slot / MAX_SERIES as u32), timestamp)?;
@@ -117,7 +129,8 @@ impl<'a> SampleLookup<'a> {
         if let Some(late) = state.late.as_ref().and_then(|late| late.get(slot, timestamp)) {
             let histogram = late.more.as_ref().and_then(|more| more.histogram.clone());
             let stored = histogram.map_or(StoredSample::Float(late.bits), StoredSample::Histogram);
-            consider(Precedence::late(LogIndex(late.sequence)), stored);
+            let start = late.more.as_ref().map_or(0, |more| more.start);
+            consider(Precedence::late(LogIndex(late.sequence)), (stored, start));
         }
         found.map(|(_, stored)| stored)
     }
@@ -259,10 +272,12 @@ impl OpenPage {
     }
 }
 
-fn sample_at(data: &SeriesData, timestamp: i64) -> Option<StoredSample> {
+/// The sample at `timestamp`, and its start timestamp.
+fn sample_at(data: &SeriesData, timestamp: i64) -> Option<(StoredSample, i64)> {
     let row = data.stamps.binary_search(&timestamp).ok()?;
-    Some(match data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize) {
+    let stored = match data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize) {
         Ok(at) => StoredSample::Histogram(Arc::clone(&data.histograms[at].1)),
         Err(_) => StoredSample::Float(data.values[row].to_bits()),
-    })
+    };
+    Some((stored, data.starts.get(row).copied().unwrap_or(0)))
 }

@@ -1,20 +1,23 @@
 //! Turns a batch of deltas into running totals, which are planned like any other samples. The stored samples are the only
 //! state, so a new leader continues the totals, and the log holds nothing that other versions would apply differently.
 //!
-//! | a delta's timestamp | result |
+//! Each delta gets one sample, with its [`Receipt`], at the first free millisecond from its timestamp on. A retry finds the
+//! receipt on the way there.
+//!
+//! | the free millisecond | result |
 //! |---|---|
-//! | is after the series' newest sample | that sample plus the delta is stored |
-//! | has a sample that includes this delta | a retry: nothing is added |
-//! | has a sample that includes another delta | rejected |
-//! | is older and has no sample | out of order: the delta is added 1 ms after the newest sample, because stored samples cannot change. The total of that time is stored at its own timestamp, by which a retry is recognised |
+//! | is after the series' newest sample | that sample plus the delta is stored. A new total is preceded by a zero |
+//! | is before it | the sample repeats the total of that time, because stored samples cannot change. The delta is added 1 ms after the newest sample |
+//! | is more than a second away | rejected |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::histogram::ResetHint;
-use model::seam::{RejectReason, RunningTotal, ShardBatch, ShardSeries, ShardWriteError};
+use model::seam::{DeltaOrigin, RejectReason, RunningTotal, ShardBatch, ShardSeries, ShardWriteError};
 use model::{Failure, Histogram, Sample};
 
+use super::delta_receipt::Receipt;
 use super::lookup::SampleLookup;
 use super::plan_order::{BatchOrder, RETRY};
 use super::planner::{PendingBatch, PlanWork, Planner, Resolved};
@@ -25,13 +28,48 @@ use crate::histogram_sum;
 
 /// How far back the sample before an old delta is searched. Series leave memory, and totals restart, much sooner.
 const MAX_GAP_MS: i64 = 2 * DAY_MS;
+/// How far after its timestamp the sample of a delta may be.
+const MAX_SHIFT_MS: i64 = 1000;
+/// How long before the first delta its zero may be. An earlier one would be outside the usual ranges of `increase`, and
+/// might fall among the samples of a previous total.
+const MAX_ZERO_AGE_MS: i64 = 60_000;
 
-/// A delta or a total.
 #[derive(Clone)]
-struct Point {
+struct Delta {
     timestamp: i64,
-    start: i64,
+    origin: DeltaOrigin,
     value: StoredSample,
+}
+
+impl Delta {
+    fn new(timestamp: i64, start: Option<&i64>, value: StoredSample) -> Self {
+        Self { timestamp, origin: DeltaOrigin::unpack(start.copied().unwrap_or(0), timestamp), value }
+    }
+
+    fn start(&self) -> Option<i64> {
+        (self.origin.age_ms > 0).then(|| self.timestamp - i64::from(self.origin.age_ms))
+    }
+
+    fn identity(&self) -> Receipt {
+        Receipt::identifying(self.timestamp, self.origin, &self.value)
+    }
+}
+
+/// A series while its deltas are added.
+struct Series {
+    /// Its position in the batch.
+    at: usize,
+    /// Its slot, if it has stored samples.
+    place: Option<SlotId>,
+    stored_until: i64,
+    /// Including the samples of this batch.
+    newest: i64,
+    /// The value at `newest`, if a total can continue from it.
+    total: Option<StoredSample>,
+    /// The deltas of this batch, by the timestamps of their samples.
+    added: BTreeMap<i64, Receipt>,
+    /// Deltas of this batch that have a receipt, but are not part of the total yet.
+    out_of_order: Vec<StoredSample>,
 }
 
 /// A batch on its way from deltas to totals.
@@ -63,20 +101,18 @@ impl Planner {
         for (at, deltas) in deltas_by_series(batch, &resolved).iter().enumerate() {
             // A total must not build on an entry that may never be committed.
             let in_flight = || Failure::unavailable("earlier deltas of a series are being committed", RETRY);
-            let (place, newest, start) = match resolved[at] {
-                Resolved::Unknown => (None, NEVER, 0),
+            let (place, newest) = match resolved[at] {
+                Resolved::Unknown => (None, NEVER),
                 Resolved::Pending { .. } => return Err(ShardWriteError::Failed(in_flight())),
                 Resolved::Known { place, .. } => {
                     let series = self.series_order(work, at, Some(place), true);
                     if series.is_in_flight() {
                         return Err(ShardWriteError::Failed(in_flight()));
                     }
-                    let extras = work.head.sources[place.0].extras.as_deref();
-                    let start = extras.map_or(0, |extras| extras.newest_start(place.1));
-                    (Some(place).filter(|_| series.newest != NEVER), series.newest, start)
+                    (Some(place).filter(|_| series.newest != NEVER), series.newest)
                 }
             };
-            accumulator.add_series(at, place, (newest, start), deltas);
+            accumulator.add_series(at, place, newest, deltas);
         }
         let Accumulator { cumulative, totals, rejected, .. } = accumulator;
         let (mut pending, is_in_entry) = self.plan_batch(work, &cumulative, look_up)?;
@@ -89,7 +125,7 @@ impl Planner {
 }
 
 /// The deltas of each series in time order. A series that the batch lists several times has all at its first position.
-fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Point>> {
+fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>> {
     let mut all = vec![Vec::new(); resolved.len()];
     let (mut first_of, mut from) = (BTreeMap::new(), (0, 0));
     for (at, ((series, resolved), end)) in batch.series.iter().zip(resolved).zip(&batch.ends).enumerate() {
@@ -100,22 +136,17 @@ fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Point>
             (Resolved::Unknown, ShardSeries::New { labels, .. }) => (0, Some(labels)),
             (Resolved::Unknown, ShardSeries::Known(reference)) => (reference.0, None),
         };
-        let deltas: &mut Vec<Point> = &mut all[*first_of.entry(identity).or_insert(at)];
+        let deltas: &mut Vec<Delta> = &mut all[*first_of.entry(identity).or_insert(at)];
         let until = (end.0 as usize, end.1 as usize);
-        let start = |starts: &[i64], number: usize| starts.get(number).copied().unwrap_or(0);
         for (number, sample) in (from.0..).zip(batch.samples.get(from.0..until.0).unwrap_or_default()) {
             let value = StoredSample::Float(sample.value.to_bits());
-            deltas.push(Point { timestamp: sample.timestamp, start: start(&batch.starts, number), value });
+            deltas.push(Delta::new(sample.timestamp, batch.starts.get(number), value));
         }
         for (number, (timestamp, histogram)) in
             (from.1..).zip(batch.histograms.get(from.1..until.1).unwrap_or_default())
         {
             let value = StoredSample::Histogram(Arc::clone(histogram));
-            deltas.push(Point {
-                timestamp: *timestamp,
-                start: start(&batch.histogram_starts, number),
-                value,
-            });
+            deltas.push(Delta::new(*timestamp, batch.histogram_starts.get(number), value));
         }
         from = until;
     }
@@ -124,133 +155,181 @@ fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Point>
 }
 
 impl Accumulator<'_, '_> {
-    /// Adds the deltas of series `at`, whose newest stored sample has this timestamp and start timestamp.
-    fn add_series(
-        &mut self,
-        at: usize,
-        place: Option<SlotId>,
-        (stored_until, start): (i64, i64),
-        deltas: &[Point],
-    ) {
-        let mut total = place.and_then(|place| self.stored_total(place, stored_until, start));
-        let (mut newest, mut out_of_order) = (stored_until, Vec::new());
-        for of_timestamp in deltas.chunk_by(|a, b| a.timestamp == b.timestamp) {
-            let (delta, timestamp) = (&of_timestamp[0], of_timestamp[0].timestamp);
-            let conflicts = of_timestamp.iter().filter(|other| !is_same(&other.value, &delta.value));
-            self.rejected.extend(conflicts.map(|_| (at, timestamp, RejectReason::DuplicateTimestamp)));
-            let outcome = self.order.check_bounds(timestamp).and_then(|()| match place {
-                Some(place) if timestamp <= stored_until => {
-                    let is_new = self.add_old(at, place, (stored_until, start), delta)?;
-                    out_of_order.extend(is_new.then_some(delta));
-                    Ok(())
-                }
-                _ => {
-                    let next = sum(total.as_ref(), delta);
-                    self.push_total(at, &next);
-                    (total, newest) = (Some(next), timestamp);
-                    Ok(())
-                }
-            });
-            self.rejected.extend(outcome.err().map(|reason| (at, timestamp, reason)));
+    /// Adds the deltas of series `at`, whose newest stored sample has this timestamp.
+    fn add_series(&mut self, at: usize, place: Option<SlotId>, stored_until: i64, deltas: &[Delta]) {
+        let mut series = Series {
+            at,
+            place,
+            stored_until,
+            newest: stored_until,
+            total: place.and_then(|place| self.stored_total(place, stored_until)),
+            added: BTreeMap::new(),
+            out_of_order: Vec::new(),
+        };
+        for delta in deltas {
+            if let Err(reason) = self.add(&mut series, delta) {
+                self.rejected.push((at, delta.timestamp, reason));
+            }
         }
-        if !out_of_order.is_empty()
-            && let Some(total) =
-                out_of_order.into_iter().fold(total, |total, delta| Some(sum(total.as_ref(), delta)))
-        {
-            let timestamp = newest + 1;
-            self.cumulative.max_timestamp = self.cumulative.max_timestamp.max(timestamp);
-            self.push_total(at, &Point { timestamp, ..total });
+        if let Some((first, others)) = series.out_of_order.split_first() {
+            let total = sum(series.total.as_ref(), first);
+            let total = others.iter().fold(total, |total, delta| sum(Some(&total), delta));
+            self.push_total(at, series.newest + 1, &total, Receipt::Empty);
         }
         let batch = &mut self.cumulative;
         batch.ends.push((batch.samples.len() as u32, batch.histograms.len() as u32));
     }
 
-    /// Handles a delta that is not after the newest stored sample. Returns whether it has yet to be added.
-    fn add_old(
-        &mut self,
-        at: usize,
-        place: SlotId,
-        (stored_until, start): (i64, i64),
-        delta: &Point,
-    ) -> Result<bool, RejectReason> {
-        let timestamp = delta.timestamp;
-        let before = self.look_up.newest_in_order(place, timestamp - MAX_GAP_MS..=timestamp - 1);
-        let before = before.and_then(|before| self.stored_total(place, before, start));
-        let Some(value) = self.look_up.get(place, timestamp) else {
-            if !self.order.window.accepts(timestamp, stored_until) {
-                return Err(RejectReason::OutOfOrder);
-            }
-            let unchanged = before.unwrap_or_else(|| Point { value: zero_like(&delta.value), ..*delta });
-            self.push(&Point { timestamp, ..unchanged });
-            return Ok(true);
-        };
-        let expected = sum(before.as_ref(), delta);
-        if !self.look_up.has_in_order(place, timestamp..=timestamp) {
-            self.push(&Point { value, ..expected });
-        } else if is_same(&value, &expected.value) {
-            // Reported again, because the first attempt may have failed before it was forwarded.
-            self.push_total(at, &expected);
+    /// Adds a delta, unless it has been added before.
+    fn add(&mut self, series: &mut Series, delta: &Delta) -> Result<(), RejectReason> {
+        self.order.check_bounds(delta.timestamp)?;
+        let Some(timestamp) = self.free_timestamp(series, delta)? else { return Ok(()) };
+        if timestamp > series.newest {
+            self.append(series, timestamp, delta);
+        } else if self.order.window.accepts(timestamp, series.newest) {
+            let before = series.place.and_then(|place| self.total_before(place, timestamp));
+            let unchanged = before.map_or_else(|| zero_like(&delta.value), |(_, total)| total);
+            self.push(timestamp, &unchanged, delta.identity());
+            series.out_of_order.push(delta.value.clone());
         } else {
-            return Err(RejectReason::DuplicateTimestamp);
+            return Err(RejectReason::OutOfOrder);
         }
-        Ok(false)
+        series.added.insert(timestamp, delta.identity());
+        Ok(())
+    }
+
+    /// The timestamp for the sample of `delta`; `None` if it has a sample already.
+    fn free_timestamp(&mut self, series: &Series, delta: &Delta) -> Result<Option<i64>, RejectReason> {
+        let identity = delta.identity();
+        for timestamp in delta.timestamp..delta.timestamp + MAX_SHIFT_MS {
+            if let Some(added) = series.added.get(&timestamp) {
+                if added.matches(identity) {
+                    return Ok(None);
+                }
+                continue;
+            }
+            let place = series.place.filter(|_| timestamp <= series.stored_until);
+            let stored =
+                place.and_then(|place| Some((place, self.look_up.get_with_start(place, timestamp)?)));
+            let Some((place, (value, start))) = stored else { return Ok(Some(timestamp)) };
+            let receipt = Receipt::from_start(start);
+            let is_retry = receipt.is_some_and(|receipt| receipt.matches(identity))
+                || timestamp == delta.timestamp && self.is_implied_by(place, (&value, receipt), delta);
+            if !is_retry {
+                continue;
+            }
+            // The shard skips the sample, but counts it as written. A total is reported again, because the first attempt may
+            // have failed before it was forwarded.
+            if self.look_up.has_in_order(place, timestamp..=timestamp) {
+                self.push_total(series.at, timestamp, &value, identity);
+            } else {
+                self.push(timestamp, &value, identity);
+            }
+            return Ok(None);
+        }
+        Err(RejectReason::DuplicateTimestamp)
+    }
+
+    /// Whether the sample at the timestamp of `delta` was stored for it, although its receipt does not name it.
+    fn is_implied_by(
+        &mut self,
+        place: SlotId,
+        (value, receipt): (&StoredSample, Option<Receipt>),
+        delta: &Delta,
+    ) -> bool {
+        let consecutive = Receipt::Consecutive { sender: delta.origin.sender };
+        if receipt.is_some_and(|receipt| !receipt.matches(consecutive)) {
+            return false;
+        }
+        let (previous, before) = self.total_before(place, delta.timestamp).unzip();
+        let includes_it = is_same(value, &sum(before.as_ref(), &delta.value));
+        match receipt {
+            Some(_) => includes_it && previous == delta.start(),
+            // An older leader marked an out-of-order delta with an out-of-order sample alone.
+            None => includes_it || !self.look_up.has_in_order(place, delta.timestamp..=delta.timestamp),
+        }
+    }
+
+    /// Adds `delta` to the total, in a sample after the newest one.
+    fn append(&mut self, series: &mut Series, timestamp: i64, delta: &Delta) {
+        let is_consecutive =
+            series.total.is_some() && timestamp == delta.timestamp && delta.start() == Some(series.newest);
+        if series.total.is_none() {
+            // Without it, `increase` and aggregations would take the first delta for the counter's earlier life.
+            let earliest =
+                (timestamp - MAX_ZERO_AGE_MS).max(*self.order.times.start()).max(series.newest + 1);
+            let zero_at = delta.start().map_or(earliest, |start| start.max(earliest));
+            if zero_at < timestamp {
+                self.push_total(series.at, zero_at, &zero_like(&delta.value), Receipt::Empty);
+            }
+        }
+        let receipt = if is_consecutive {
+            Receipt::Consecutive { sender: delta.origin.sender }
+        } else {
+            delta.identity()
+        };
+        let total = sum(series.total.as_ref(), &delta.value);
+        self.push_total(series.at, timestamp, &total, receipt);
+        (series.total, series.newest) = (Some(total), timestamp);
+    }
+
+    /// The timestamp and value of the last in-order total before `timestamp`.
+    fn total_before(&mut self, place: SlotId, timestamp: i64) -> Option<(i64, StoredSample)> {
+        let before = self.look_up.newest_in_order(place, timestamp - MAX_GAP_MS..=timestamp - 1)?;
+        Some((before, self.stored_total(place, before)?))
     }
 
     /// The sample at `timestamp`, unless a total cannot continue from it, as from a staleness marker.
-    fn stored_total(&mut self, place: SlotId, timestamp: i64, start: i64) -> Option<Point> {
-        let value = match self.look_up.get(place, timestamp)? {
-            StoredSample::Float(bits) if f64::from_bits(bits).is_finite() => StoredSample::Float(bits),
+    fn stored_total(&mut self, place: SlotId, timestamp: i64) -> Option<StoredSample> {
+        match self.look_up.get(place, timestamp)? {
+            StoredSample::Float(bits) if f64::from_bits(bits).is_finite() => Some(StoredSample::Float(bits)),
             StoredSample::Histogram(histogram) if histogram.sum.is_finite() => {
-                StoredSample::Histogram(Arc::new(Histogram {
-                    reset_hint: ResetHint::Unknown,
-                    ..(*histogram).clone()
-                }))
+                let histogram = Histogram { reset_hint: ResetHint::Unknown, ..(*histogram).clone() };
+                Some(StoredSample::Histogram(Arc::new(histogram)))
             }
-            _ => return None,
-        };
-        Some(Point { timestamp, start, value })
+            _ => None,
+        }
     }
 
-    fn push(&mut self, point: &Point) {
+    fn push(&mut self, timestamp: i64, value: &StoredSample, receipt: Receipt) {
         let batch = &mut self.cumulative;
-        match &point.value {
+        // A sample can be later than its delta, whose timestamp has been checked.
+        batch.max_timestamp = batch.max_timestamp.max(timestamp);
+        match value {
             StoredSample::Float(bits) => {
-                batch.samples.push(Sample { timestamp: point.timestamp, value: f64::from_bits(*bits) });
-                batch.starts.push(point.start);
+                batch.samples.push(Sample { timestamp, value: f64::from_bits(*bits) });
+                batch.starts.push(receipt.to_start());
             }
             StoredSample::Histogram(histogram) => {
-                batch.histograms.push((point.timestamp, Arc::clone(histogram)));
-                batch.histogram_starts.push(point.start);
+                batch.histograms.push((timestamp, Arc::clone(histogram)));
+                batch.histogram_starts.push(receipt.to_start());
             }
         }
     }
 
-    /// Stores `point` and lists it in the report.
-    fn push_total(&mut self, at: usize, point: &Point) {
-        self.push(point);
-        let (value, histogram) = match &point.value {
+    /// Stores a total and lists it in the report, without its receipt.
+    fn push_total(&mut self, at: usize, timestamp: i64, total: &StoredSample, receipt: Receipt) {
+        self.push(timestamp, total, receipt);
+        let (value, histogram) = match total {
             StoredSample::Float(bits) => (f64::from_bits(*bits), None),
             StoredSample::Histogram(histogram) => (0.0, Some(Arc::clone(histogram))),
         };
-        let sample = Sample { timestamp: point.timestamp, value };
-        self.totals.push(RunningTotal { series: at as u32, sample, histogram, start: point.start });
+        let sample = Sample { timestamp, value };
+        self.totals.push(RunningTotal { series: at as u32, sample, histogram, start: 0 });
     }
 }
 
-/// The total at the time of `delta`. It restarts with a delta of another type or with other bounds.
-fn sum(total: Option<&Point>, delta: &Point) -> Point {
-    let continued = total.and_then(|total| {
-        let value = match (&total.value, &delta.value) {
-            (StoredSample::Float(a), StoredSample::Float(b)) => {
-                StoredSample::Float((f64::from_bits(*a) + f64::from_bits(*b)).to_bits())
-            }
-            (StoredSample::Histogram(a), StoredSample::Histogram(b)) => {
-                StoredSample::Histogram(Arc::new(histogram_sum::sum(a, b)?))
-            }
-            _ => return None,
-        };
-        Some(Point { timestamp: delta.timestamp, start: total.start, value })
-    });
+/// The total after `delta`. It restarts with a delta of another type or with other bounds.
+fn sum(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSample {
+    let continued = match (total, delta) {
+        (Some(StoredSample::Float(a)), StoredSample::Float(b)) => {
+            Some(StoredSample::Float((f64::from_bits(*a) + f64::from_bits(*b)).to_bits()))
+        }
+        (Some(StoredSample::Histogram(a)), StoredSample::Histogram(b)) => {
+            histogram_sum::sum(a, b).map(|sum| StoredSample::Histogram(Arc::new(sum)))
+        }
+        _ => None,
+    };
     continued.unwrap_or_else(|| delta.clone())
 }
 

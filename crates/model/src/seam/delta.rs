@@ -1,0 +1,87 @@
+//! How a delta is identified on its way to a shard's leader, which must distinguish a retry from another sender's equal delta.
+//!
+//! The identity travels in the place of the start timestamp, as a value far before any real time. The leader stores a
+//! receipt in the same place. Messages and files therefore keep their format, and older nodes see a very early start.
+
+/// Start timestamps up to this one (about 7000 BC) are identities and receipts of deltas, not times.
+pub const DELTA_RECEIPTS: i64 = -(1 << 48);
+/// Start timestamps up to this one are packed [`DeltaOrigin`]s.
+const ORIGINS: i64 = -(1 << 60);
+
+const AGE_BITS: u32 = 20;
+const SENDER_BITS: u32 = 16;
+
+/// The start timestamp of a stored sample as users see it; 0 = unknown.
+pub fn visible_start(stored: i64) -> i64 {
+    if stored <= DELTA_RECEIPTS { 0 } else { stored }
+}
+
+/// Where a delta comes from. In each field, 0 stands for unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeltaOrigin {
+    /// The length of its interval, ms. Unknown beyond 17 minutes.
+    pub age_ms: u32,
+    /// A hash of its resource and scope.
+    pub sender: u16,
+    /// A hash of these and the whole data point, of [`Self::POINT_BITS`].
+    pub point: u32,
+}
+
+impl DeltaOrigin {
+    /// The size of `point`.
+    pub const POINT_BITS: u32 = 24;
+
+    /// That of a delta from `start` to `timestamp`, with the hashes of its sender and its data point.
+    pub fn new(start: i64, timestamp: i64, sender: u64, point: u64) -> Self {
+        Self {
+            age_ms: age_ms(start, timestamp),
+            sender: (sender as u16).max(1),
+            point: low_bits(point, Self::POINT_BITS).max(1),
+        }
+    }
+
+    /// The value that replaces the delta's start timestamp.
+    pub fn pack(self) -> i64 {
+        let hashes = i64::from(self.point) << SENDER_BITS | i64::from(self.sender);
+        ORIGINS - (hashes << AGE_BITS | i64::from(self.age_ms))
+    }
+
+    /// Reverses [`Self::pack`]. Older nodes send the start timestamp itself.
+    pub fn unpack(start: i64, timestamp: i64) -> Self {
+        if start > ORIGINS {
+            return Self { age_ms: age_ms(start, timestamp), ..Self::default() };
+        }
+        let bits = ORIGINS.abs_diff(start);
+        Self {
+            age_ms: low_bits(bits, AGE_BITS),
+            sender: (bits >> AGE_BITS) as u16,
+            point: low_bits(bits >> (AGE_BITS + SENDER_BITS), Self::POINT_BITS),
+        }
+    }
+}
+
+fn age_ms(start: i64, timestamp: i64) -> u32 {
+    let age = timestamp.saturating_sub(start);
+    if start != 0 && (0..1 << AGE_BITS).contains(&age) { age as u32 } else { 0 }
+}
+
+fn low_bits(value: u64, count: u32) -> u32 {
+    (value & ((1 << count) - 1)) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_origin_survives_packing_and_is_no_visible_start() {
+        let now = 1_700_000_000_000;
+        for (start, hash, age_ms) in [(now - 60_000, u64::MAX, 60_000), (0, 0, 0), (1, 7, 0), (now + 1, 7, 0)]
+        {
+            let origin = DeltaOrigin::new(start, now, hash, hash);
+            assert_eq!((origin.age_ms, visible_start(origin.pack())), (age_ms, 0));
+            assert_eq!(DeltaOrigin::unpack(origin.pack(), now), origin);
+            assert_eq!(DeltaOrigin::unpack(start, now), DeltaOrigin { age_ms, sender: 0, point: 0 });
+        }
+    }
+}
