@@ -1,5 +1,7 @@
 //! HA pairs: Prometheus servers that scrape the same targets and differ only in a replica label.
 
+use std::sync::Arc;
+
 use crate::{Labels, ShardId, TenantId};
 
 /// The labels that name a pair in Mimir and in the Prometheus Operator.
@@ -53,6 +55,16 @@ pub struct HaReplica {
     pub pair: Labels,
     /// The value of its replica label.
     pub name: String,
+}
+
+impl HaReplica {
+    /// Whether series with these replicas cannot all come from one server, so that a relay has combined them. Their pairs may
+    /// differ in any case, because a target's own cluster label replaces the external one.
+    pub fn are_several<'a>(replicas: impl IntoIterator<Item = &'a Option<Arc<Self>>>) -> bool {
+        let mut replicas = replicas.into_iter().flatten();
+        let Some(first) = replicas.next() else { return false };
+        replicas.any(|other| !Arc::ptr_eq(first, other) && other.name != first.name)
+    }
 }
 
 /// What one shard's leader knows about a pair, or what a node noticed while deduplication is off.

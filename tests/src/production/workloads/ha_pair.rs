@@ -1,8 +1,9 @@
-//! An HA pair whose replicas fail in turn. Its counter is stored once, without gaps or resets.
+//! Two HA pairs whose replicas fail in turn. One writes directly. The other is behind a scripted relay, which sends both
+//! replicas through one ordered queue. The counter of each is stored once, without gaps or resets.
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::Workload;
@@ -17,59 +18,53 @@ use crate::tls::User;
 /// Between the scrapes of the two replicas.
 const OFFSET_MS: i64 = 700;
 const MAX_GAP_MS: i64 = 3 * INTERVAL_MS;
+const NAMES: [&str; 2] = ["a", "b"];
+
+/// The way of a pair's samples: a queue, and the replicas that use it.
+struct Queue {
+    cluster: &'static str,
+    replicas: &'static [usize],
+    sender: Sender,
+}
 
 #[derive(Default)]
 pub(super) struct HaPair {
-    replicas: Vec<Sender>,
+    queues: Vec<Queue>,
 }
 
-/// One replica is down for the last 20 seconds of each minute.
-fn is_up(replica: usize, round: &Round) -> bool {
-    round.number / 30 % 2 != replica || round.number % 30 < 20
+/// The timestamps of a replica's samples in these rounds. One replica is down for the last 20 seconds of each minute.
+fn timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
+    let is_up = move |round: &&Round| round.number / 30 % 2 != replica || round.number % 30 < 20;
+    rounds.iter().filter(is_up).map(move |round| round.time_ms - replica as i64 * OFFSET_MS)
+}
+
+fn encode(cluster: &str, replicas: &[usize], rounds: &[Round]) -> Result<Request> {
+    let series = |replica: &usize| {
+        let labels = [("__name__", "pair_ms_total"), ("__replica__", NAMES[*replica]), ("cluster", cluster)];
+        timestamps(*replica, rounds).fold(Series::of(&labels), |series, time| series.float(time, time as f64))
+    };
+    let mut all: Vec<_> = replicas.iter().map(series).filter(|series| !series.samples.is_empty()).collect();
+    if rounds.first().is_some_and(|round| round.number % 2 == 1) {
+        all.reverse();
+    }
+    Request::remote_write(&all)
 }
 
 impl HaPair {
-    /// The timestamps of the samples in the selected rounds of both replicas.
-    fn timestamps(&self, rounds: impl Fn(&Sender) -> Vec<Round>) -> BTreeSet<i64> {
-        let mut timestamps = BTreeSet::new();
-        for (replica, sender) in self.replicas.iter().enumerate() {
-            timestamps.extend(
-                rounds(sender).iter().filter(|round| is_up(replica, round)).map(|round| round.time_ms),
-            );
+    /// The timestamps of a pair's samples in the selected rounds.
+    fn timestamps(&self, cluster: &str, rounds: impl Fn(&Sender) -> Vec<Round>) -> BTreeSet<i64> {
+        let mut all = BTreeSet::new();
+        for queue in self.queues.iter().filter(|queue| queue.cluster == cluster) {
+            let rounds = rounds(&queue.sender);
+            all.extend(queue.replicas.iter().flat_map(|replica| timestamps(*replica, &rounds)));
         }
-        timestamps
-    }
-}
-
-impl Workload for HaPair {
-    fn configure(&self, config: &mut Config) -> Result<()> {
-        config.add(json!({"isobar": {"ha": {"enabled": true}}}));
-        Ok(())
+        all
     }
 
-    fn start(&mut self, cluster: &Cluster) -> Result<()> {
-        // The first request has several samples, from which the leader learns the interval.
-        let start_ms = now_ms() - 3 * INTERVAL_MS;
-        for (replica, name) in ["a", "b"].into_iter().enumerate() {
-            let encode = move |rounds: &[Round]| {
-                let mut series =
-                    Series::of(&[("__name__", "pair_ms_total"), ("__replica__", name), ("cluster", "shop")]);
-                for round in rounds.iter().filter(|round| is_up(replica, round)) {
-                    series = series.float(round.time_ms, round.time_ms as f64);
-                }
-                Request::remote_write(Some(series).filter(|series| !series.samples.is_empty()).as_slice())
-            };
-            let mut sender =
-                Sender::start(cluster, User::Shop, start_ms + replica as i64 * OFFSET_MS, encode);
-            sender.wait_for_progress()?;
-            self.replicas.push(sender);
-        }
-        Ok(())
-    }
-
-    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let stored = api.with_user(User::Shop).samples("pair_ms_total[1d]", now_ms())?;
-        let sent = self.timestamps(Sender::sent);
+    fn check_pair(&self, api: &Api, cluster: &str, as_of_ms: i64) -> Result<()> {
+        let query = format!("pair_ms_total{{cluster='{cluster}'}}[1d]");
+        let stored = api.with_user(User::Shop).samples(&query, now_ms())?;
+        let sent = self.timestamps(cluster, Sender::sent);
         for (time, value) in &stored {
             ensure!(
                 sent.contains(time) && *value == *time as f64,
@@ -81,21 +76,50 @@ impl Workload for HaPair {
         }
 
         let stored: BTreeSet<i64> = stored.into_iter().map(|(time, _)| time).collect();
-        for time in self.timestamps(|sender| sender.acknowledged_before(as_of_ms)) {
-            let is_covered = stored.range(time - MAX_GAP_MS..=time).next().is_some();
+        for time in self.timestamps(cluster, |sender| sender.acknowledged_before(as_of_ms)) {
+            // The very first sample of the standby precedes the one that covers it.
+            let is_covered = stored.range(time - MAX_GAP_MS..=time + OFFSET_MS).next().is_some();
             ensure!(is_covered, "I1 lost: the pair has a gap before its acknowledged sample at {time}");
         }
         Ok(())
+    }
+}
+
+impl Workload for HaPair {
+    fn configure(&self, config: &mut Config) -> Result<()> {
+        config.add(json!({"isobar": {"ha": {"enabled": true}}}));
+        Ok(())
+    }
+
+    fn start(&mut self, nodes: &Cluster) -> Result<()> {
+        // The first request has several samples, from which the leader learns the interval.
+        let start_ms = now_ms() - 3 * INTERVAL_MS;
+        let queues: [(&'static str, &'static [usize]); 3] =
+            [("direct", &[0]), ("direct", &[1]), ("relayed", &[0, 1])];
+        for (cluster, replicas) in queues {
+            let mut sender =
+                Sender::start(nodes, User::Shop, start_ms, move |rounds| encode(cluster, replicas, rounds));
+            sender.wait_for_progress()?;
+            self.queues.push(Queue { cluster, replicas, sender });
+        }
+        Ok(())
+    }
+
+    fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+        self.check_pair(api, "direct", as_of_ms)?;
+        self.check_pair(api, "relayed", as_of_ms).context("behind the relay")
     }
 
     fn finish(&mut self, _api: &Api) -> Result<String> {
         // Not at every checkpoint, because requests are held for ten seconds during a failover.
         let end_ms = now_ms() - 2 * INTERVAL_MS;
-        for replica in &mut self.replicas {
-            while replica.acknowledged_before(i64::MAX).last().is_none_or(|round| round.time_ms < end_ms) {
-                replica.wait_for_progress()?;
+        for Queue { sender, .. } in &mut self.queues {
+            while sender.acknowledged_before(i64::MAX).last().is_none_or(|round| round.time_ms < end_ms) {
+                sender.wait_for_progress()?;
             }
         }
-        Ok(format!("HA pair: {} samples sent", self.timestamps(Sender::sent).len()))
+        let [direct, relayed] =
+            ["direct", "relayed"].map(|cluster| self.timestamps(cluster, Sender::sent).len());
+        Ok(format!("HA pairs: {direct} samples sent directly, {relayed} through a relay"))
     }
 }

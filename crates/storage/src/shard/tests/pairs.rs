@@ -7,6 +7,8 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod relay;
+
 const SECOND: i64 = 1000;
 
 fn counter(name: &str) -> Labels {
@@ -150,7 +152,7 @@ fn the_standby_writes_a_series_while_only_it_can_scrape_it() {
     for at in [90, 105, 120] {
         assert!(node.scrape("a", at, at) && node.scrape("b", at + 7, at + 7));
     }
-    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60, 67, 82, 105, 120]);
+    assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82, 105, 120]);
     assert_eq!(node.active().as_deref(), Some("a"));
 }
 
@@ -249,6 +251,61 @@ fn the_marker_of_a_failed_scrape_of_the_standby_is_never_stored() {
     assert!(node.scrape("a", 60, 60) && node.offer("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
     assert!([75, 90, 105].into_iter().all(|at| node.scrape("a", at, at)));
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60, 75, 90, 105]);
+}
+
+#[test]
+fn retries_of_the_active_replica_do_not_delay_a_failover() {
+    let mut node = steady();
+    for now in 67..78 {
+        assert!(node.scrape("a", now, 45) && !node.scrape("b", now, 67));
+    }
+    assert!(node.scrape("a", 78, 45) && node.scrape("b", 78, 67));
+}
+
+#[test]
+fn the_standby_continues_a_young_series_after_a_leader_change() {
+    let mut node = Node::new();
+    assert!(node.scrape("a", 0, 0) && node.scrape("b", 3, 3));
+    node.elect();
+    assert!(node.scrape("a", 10, 10) && node.scrape("b", 13, 13));
+    assert!(!node.scrape("b", 23, 23) && node.scrape("b", 34, 23) && node.scrape("b", 34, 33));
+    assert_eq!(node.stored_seconds("x_total"), [0, 23, 33]);
+}
+
+/// [`steady`], and a staleness marker of the active replica at 60 s.
+fn with_marker(others: &[(&str, i64, u64)]) -> Node {
+    let mut node = steady();
+    assert!(node.offer("a", 60_000, &[&[("x_total", 60_000, STALE_NAN_BITS)], others].concat()));
+    node
+}
+
+#[test]
+fn only_the_marker_of_a_successful_scrape_is_stored_at_once() {
+    let one = 1.0_f64.to_bits();
+    for (name, bits, is_stored) in
+        [("up", 0, false), ("scrape_duration_seconds", one, false), ("up", one, true), ("successor", 0, true)]
+    {
+        let mut earlier = steady();
+        assert!(earlier.offer("a", 60_000, &[(name, 60_000, bits)]));
+        assert!(earlier.offer("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
+        for node in [with_marker(&[(name, 60_000, bits)]), earlier] {
+            assert_eq!(node.stored_seconds("x_total").contains(&60), is_stored, "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_deferred_marker_is_stored_once_the_standby_confirms_it_or_stays_away() {
+    let mut confirmed = with_marker(&[]);
+    for _retry in 0..2 {
+        assert!(confirmed.offer("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
+    }
+    let mut alone = with_marker(&[]);
+    assert!([75_000, 90_000].into_iter().all(|at| alone.offer("a", at, &[("up", at, 0)])));
+    for node in [confirmed, alone] {
+        assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60]);
+        assert!(node.stored("x_total")[4].1.is_nan());
+    }
 }
 
 /// What happens to a simulated Prometheus for a while.

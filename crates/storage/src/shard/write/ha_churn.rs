@@ -2,14 +2,14 @@
 //!
 //! Half of the time the standby scrapes such a change first. That scrape is covered, so it must neither begin the new series
 //! ([`FirstSamples`]) nor end the old one. But if the active replica fails before its own scrape, the standby's staleness
-//! marker is the only one ([`DeferredMarkers`]).
+//! marker is the only one ([`DeferredMarkers`]). The marker of a scrape that may have failed is deferred too.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, Hash};
 
 use hashbrown::{DefaultHashBuilder, HashMap};
 
-use super::ha_series::{MAX_INTERVAL_MS, ReplicaHash};
+use super::ha_scrapes::{MAX_INTERVAL_MS, ReplicaHash};
 
 /// Series in one generation of [`FirstSamples`], which then takes about 1 MiB.
 const GENERATION: usize = 50_000;
@@ -41,10 +41,11 @@ impl FirstSamples {
     }
 }
 
-/// A standby's staleness marker that is stored unless another sample of its series arrives.
+/// A staleness marker that is stored unless another sample of its series arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DeferredMarker {
-    /// Just before the standby's next scrape, with which a successor begins.
+    /// It is stored once the active replica is well past this time.
+    pub(super) due: i64,
     pub(super) timestamp: i64,
     pub(super) reference: u64,
     /// Timestamp of the series' newest sample when the marker arrived.
@@ -61,9 +62,9 @@ impl DeferredMarkers {
         self.0.insert(marker);
     }
 
-    /// Removes the oldest one, if its timestamp is at most `until`.
+    /// Removes the oldest one, if it is due by `until`.
     pub(super) fn pop(&mut self, until: i64) -> Option<DeferredMarker> {
-        if self.0.first()?.timestamp <= until { self.0.pop_first() } else { None }
+        if self.0.first()?.due <= until { self.0.pop_first() } else { None }
     }
 }
 

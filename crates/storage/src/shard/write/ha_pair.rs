@@ -1,4 +1,4 @@
-//! Chooses the active replica of an HA pair, for one shard.
+//! Chooses the active replica of an HA pair for one shard, and notices whether the pair writes through a relay.
 //!
 //! Only the leader has this state. A wrong choice costs at most a failover, because [`super::ha_series`] keeps the samples
 //! of two replicas apart whichever is active.
@@ -16,6 +16,10 @@ const TIE_BREAK_MS: i64 = 1000;
 const MAX_LAG_MS: i64 = 60_000;
 /// How long after a change that does not apply, ms: after an outage both replicas lag.
 const LAG_GRACE_MS: i64 = 300_000;
+/// How long a pair counts as relayed after the last sign of it, ms.
+const RELAY_MEMORY_MS: i64 = 3_600_000;
+/// An active replica that writes this soon after a standby's wait has ended was queued behind that standby, ms.
+const QUEUED_MS: i64 = 2000;
 /// Replicas that are listed. Pods of a Deployment get a new name at every start.
 const MAX_REPLICAS: usize = 16;
 
@@ -28,12 +32,18 @@ pub(super) struct PairState {
     pub(super) last_failover: Option<HaFailover>,
     /// When the active replica became so.
     changed_ms: i64,
-    /// When the active replica last wrote.
+    /// When the active replica last wrote something new.
     heard_ms: i64,
     /// Timestamp of the active replica's newest sample.
     pub(super) watermark: i64,
-    /// When a standby first had to wait since the active replica last wrote.
+    /// The same as the replica's own clock has it, in its last request that advanced the watermark.
+    last_newest: i64,
+    /// When a standby's sample was first not covered since `heard_ms`.
     stalled_ms: Option<i64>,
+    /// When a failover ended a standby's wait.
+    released_ms: Option<i64>,
+    /// When a relay was last noticed.
+    relayed_ms: Option<i64>,
     pub(super) markers: DeferredMarkers,
 }
 
@@ -46,16 +56,37 @@ impl PairState {
             changed_ms: now_ms,
             heard_ms: now_ms,
             watermark: i64::MIN,
+            last_newest: i64::MIN,
             stalled_ms: None,
+            released_ms: None,
+            relayed_ms: None,
             markers: DeferredMarkers::default(),
         }
     }
 
-    /// Forgets the active replica, which another leader may have changed, and keeps the markers and what the status shows.
+    /// Forgets the active replica, which another leader may have changed. Keeps the markers, the relay and what the status
+    /// shows.
     pub(super) fn begin_term(&mut self, now_ms: i64) {
-        let (replicas, last_failover) = (std::mem::take(&mut self.replicas), self.last_failover.take());
-        *self =
-            Self { replicas, last_failover, markers: std::mem::take(&mut self.markers), ..Self::new(now_ms) };
+        *self = Self {
+            replicas: std::mem::take(&mut self.replicas),
+            last_failover: self.last_failover.take(),
+            relayed_ms: self.relayed_ms,
+            markers: std::mem::take(&mut self.markers),
+            ..Self::new(now_ms)
+        };
+    }
+
+    pub(super) fn note_relay(&mut self, now_ms: i64) {
+        self.relayed_ms = Some(now_ms);
+    }
+
+    /// Whether the replicas share a queue. Holding a standby's request would then block the samples that it waits for.
+    pub(super) fn is_relayed(&self, now_ms: i64) -> bool {
+        self.relayed_ms.is_some_and(|at| now_ms - at < RELAY_MEMORY_MS)
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled_ms.is_some()
     }
 
     pub(super) fn is_active(&self, replica: &str) -> bool {
@@ -77,10 +108,20 @@ impl PairState {
             }
         }
         if !self.is_active(replica) {
+            let replaced = self.last_failover.as_ref().and_then(|failover| failover.from.as_deref());
+            if self.released_ms.is_some_and(|at| now_ms - at <= QUEUED_MS)
+                && replaced.is_none_or(|replaced| replaced == replica)
+            {
+                self.note_relay(now_ms);
+            }
+            return;
+        }
+        // A retry covers nothing new, so it must not delay a failover.
+        if newest <= self.watermark || newest == self.last_newest {
             return;
         }
         // A clock that is ahead covers nothing of the future.
-        self.watermark = self.watermark.max(newest.min(now_ms));
+        (self.watermark, self.last_newest) = (self.watermark.max(newest.min(now_ms)), newest);
         if now_ms.saturating_sub(self.watermark) < MAX_LAG_MS || now_ms - self.changed_ms < LAG_GRACE_MS {
             (self.heard_ms, self.stalled_ms) = (now_ms, None);
         }
@@ -93,6 +134,10 @@ impl PairState {
 
     /// Records that a standby's sample at `timestamp` is not covered; returns whether the standby takes over.
     pub(super) fn stall(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
+        // The active replica's samples are in the same request.
+        if self.is_relayed(now_ms) && self.heard_ms == now_ms {
+            return false;
+        }
         let stalled_ms = *self.stalled_ms.get_or_insert(now_ms);
         let is_second = self.active.as_deref().is_some_and(|active| active < replica);
         let timeout = if is_second { FAILOVER_MS + TIE_BREAK_MS } else { FAILOVER_MS };
@@ -105,6 +150,7 @@ impl PairState {
         self.last_failover =
             Some(HaFailover { at_ms: now_ms, from: self.active.take(), to: replica.to_owned() });
         self.activate(replica, now_ms);
+        self.released_ms = (now_ms > stalled_ms).then_some(now_ms);
         true
     }
 }

@@ -6,23 +6,23 @@
 //! |---|---|
 //! | within a scrape interval of a committed one, or within two and would make a counter fall | covered, and dropped |
 //! | not covered, and older than the newest one | stored out of order, to fill the gap |
-//! | not covered, and newer | stored if the replica may take over the series; otherwise it waits |
+//! | not covered, and newer | stored if the replica may take over the series; otherwise see [`super::ha_judge`] |
+//!
+//! A staleness marker ends the series only if no replica still scrapes it, or if the marker's scrape succeeded.
 //!
 //! Coverage and the interval follow from the stored samples, so a new leader, which knows no writer, decides as safely.
 
 use model::{Histogram, STALE_NAN_BITS};
 
+use super::ha_batch::SeriesKey;
+use super::ha_pair::FAILOVER_MS;
+use super::ha_scrapes::{MAX_INTERVAL_MS, ReplicaHash, Scrapes};
 use super::lookup::SampleLookup;
 use super::plan_order::{Candidate, SeriesOrder};
 use crate::entry::SlotId;
 use crate::head::Head;
 use crate::head::source::{NEVER, StoredSample};
 
-/// A hash of a replica's name; never 0, which stands for none.
-pub(super) type ReplicaHash = u32;
-
-/// The longest scrape interval, ms, and the one assumed while none is known.
-pub(super) const MAX_INTERVAL_MS: i64 = 300_000;
 /// Prometheus's default scrape interval, ms.
 const DEFAULT_INTERVAL_MS: i64 = 60_000;
 /// [`SeriesState::covered_from`] of a series whose newest sample is a staleness marker.
@@ -38,44 +38,37 @@ pub(super) struct SeriesState {
     writer_since: i64,
     /// The active replica has the series too, while a standby writes it.
     is_contested: bool,
-    /// The latest distances between samples of one replica, ms, newest first; 0 = unknown.
-    spacings: [u32; 3],
+    scrapes: Scrapes,
     /// From here to the newest sample there is no gap, which spares a lookup for nearly every sample of a standby.
     covered_from: i64,
     /// The replica that filled a gap last, and that sample's timestamp: lookups see only in-order samples.
     filler: ReplicaHash,
     filled: i64,
-    /// Another replica than the writer and its last timestamp, from which to learn the interval of a new series.
-    rival: ReplicaHash,
-    offered: i64,
 }
 
 impl SeriesState {
-    /// That of a series which `writer` has just created with samples from `first` on.
-    pub(super) fn created(writer: ReplicaHash, first: i64, has_ended: bool) -> Self {
-        let covered_from = if has_ended { ENDED } else { first };
-        Self { is_loaded: true, writer, writer_since: first, covered_from, ..Self::default() }
+    /// That of a series that is older than this leader, and whose newest sample has this timestamp.
+    fn load(place: SlotId, newest: i64, head: &Head, look_up: &mut SampleLookup<'_>) -> Self {
+        let (mut spacings, mut later) = ([0; 3], newest);
+        for spacing in &mut spacings {
+            let Some(earlier) = look_up.newest_in_order(place, later - MAX_INTERVAL_MS..=later - 1) else {
+                break;
+            };
+            (*spacing, later) = ((later - earlier) as u32, earlier);
+        }
+        let has_ended = head.sources[place.0].slots[place.1 as usize].bits == STALE_NAN_BITS;
+        let covered_from = if has_ended { ENDED } else { newest };
+        Self { is_loaded: true, covered_from, scrapes: Scrapes::estimated(spacings), ..Self::default() }
     }
 
-    pub(super) fn has_ended(&self) -> bool {
-        self.covered_from == ENDED
-    }
-
-    /// The median of the spacings, which neither a missed scrape nor a hurried one after a pause changes.
     fn interval(&self) -> Option<i64> {
-        let [a, b, c] = self.spacings;
-        let median = if b == 0 { a } else { a.min(b).max(a.max(b).min(c)) };
-        (median > 0).then_some(median.into())
+        self.scrapes.interval()
     }
 
     /// The least distance between samples of two replicas: the interval, less the jitter of timestamps.
     fn min_distance(&self) -> i64 {
         let interval = self.interval().unwrap_or(MAX_INTERVAL_MS);
         interval - (interval / 20).min(500)
-    }
-
-    fn add_spacing(&mut self, spacing: i64) {
-        self.spacings = [spacing.min(MAX_INTERVAL_MS) as u32, self.spacings[0], self.spacings[1]];
     }
 }
 
@@ -88,41 +81,40 @@ pub(super) enum Verdict {
     Drop,
     /// It is newer than all others and not covered: [`PairSeries::take_over`] stores it.
     Uncovered,
+    /// It is a marker, and confirms the writer's deferred one. It is stored at that one's timestamp.
+    EndAt(i64),
+    /// It is a marker that would end the series, which another replica still scrapes.
+    Disputed,
     /// An entry in flight may cover it.
     Undecided,
 }
 
-/// A series while a batch is judged.
-#[derive(Clone, Copy)]
-pub(super) struct PairSeries {
+/// A series while a batch is judged. Its samples come in time order.
+pub(super) struct PairSeries<'b> {
     pub(super) state: SeriesState,
+    key: SeriesKey<'b>,
     /// Its slot, if the applied state has it.
     place: Option<SlotId>,
     applied: i64,
     /// Including planned samples, and those of this batch.
     pub(super) newest: i64,
+    /// The last sample that this batch stores, other than a marker. Lookups do not see it.
+    in_batch: Option<(i64, Candidate<'b>)>,
     is_in_flight: bool,
 }
 
-impl PairSeries {
+impl<'b> PairSeries<'b> {
     pub(super) fn new(
-        mut state: SeriesState,
+        (key, mut state): (SeriesKey<'b>, SeriesState),
         order: &SeriesOrder,
         head: &Head,
         look_up: &mut SampleLookup<'_>,
     ) -> Self {
         let (place, applied, newest) = (order.place, order.applied.min(order.newest), order.newest);
         if let Some(place) = place.filter(|_| !state.is_loaded && applied != NEVER) {
-            let has_ended = head.sources[place.0].slots[place.1 as usize].bits == STALE_NAN_BITS;
-            state = SeriesState::created(0, applied, has_ended);
-            let mut later = applied;
-            for spacing in &mut state.spacings {
-                let range = later - MAX_INTERVAL_MS..=later - 1;
-                let Some(earlier) = look_up.newest_in_order(place, range) else { break };
-                (*spacing, later) = ((later - earlier) as u32, earlier);
-            }
+            state = SeriesState::load(place, applied, head, look_up);
         }
-        Self { state, place, applied, newest, is_in_flight: order.is_in_flight() }
+        Self { state, key, place, applied, newest, in_batch: None, is_in_flight: order.is_in_flight() }
     }
 
     /// Whether `timestamp` lies on the schedule of the stored samples. Replicas scrape at different offsets.
@@ -132,9 +124,39 @@ impl PairSeries {
         Some(offset.min(interval - offset) <= interval / 100)
     }
 
-    /// Whether its writer has ended it, and so is not expected to cover more.
-    pub(super) fn has_ended(&self) -> bool {
-        self.state.has_ended()
+    pub(super) fn is_empty(&self) -> bool {
+        self.newest == NEVER
+    }
+
+    fn has_ended(&self) -> bool {
+        self.state.covered_from == ENDED
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        !self.is_empty() && !self.has_ended()
+    }
+
+    /// Whether its writer has sent a marker, stored or deferred, and so is not expected to cover more.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.has_ended() || self.deferred_end().is_some()
+    }
+
+    /// The timestamp of the writer's deferred marker.
+    fn deferred_end(&self) -> Option<i64> {
+        self.state.scrapes.ended_by(self.state.writer).filter(|end| *end > self.newest)
+    }
+
+    /// Whether some replica has a sample after `timestamp`, stored or not, and has not ended the series since.
+    pub(super) fn continues_after(&self, timestamp: i64) -> bool {
+        self.state.scrapes.continue_after(timestamp)
+    }
+
+    /// Whether a standby's uncovered sample can be dropped: the writer's next one is not overdue, and if that never comes, the
+    /// standby's next one leaves a gap of less than three intervals.
+    pub(super) fn can_skip(&self, timestamp: i64) -> bool {
+        self.state.interval().is_some_and(|interval| {
+            timestamp - self.newest < (2 * self.state.min_distance()).min(interval + FAILOVER_MS)
+        })
     }
 
     /// Whether a sample at `timestamp` begins it again. One that follows the end sooner replaces a failed scrape instead.
@@ -155,13 +177,17 @@ impl PairSeries {
     pub(super) fn judge(
         &mut self,
         (replica, is_active): (ReplicaHash, bool),
-        (timestamp, value): (i64, Candidate<'_>),
+        (timestamp, value): (i64, Candidate<'b>),
         head: &Head,
         look_up: &mut SampleLookup<'_>,
     ) -> Verdict {
         let is_marker = value.is_marker();
+        self.state.scrapes.observe(replica, timestamp, is_marker);
+        if is_marker && let Some(verdict) = self.judge_marker((replica, is_active), (timestamp, value)) {
+            return verdict;
+        }
         if self.state.writer == replica && timestamp >= self.state.writer_since {
-            return self.continue_writing(is_active, timestamp, is_marker);
+            return self.continue_writing(is_active, timestamp, value);
         }
         // The second sample of a series that is older than this leader. A closer one may be the other replica's first.
         let is_second = is_active
@@ -169,14 +195,15 @@ impl PairSeries {
             && self.state.interval().is_none()
             && timestamp >= self.newest.saturating_add(DEFAULT_INTERVAL_MS);
         let is_end = is_active && is_marker && !self.has_ended();
-        if self.newest == NEVER || (is_second || is_end) && timestamp > self.newest {
-            return self.take_over(replica, timestamp, is_marker);
+        if self.is_empty() || (is_second || is_end) && timestamp > self.newest {
+            self.take_over(replica, timestamp, value);
+            return Verdict::Store;
         }
-        self.learn_interval(replica, timestamp);
         let distance = self.state.min_distance();
-        let is_covered = (self.state.covered_from..self.applied.saturating_add(distance))
-            .contains(&timestamp)
-            && self.state.covered_from <= self.applied;
+        // Samples of this batch cover too, because they are committed together.
+        let certain = if self.is_in_flight { self.applied } else { self.newest };
+        let is_covered = (self.state.covered_from..certain.saturating_add(distance)).contains(&timestamp)
+            && self.state.covered_from <= certain;
         if !is_covered && self.is_in_flight && timestamp > self.applied {
             return Verdict::Undecided;
         }
@@ -197,17 +224,37 @@ impl PairSeries {
         Verdict::Fill
     }
 
-    /// Makes `replica` the writer, with this sample.
-    pub(super) fn take_over(&mut self, replica: ReplicaHash, timestamp: i64, is_marker: bool) -> Verdict {
-        let state = &mut self.state;
-        (state.writer, state.writer_since, state.is_contested) = (replica, timestamp, false);
-        self.append(timestamp, is_marker);
-        Verdict::Store
+    /// The verdict on a marker, where it depends on whether another replica still scrapes the series.
+    fn judge_marker(
+        &mut self,
+        (replica, is_active): (ReplicaHash, bool),
+        (timestamp, marker): (i64, Candidate<'b>),
+    ) -> Option<Verdict> {
+        if !self.is_live() {
+            return None;
+        }
+        // A replica that lags more than this has probably failed.
+        let is_scraped = self.continues_after(timestamp - 2 * self.state.min_distance() - FAILOVER_MS);
+        if (is_active || self.is_written_by(replica)) && timestamp > self.newest {
+            return is_scraped.then_some(Verdict::Disputed);
+        }
+        let end = self.deferred_end().filter(|_| !is_scraped)?;
+        self.append(end, marker);
+        Some(Verdict::EndAt(end))
     }
 
-    fn continue_writing(&mut self, is_active: bool, timestamp: i64, is_marker: bool) -> Verdict {
+    /// Makes `replica` the writer, with this sample.
+    pub(super) fn take_over(&mut self, replica: ReplicaHash, timestamp: i64, value: Candidate<'b>) {
+        let state = &mut self.state;
+        (state.writer, state.writer_since, state.is_contested) = (replica, timestamp, false);
+        self.append(timestamp, value);
+    }
+
+    fn continue_writing(&mut self, is_active: bool, timestamp: i64, value: Candidate<'b>) -> Verdict {
+        let is_marker = value.is_marker();
         if timestamp <= self.newest {
-            return Verdict::Store;
+            // Such a marker is the retry of a deferred one.
+            return if is_marker && timestamp < self.newest { Verdict::Drop } else { Verdict::Store };
         }
         let spacing = timestamp.saturating_sub(self.newest);
         // Leaves room for the active replica, so that the series of a target come from the same scrapes again.
@@ -219,31 +266,21 @@ impl PairSeries {
         {
             return Verdict::Drop;
         }
-        self.state.add_spacing(spacing);
-        self.append(timestamp, is_marker);
+        self.append(timestamp, value);
         Verdict::Store
     }
 
-    fn append(&mut self, timestamp: i64, is_marker: bool) {
+    fn append(&mut self, timestamp: i64, value: Candidate<'b>) {
         let follows_gap = timestamp.saturating_sub(self.newest) >= 2 * self.state.min_distance();
-        if is_marker {
+        if value.is_marker() {
             self.state.covered_from = ENDED;
-        } else if follows_gap || self.has_ended() {
-            self.state.covered_from = timestamp;
+        } else {
+            if follows_gap || self.has_ended() {
+                self.state.covered_from = timestamp;
+            }
+            self.in_batch = Some((timestamp, value));
         }
         (self.state.is_loaded, self.newest) = (true, timestamp);
-    }
-
-    fn learn_interval(&mut self, replica: ReplicaHash, timestamp: i64) {
-        let state = &mut self.state;
-        if state.interval().is_some() {
-            return;
-        }
-        if state.rival == replica && timestamp > state.offered {
-            state.add_spacing(timestamp - state.offered);
-        } else if state.rival == 0 || timestamp - state.offered > MAX_INTERVAL_MS {
-            (state.rival, state.offered) = (replica, timestamp);
-        }
     }
 
     /// Whether a stored sample covers this one. Staleness markers cover nothing.
@@ -256,6 +293,13 @@ impl PairSeries {
     ) -> bool {
         let distance = self.state.min_distance();
         let (from, mut until) = (timestamp - 2 * distance + 1, timestamp + 2 * distance - 1);
+        let covers = |at: i64, other: Candidate<'_>| {
+            let (earlier, later) = if at < timestamp { (other, value) } else { (value, other) };
+            (timestamp - at).abs() < distance || falls(earlier, later, || is_counter(head, self.key))
+        };
+        if self.in_batch.is_some_and(|(at, other)| (from..=until).contains(&at) && covers(at, other)) {
+            return true;
+        }
         let Some(place) = self.place.filter(|_| self.applied >= from) else { return false };
         while let Some(at) = look_up.newest_in_order(place, from..=until) {
             until = at - 1;
@@ -264,11 +308,7 @@ impl PairSeries {
                 StoredSample::Float(bits) => Candidate::Float(*bits),
                 StoredSample::Histogram(histogram) => Candidate::Histogram(histogram),
             };
-            if stored.is_marker() {
-                continue;
-            }
-            let (earlier, later) = if at < timestamp { (stored, value) } else { (value, stored) };
-            if (timestamp - at).abs() < distance || falls(earlier, later, || is_counter(head, place)) {
+            if !stored.is_marker() && covers(at, stored) {
                 return true;
             }
         }
@@ -288,7 +328,13 @@ fn falls(earlier: Candidate<'_>, later: Candidate<'_>, is_counter: impl Fn() -> 
     }
 }
 
-fn is_counter(head: &Head, (source, slot): SlotId) -> bool {
-    let labels = head.labels(head.sources[source].slots[slot as usize].series);
-    COUNTER_SUFFIXES.iter().any(|suffix| labels.metric_name().ends_with(suffix))
+fn is_counter(head: &Head, key: SeriesKey<'_>) -> bool {
+    let labels = match key {
+        SeriesKey::New(labels) => Some(labels.clone()),
+        SeriesKey::Slot((source, slot)) => {
+            let slot = head.sources.get(source).and_then(|source| source.slots.get(slot as usize));
+            slot.filter(|slot| slot.is_known()).map(|slot| head.labels(slot.series))
+        }
+    };
+    labels.is_some_and(|labels| COUNTER_SUFFIXES.iter().any(|suffix| labels.metric_name().ends_with(suffix)))
 }

@@ -1,0 +1,71 @@
+//! What the replicas of an HA pair have sent for one series, whether it was stored or not. This gives the scrape interval, and
+//! shows whether some replica still scrapes the series.
+
+/// A hash of a replica's name; never 0, which stands for none.
+pub(super) type ReplicaHash = u32;
+
+/// The longest scrape interval, ms, and the one assumed while none is known.
+pub(super) const MAX_INTERVAL_MS: i64 = 300_000;
+
+/// The newest sample of a replica.
+#[derive(Clone, Copy, Debug, Default)]
+struct LastSample {
+    replica: ReplicaHash,
+    is_marker: bool,
+    timestamp: i64,
+}
+
+/// The recent scrapes of a series.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Scrapes {
+    /// Of the replicas that sent the series last.
+    last: [LastSample; 3],
+    /// The latest distances between two samples of the same replica, ms, newest first; 0 = unknown.
+    spacings: [u32; 3],
+}
+
+impl Scrapes {
+    /// Estimates the interval from the spacings of stored samples. Some of these may span a failover, so the estimate
+    /// counts as a single spacing, which the first shorter one overrides.
+    pub(super) fn estimated(spacings: [u32; 3]) -> Self {
+        Self { spacings: [median(spacings), 0, 0], ..Self::default() }
+    }
+
+    /// The median of the spacings, which neither a missed scrape nor a hurried one after a pause changes.
+    pub(super) fn interval(&self) -> Option<i64> {
+        Some(i64::from(median(self.spacings))).filter(|interval| *interval > 0)
+    }
+
+    pub(super) fn observe(&mut self, replica: ReplicaHash, timestamp: i64, is_marker: bool) {
+        let sample = LastSample { replica, is_marker, timestamp };
+        if let Some(last) = self.last.iter_mut().find(|last| last.replica == replica) {
+            if timestamp <= last.timestamp {
+                return;
+            }
+            if !last.is_marker {
+                let spacing = (timestamp - last.timestamp).min(MAX_INTERVAL_MS) as u32;
+                self.spacings = [spacing, self.spacings[0], self.spacings[1]];
+            }
+            *last = sample;
+        } else if let Some(oldest) =
+            self.last.iter_mut().min_by_key(|last| (last.replica != 0, last.timestamp))
+        {
+            *oldest = sample;
+        }
+    }
+
+    /// The timestamp of the newest sample of `replica`, if that is a staleness marker.
+    pub(super) fn ended_by(&self, replica: ReplicaHash) -> Option<i64> {
+        self.last.iter().find(|last| last.replica == replica && last.is_marker).map(|last| last.timestamp)
+    }
+
+    /// Whether some replica has a sample after `timestamp`, and has not ended the series since.
+    pub(super) fn continue_after(&self, timestamp: i64) -> bool {
+        self.last.iter().any(|last| last.replica != 0 && !last.is_marker && last.timestamp > timestamp)
+    }
+}
+
+/// Of two spacings, the shorter one.
+fn median([a, b, c]: [u32; 3]) -> u32 {
+    if b == 0 { a } else { a.min(b).max(a.max(b).min(c)) }
+}
