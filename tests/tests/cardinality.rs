@@ -8,5 +8,7 @@ mod explorer;
 mod isolation;
 #[path = "cardinality/limits.rs"]
 mod limits;
+#[path = "cardinality/reserves.rs"]
+mod reserves;
 #[path = "cardinality/support.rs"]
 mod support;

@@ -12,6 +12,7 @@ pub(crate) mod features;
 pub(crate) mod federate;
 pub(crate) mod ha;
 pub(crate) mod import;
+pub(crate) mod limits;
 pub(crate) mod management;
 pub(crate) mod notifications;
 pub(crate) mod otlp;

@@ -442,6 +442,14 @@ fn states(table: RouteTable) -> RouteTable {
             get(crate::handlers::ha::status),
         )
         .add(
+            "/api/v1/status/limits",
+            GET,
+            NONE,
+            ResponseMedia::Json,
+            "The limits of the tenant, and its usage of them",
+            get(crate::handlers::limits::status),
+        )
+        .add(
             "/api/v1/status/tsdb/blocks",
             GET,
             NONE,

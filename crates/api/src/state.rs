@@ -240,8 +240,8 @@ pub struct RuntimeInfo {
     pub retention_floor: Option<i64>,
     /// Tenant, matchers and oldest timestamp of each retention rule and then of the default, once pending changes apply.
     pub series_floors: Vec<(Option<TenantId>, Vec<model::Matcher>, i64)>,
-    /// The labels that are removed from the writes of HA pairs.
-    pub replica_labels: Vec<String>,
+    /// The retention of tenants that have a rule for all their series, ms. The first entry of a tenant holds.
+    pub tenant_retentions: Vec<(TenantId, i64)>,
 }
 
 /// Whether a node serves.

@@ -1,16 +1,24 @@
 //! Limits that hold for a whole cluster.
 //!
-//! The meta group's leader keeps the `ledger`. Before a shard's `leader` creates series, it sends their `claims` there, and
-//! rejects those without room. Writes to existing series are never checked. Leaders recount their `usage` from memory, so a new
-//! leader or ledger needs nothing from the previous one.
+//! The meta group's leader keeps the `ledger`. During the `admission` of a batch, a shard's `leader` finds the `candidates`
+//! that would become active, sends their `claims` to the ledger, and rejects those without room. Active series are never
+//! rejected. Rule output, alert state and scrape reports claim room in `reserves` instead of the tenant's limits.
+//!
+//! Leaders recount their `usage` from memory, so a new leader needs only the `origins` of series from the previous one, and a
+//! new ledger only the series created today.
 
+mod admission;
+mod candidates;
 mod claims;
 mod growth;
 mod leader;
 mod ledger;
 mod memory;
 mod metrics;
+mod origins;
 mod rate;
+mod reserves;
+mod status;
 mod usage;
 
 use std::sync::{Arc, Weak};
@@ -18,6 +26,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hashbrown::HashMap;
+use model::limits::LimitUsage;
 use model::seam::{BoxFuture, Clock};
 use model::{Failure, LimitTable, LogLimit, NodeId, ShardId, TenantId};
 use parking_lot::{Mutex, MutexGuard};
@@ -60,7 +69,8 @@ pub struct Limiter {
     clock: Arc<dyn Clock>,
     limits: ArcSwap<LimitTable>,
     memory_limit: u64,
-    accounts: Mutex<HashMap<ShardId, Arc<tokio::sync::Mutex<leader::ShardAccount>>>>,
+    led_shards: Mutex<HashMap<ShardId, leader::LedShard>>,
+    allowance: Mutex<reserves::PressureAllowance>,
     growth: Mutex<HashMap<TenantId, growth::GrowthSketch>>,
     pressure: Mutex<HashMap<NodeId, memory::MemoryPressure>>,
     ledger: Mutex<Ledger>,
@@ -68,6 +78,8 @@ pub struct Limiter {
     local_buckets: Mutex<HashMap<TenantId, rate::TokenBucket>>,
     rejected: Family<[(&'static str, String); 2], Counter>,
     fallbacks: (Counter, LogLimit),
+    lone_markers: Counter,
+    metadata_log: LogLimit,
     is_over_memory: Gauge,
 }
 
@@ -85,23 +97,31 @@ impl Limiter {
             clock: replication.agreed_clock(),
             limits: ArcSwap::new(limits),
             memory_limit,
-            accounts: Mutex::default(),
+            led_shards: Mutex::default(),
+            allowance: Mutex::default(),
             growth: Mutex::default(),
             pressure: Mutex::default(),
             ledger: Mutex::default(),
             local_buckets: Mutex::default(),
             rejected: Family::default(),
             fallbacks: Default::default(),
+            lone_markers: Counter::default(),
+            metadata_log: LogLimit::default(),
             is_over_memory: Gauge::default(),
         });
-        let help = "New series that a limit rejected, and samples that the rate limit deferred";
+        let help = "Series and metadata that a limit rejected, and samples that the rate limit deferred";
         registry.register("isobar_tenant_limit_rejections", help, limiter.rejected.clone());
         let help = "Writes whose limits were checked without the usage of the whole cluster";
         registry.register("isobar_tenant_limit_fallbacks", help, limiter.fallbacks.0.clone());
+        let help = "Series that were not created because they had only staleness markers";
+        registry.register("isobar_tenant_limit_lone_markers", help, limiter.lone_markers.clone());
         let help = "Whether this node is above --ingest.memory-limit";
         registry.register("isobar_ingest_memory_limit_exceeded", help, limiter.is_over_memory.clone());
         registry.register_collector(Box::new(metrics::UsageCollector(Arc::downgrade(&limiter))));
         replication.duties().answer(TOPIC, Arc::clone(&limiter) as _);
+        replication
+            .duties()
+            .answer(status::TOPIC, Arc::new(status::UsageResponder(Arc::downgrade(&limiter))));
         replication.admit_series_by(Arc::clone(&limiter) as _);
         let ticking = Arc::clone(&limiter);
         tokio::spawn(async move {
@@ -124,25 +144,28 @@ impl Limiter {
         let (replication, now) = (running(&self.replication)?, self.clock.monotonic());
         self.check_memory(&replication)?;
         self.growth.lock().retain(|_, sketch| !sketch.is_expired(now));
-        let mut accounts = self.accounts.lock();
-        let led = replication.led_shards();
-        accounts.retain(|id, _| led.iter().any(|(shard, _)| shard.id() == *id));
-        for (shard, term) in led {
-            let (limiter, account) = (Arc::clone(self), Arc::clone(accounts.entry(shard.id()).or_default()));
+        self.allowance.lock().renew_if_due(now);
+        let mut states = self.led_shards.lock();
+        let shards = replication.led_shards();
+        states.retain(|id, _| shards.iter().any(|(shard, _)| shard.id() == *id));
+        for (shard, term) in shards {
+            let (limiter, led) = (Arc::clone(self), states.entry(shard.id()).or_default().clone());
             tokio::spawn(async move {
                 // Later ticks try again, and must not pile up behind a slow request.
-                if let Ok(account) = tokio::time::timeout(TIMEOUT / 2, account.lock_owned()).await
-                    && let Err(error) = limiter.report(account, &shard, term).await
-                {
+                let account = tokio::time::timeout(TIMEOUT / 2, Arc::clone(&led.account).lock_owned()).await;
+                let Ok(account) = account else { return };
+                if let Err(error) = limiter.report(account, &led.known, &shard, term).await {
                     tracing::warn!(shard = shard.id().0, %error, "failed to count the active series");
+                } else if let Err(error) = limiter.save_origins(&led, shard.id()).await {
+                    tracing::info!(shard = shard.id().0, %error, "failed to save the origins of series");
                 }
             });
         }
         Ok(())
     }
 
-    fn account(&self, shard: ShardId) -> Arc<tokio::sync::Mutex<leader::ShardAccount>> {
-        Arc::clone(self.accounts.lock().entry(shard).or_default())
+    fn led_shard(&self, shard: ShardId) -> leader::LedShard {
+        self.led_shards.lock().entry(shard).or_default().clone()
     }
 
     fn n_shards(&self) -> Result<usize, Failure> {
@@ -240,12 +263,19 @@ impl Limiter {
         Ok(stored)
     }
 
-    fn usage(&self) -> Result<Vec<([String; 3], u64, u64)>, Failure> {
-        let mut ledger = self.ledger()?;
+    /// The usage of `only` one tenant or of all, with their names. Fails unless this node keeps the ledger.
+    fn usage(&self, only: Option<&str>) -> Result<Vec<(String, LimitUsage)>, Failure> {
+        let (table, now) = (self.limits.load(), self.clock.monotonic());
+        let (mut ledger, mut all) = (self.ledger()?, Vec::new());
         for (tenant, account) in &mut ledger.tenants {
-            self.restore_created(tenant, &mut account.created)?;
+            if only.is_none_or(|only| only == tenant) {
+                self.restore_created(tenant, &mut account.created)?;
+                all.extend(
+                    account.usage(table.of(tenant), now).into_iter().map(|usage| (tenant.clone(), usage)),
+                );
+            }
         }
-        Ok(ledger.usage(&self.limits.load(), self.clock.monotonic()))
+        Ok(all)
     }
 }
 

@@ -1,10 +1,28 @@
 //! `isobar.tenancy.limits` and `isobar.tenancy.overrides`.
 
+use model::seam::HaConfig;
 use model::time::format_duration;
 use model::{Labels, LimitTable, TenantId, TenantLimits};
 
 use crate::effective::EffectiveValue;
 use crate::section::Section;
+
+/// Limits of Mimir that Isobar has under another name, and with a slightly different meaning.
+const MIMIR_KEYS: [(&str, &str); 13] = [
+    ("ingestion_rate", "max_samples_per_second"),
+    ("ingestion_burst_size", "max_samples_burst"),
+    ("max_label_names_per_series", "max_label_names"),
+    ("max_global_metadata_per_user", "max_metadata"),
+    ("ruler_max_rule_groups_per_tenant", "max_rule_groups"),
+    ("ruler_max_rules_per_rule_group", "max_rules_per_group"),
+    ("ruler_min_rule_evaluation_interval", "min_rule_interval"),
+    ("alertmanager_max_alerts_count", "max_alerts"),
+    ("alertmanager_max_silences_count", "max_silences"),
+    ("max_estimated_memory_consumption_per_query", "max_query_memory"),
+    ("accept_ha_samples", "isobar.ha.enabled"),
+    ("compactor_blocks_retention_period", "a rule in isobar.retention"),
+    ("out_of_order_time_window", "storage.tsdb.out_of_order_time_window"),
+];
 
 pub(crate) fn limit_table(tenancy: &mut Section<'_>) -> LimitTable {
     let mut table =
@@ -50,10 +68,12 @@ fn size(section: &mut Section<'_>, key: &str) -> Option<u64> {
 fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> TenantLimits {
     let Some(mut section) = parent.section(key) else { return limits };
     // The second names are Mimir's.
-    let numbers: [(&[&str], _); 11] = [
+    let numbers: [(&[&str], _); 13] = [
         (&["max_series", "max_global_series_per_user"], &mut limits.max_series),
         (&["max_series_per_metric", "max_global_series_per_metric"], &mut limits.max_series_per_metric),
         (&["max_new_series_per_day"], &mut limits.max_new_series_per_day),
+        (&["reserved_series"], &mut limits.reserved_series),
+        (&["max_metadata"], &mut limits.max_metadata),
         (&["max_samples_per_second"], &mut limits.max_samples_per_second),
         (&["max_samples_burst"], &mut limits.max_samples_burst),
         (&["max_label_names"], &mut limits.max_label_names),
@@ -89,8 +109,44 @@ fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> Tena
             }
         }
     }
+    ha_labels(&mut section, &mut limits);
+    reject_mimir_keys(&mut section);
     parent.put(key, section.finish());
     limits
+}
+
+/// An empty label restores that of `isobar.ha`.
+fn ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
+    let mut is_changed = false;
+    let labels = [
+        ("ha_cluster_label", &mut limits.ha_cluster_label),
+        ("ha_replica_label", &mut limits.ha_replica_label),
+    ];
+    for (key, label) in labels {
+        if section.get(key).is_some() {
+            (*label, is_changed) = (section.text(key), true);
+        }
+    }
+    let Some(name) = limits.ha_replica_label.as_deref().filter(|_| is_changed) else { return };
+    if [model::METRIC_NAME, "job", "instance", "le", "quantile"].contains(&name) {
+        section
+            .problem("ha_replica_label", format!("removing the label {name} would merge different series"));
+    } else if limits.ha(&HaConfig::default()).cluster_labels().any(|cluster| cluster == name) {
+        section.problem(
+            "ha_replica_label",
+            format!("the label {name} cannot name both the pair and the replica"),
+        );
+    }
+}
+
+fn reject_mimir_keys(section: &mut Section<'_>) {
+    for (key, own) in MIMIR_KEYS {
+        // Reading an absent key would offer it as the correction of a mistyped one.
+        if !section.keys(|name| name == key).is_empty() {
+            section.get(key);
+            section.problem(key, format!("field {key} is a limit of Mimir; in Isobar, use {own}"));
+        }
+    }
 }
 
 fn label_sets(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
@@ -156,6 +212,9 @@ mod tests {
                 "empty names or values",
             ),
             ("allowed_receiver_networks: [10.0.0.0/33]", "is not a network"),
+            ("ingestion_rate: 1", "in Isobar, use max_samples_per_second"),
+            ("ha_replica_label: job", "would merge different series"),
+            ("ha_replica_label: cluster", "both the pair and the replica"),
             ("max_serie: 1", "did you mean max_series?"),
         ] {
             let error = load(&format!("{{limits: {{{limits}}}}}")).unwrap_err();

@@ -13,6 +13,7 @@ mod cache;
 mod fingerprint;
 mod histogram;
 mod limits;
+mod metadata;
 mod metrics;
 mod part;
 mod plan;
@@ -28,6 +29,7 @@ mod validate;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -79,6 +81,10 @@ impl Rules {
         batch.is_remote_write && !batch.backfill
     }
 
+    fn ha_of(&self, tenant: &TenantId) -> Cow<'_, HaConfig> {
+        self.tenants.of(tenant.as_str()).ha(&self.ha)
+    }
+
     fn deduplicates(&self, batch: &WriteBatch) -> bool {
         self.ha.enabled && Self::may_have_replicas(batch)
     }
@@ -90,7 +96,7 @@ impl Rules {
 
     /// The labels under which a series of `batch` is stored.
     fn stored_labels(&self, batch: &WriteBatch, labels: Labels) -> Labels {
-        if self.deduplicates(batch) { self.ha.without_replica(&labels) } else { labels }
+        if self.deduplicates(batch) { self.ha_of(&batch.tenant).without_replica(&labels) } else { labels }
     }
 }
 
@@ -131,10 +137,12 @@ impl Ingest {
         self.rules.rcu(|rules| Rules { limits, ..Rules::clone(rules) });
     }
 
-    /// Changes the label limits of tenants for batches that come from now on.
+    /// Changes the label limits and HA labels of tenants for batches that come from now on.
     pub fn set_tenant_limits(&self, tenants: &Arc<LimitTable>) {
-        let labels =
-            |l: &model::TenantLimits| (l.max_label_names, l.max_label_name_length, l.max_label_value_length);
+        let labels = |l: &model::TenantLimits| {
+            let ha = (l.ha_cluster_label.clone(), l.ha_replica_label.clone());
+            (l.max_label_names, l.max_label_name_length, l.max_label_value_length, ha)
+        };
         self.rules.rcu(|rules| {
             let old = &rules.tenants;
             let mut named = old.overrides.keys().chain(tenants.overrides.keys()).map(TenantId::as_str);
@@ -157,9 +165,9 @@ impl Ingest {
         }
     }
 
-    /// The handling of HA pairs in force.
-    pub fn ha(&self) -> HaConfig {
-        self.rules.load().ha.clone()
+    /// The handling of the HA pairs of `tenant`.
+    pub fn ha(&self, tenant: &TenantId) -> HaConfig {
+        self.rules.load().ha_of(tenant).into_owned()
     }
 
     /// The replicas of HA pairs that have written through this node while deduplication is off.
@@ -177,6 +185,9 @@ impl Ingest {
         let parts = self.plan(&batch, &rules, &mut outcome)?;
         let result = match batch.scrape {
             Some(mark) => self.send_scrape(&batch, mark.target, &rules, parts, &mut outcome).await,
+            None if metadata::waits_for_series(&batch, &rules, &parts) => {
+                self.send_series_first(&batch, &rules, parts, &mut outcome).await
+            }
             None => self.send_all(&batch, &rules, parts, &mut outcome).await,
         };
         self.metrics.count(&outcome, result.is_ok());

@@ -4,10 +4,11 @@
 //! batch, lie in one version of the shard map, and the shard is the one that the cache names; the rest of the code is
 //! for when they do not.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use model::seam::{HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
+use model::seam::{HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
 use model::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange};
 use topology::{ShardMap, family_key, placement_key};
 
@@ -135,14 +136,9 @@ impl Ingest {
 pub(crate) fn labels_again(batch: &WriteBatch, rules: &Rules, index: u32) -> Result<Labels, Failure> {
     let series = batch.series.get(index as usize);
     let bytes = series.map(|series| batch.label_bytes(series)).unwrap_or_default();
-    validate::labels(
-        &bytes,
-        batch.decode_labels,
-        rules.tenants.of(batch.tenant.as_str()),
-        &mut LabelsBuilder::new(),
-    )
-    .map(|labels| rules.stored_labels(batch, labels))
-    .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
+    validate::labels(&bytes, batch.decode_labels, &mut LabelsBuilder::new())
+        .map(|labels| rules.stored_labels(batch, labels))
+        .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
 }
 
 /// A series with its samples, to be routed.
@@ -172,6 +168,8 @@ struct CachedSeries {
 struct Planner<'a> {
     batch: &'a WriteBatch,
     rules: &'a Rules,
+    /// Of the batch's tenant.
+    ha: Cow<'a, HaConfig>,
     map: &'a ShardMap,
     incarnations: HashMap<ShardId, u64>,
     bounds: (i64, i64),
@@ -207,6 +205,7 @@ impl<'a> Planner<'a> {
         Self {
             batch,
             rules,
+            ha: rules.ha_of(&batch.tenant),
             map,
             incarnations,
             bounds: rules.limits.bounds(now),
@@ -261,34 +260,37 @@ impl<'a> Planner<'a> {
                 (item.key, item.replica) = (key, replica);
                 item.known = Some(CachedSeries { shard, version, reference, check });
             }
-            None => {
-                let bytes = batch.label_bytes(series);
-                let limits = self.rules.tenants.of(batch.tenant.as_str());
-                match validate::labels(&bytes, batch.decode_labels, limits, &mut self.builder) {
-                    Ok(labels) => {
-                        item.replica = self.replica_of(&labels);
-                        let labels = if item.replica.is_some() {
-                            self.rules.stored_labels(batch, labels)
-                        } else {
-                            labels
-                        };
-                        item.key = placement_key(&batch.tenant, &labels);
-                        item.labels = Some(labels);
-                    }
-                    Err(rejection) => {
-                        outcome.reject(rejection.reason, n as u64, || rejection.text);
-                        return;
-                    }
+            None => match self.validate(&batch.label_bytes(series)) {
+                Ok((labels, replica)) => {
+                    item.key = placement_key(&batch.tenant, &labels);
+                    (item.labels, item.replica) = (Some(labels), replica);
                 }
-            }
+                Err(rejection) => {
+                    outcome.reject(rejection.reason, n as u64, || rejection.text);
+                    return;
+                }
+            },
         }
         self.place(item);
     }
 
+    /// The labels under which a series is stored, and the replica that sent it.
+    fn validate(&mut self, bytes: &[u8]) -> Result<(Labels, Option<Arc<HaReplica>>), validate::Rejection> {
+        let labels = validate::labels(bytes, self.batch.decode_labels, &mut self.builder)?;
+        let replica = self.replica_of(&labels);
+        let labels = if replica.is_some() { self.ha.without_replica(&labels) } else { labels };
+        validate::within_limits(
+            &labels,
+            self.rules.tenants.of(self.batch.tenant.as_str()),
+            self.batch.origin,
+        )?;
+        Ok((labels, replica))
+    }
+
     /// The replica of an HA pair that sent a series, if it is to be deduplicated.
     fn replica_of(&mut self, labels: &Labels) -> Option<Arc<HaReplica>> {
-        let replica = Rules::may_have_replicas(self.batch).then(|| self.rules.ha.replica_of(labels))??;
-        if !self.rules.ha.enabled {
+        let replica = Rules::may_have_replicas(self.batch).then(|| self.ha.replica_of(labels))??;
+        if !self.ha.enabled {
             if self.unmerged.last() != Some(&replica) {
                 self.unmerged.push(replica);
             }
@@ -476,6 +478,7 @@ impl<'a> Planner<'a> {
                             max_timestamp: self.bounds.1,
                             token: self.batch.token,
                             is_delta: self.batch.is_delta,
+                            origin: self.batch.effective_origin(),
                             ..ShardBatch::default()
                         },
                         origins: Vec::with_capacity(share),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use model::seam::{Counts, RejectReason, RunningTotal, ShardReport, WriteBatch, WriteReport};
 use model::time::format_rfc3339;
 
+use crate::metadata::StoredFamilies;
 use crate::part::Part;
 use crate::text::series_text;
 
@@ -15,6 +16,8 @@ const MAX_TEXTS: usize = 5;
 pub(crate) struct WriteOutcome {
     pub(crate) written: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
+    /// Collected only while metadata waits for them.
+    pub(crate) families: Option<StoredFamilies>,
     texts: Vec<String>,
     examples: BTreeMap<RejectReason, String>,
     totals: Vec<RunningTotal>,
@@ -43,6 +46,9 @@ impl WriteOutcome {
     /// Adds the report of `part`, a part of `batch`.
     pub(crate) fn add(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
         self.written += report.written;
+        if let Some(families) = &mut self.families {
+            families.add(part, report);
+        }
         for (reason, n) in &report.rejected {
             *self.rejected.entry(*reason).or_default() += n;
         }
@@ -98,7 +104,7 @@ impl WriteOutcome {
     }
 
     pub(crate) fn into_report(self) -> WriteReport {
-        let Self { written, rejected, texts, examples, totals } = self;
+        let Self { written, rejected, texts, examples, totals, .. } = self;
         WriteReport { written, rejected, first_reasons: texts, examples, totals }
     }
 }

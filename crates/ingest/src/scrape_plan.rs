@@ -111,6 +111,7 @@ impl CachedScrapePlan {
                 samples,
                 scrape: Some(mark),
                 token: batch.token,
+                origin: batch.effective_origin(),
                 min_timestamp,
                 max_timestamp,
                 ..ShardBatch::default()

@@ -492,6 +492,24 @@ async fn invalid_series_cost_only_themselves() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_tenants_own_replica_label_is_removed_and_does_not_count() {
+    let world = World::new(Limits::default());
+    world.ingest.set_ha(&HaConfig { enabled: true, ..HaConfig::default() });
+    let sent = target("m", "a:80").with("twin", "0");
+    let write = async |ha_replica_label: Option<&str>| {
+        let ha_replica_label = ha_replica_label.map(str::to_owned);
+        let max_label_names = sent.len() as u64 - 1;
+        let defaults = model::TenantLimits { max_label_names, ha_replica_label, ..Default::default() };
+        world.ingest.set_tenant_limits(&Arc::new(LimitTable { defaults, ..Default::default() }));
+        let request = WriteBatch { is_remote_write: true, ..batch(&[(sent.clone(), &[(NOW, 1.0)])]) };
+        world.write(request).await.unwrap().is_complete()
+    };
+    assert!(write(Some("twin")).await);
+    assert_eq!(Vec::from_iter(world.stored().into_keys()), [(target("m", "a:80"), NOW)]);
+    assert!(!write(None).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn changed_limits_hold_for_known_series_too() {
     let world = World::new(Limits::default());
     world.write(targets_batch(1, NOW)).await.unwrap();

@@ -1,7 +1,8 @@
 //! Label bytes of a series that is not in the cache, to a valid label set or the reason why not. Rules are
 //! Prometheus's: a metric name, UTF-8, no empty and no repeated label names; and the limits.
 
-use model::seam::{DecodeLabels, RejectReason};
+use model::limits::is_report_name;
+use model::seam::{DecodeLabels, RejectReason, WriteOrigin};
 use model::{LabelError, Labels, LabelsBuilder, TenantLimits};
 
 use crate::limits::RESERVED_LABEL;
@@ -9,6 +10,11 @@ use crate::text::{shorten, show};
 
 /// Label bytes are not even looked at beyond this length, whatever the limits.
 const MAX_REGION_BYTES: usize = 1 << 20;
+
+/// How far rule output and reports may exceed `max_label_names`: they add labels to those of a series that was accepted.
+const EXTRA_LABELS: u64 = 32;
+/// The same for the length limits, bytes. The labels of an alert are expanded from templates.
+const EXTRA_LENGTH: u64 = 4096;
 
 /// Why a series is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,10 +27,8 @@ pub(crate) struct Rejection {
 pub(crate) fn labels(
     region: &[u8],
     decode: DecodeLabels,
-    limits: &TenantLimits,
     builder: &mut LabelsBuilder,
 ) -> Result<Labels, Rejection> {
-    let over = |text: String| Rejection { reason: RejectReason::LabelLimit, text };
     if region.len() > MAX_REGION_BYTES {
         return Err(over(format!(
             "a series has {} bytes of labels, the limit is {MAX_REGION_BYTES}",
@@ -37,19 +41,40 @@ pub(crate) fn labels(
         let text = format!("series {} has no metric name", show(&labels));
         return Err(Rejection { reason: RejectReason::InvalidLabels, text });
     }
-    let n_labels = labels.len() as u64;
-    if limits.max_label_names != 0 && n_labels > limits.max_label_names {
-        let limit = limits.max_label_names;
+    if labels.get(RESERVED_LABEL).is_some() {
+        let text = format!("series {} has the reserved label {RESERVED_LABEL}", show(&labels));
+        return Err(Rejection { reason: RejectReason::InvalidLabels, text });
+    }
+    Ok(labels)
+}
+
+/// Checks the labels under which a series would be stored against the limits of its tenant.
+pub(crate) fn within_limits(
+    labels: &Labels,
+    limits: &TenantLimits,
+    origin: WriteOrigin,
+) -> Result<(), Rejection> {
+    let exceeded = |size: usize, limit: u64, extra: u64| {
+        if limit == 0 || size as u64 <= limit {
+            None
+        } else if origin == WriteOrigin::Rule || is_report_name(labels.metric_name()) {
+            (size as u64 - limit > extra).then(|| format!("{limit} plus a reserve of {extra}"))
+        } else {
+            Some(limit.to_string())
+        }
+    };
+    let n_labels = labels.len();
+    if let Some(limit) = exceeded(n_labels, limits.max_label_names, EXTRA_LABELS) {
         return Err(over(format!(
             "series {} has {n_labels} labels, the limit is {limit} (max_label_names)",
-            show(&labels)
+            show(labels)
         )));
     }
-    for (name, value) in &labels {
+    for (name, value) in labels {
         for (what, text, limit) in
             [("name", name, limits.max_label_name_length), ("value", value, limits.max_label_value_length)]
         {
-            if limit != 0 && text.len() as u64 > limit {
+            if let Some(limit) = exceeded(text.len(), limit, EXTRA_LENGTH) {
                 return Err(over(format!(
                     "series {} has a label {what} of {} bytes ({}), the limit is {limit} (max_label_{what}_length)",
                     shorten(labels.metric_name(), 60),
@@ -58,12 +83,12 @@ pub(crate) fn labels(
                 )));
             }
         }
-        if name == RESERVED_LABEL {
-            let text = format!("series {} has the reserved label {RESERVED_LABEL}", show(&labels));
-            return Err(Rejection { reason: RejectReason::InvalidLabels, text });
-        }
     }
-    Ok(labels)
+    Ok(())
+}
+
+fn over(text: String) -> Rejection {
+    Rejection { reason: RejectReason::LabelLimit, text }
 }
 
 fn invalid(error: &LabelError, builder: &LabelsBuilder) -> Rejection {
@@ -89,7 +114,9 @@ mod tests {
             max_label_value_length: 9,
             ..TenantLimits::default()
         };
-        let got = match labels(&region, decode_canonical, &limits, &mut LabelsBuilder::new()) {
+        let checked = labels(&region, decode_canonical, &mut LabelsBuilder::new())
+            .and_then(|labels| within_limits(&labels, &limits, WriteOrigin::External).map(|()| labels));
+        let got = match checked {
             Ok(labels) => format!("{labels:?}"),
             Err(rejection) => format!("{}: {}", rejection.reason.as_str(), rejection.text),
         };
@@ -117,10 +144,27 @@ mod tests {
             &[("__name__", "m"), ("b", "1234567890")],
             "label_limit: series m has a label value of 10 bytes (b), the limit is 9 (max_label_value_length)",
         );
-        let limits = TenantLimits::default();
         let big = vec![0; MAX_REGION_BYTES + 1];
-        let rejection = labels(&big, decode_canonical, &limits, &mut LabelsBuilder::new()).unwrap_err();
+        let rejection = labels(&big, decode_canonical, &mut LabelsBuilder::new()).unwrap_err();
         assert_eq!(rejection.text, "a series has 1048577 bytes of labels, the limit is 1048576");
+    }
+
+    #[test]
+    fn rule_output_and_reports_have_a_bounded_reserve() {
+        let limits =
+            TenantLimits { max_label_names: 2, max_label_value_length: 4, ..TenantLimits::default() };
+        let fits = |name: &str, origin, more_labels: usize| {
+            let named = Labels::empty().with("__name__", name);
+            let labels =
+                (0..more_labels).fold(named, |labels, at| labels.with(&format!("l{at}"), "a long value"));
+            within_limits(&labels, &limits, origin).is_ok()
+        };
+        assert!(fits("job:m", WriteOrigin::Rule, 33) && !fits("job:m", WriteOrigin::Rule, 34));
+        assert!(
+            fits("ALERTS", WriteOrigin::External, 5)
+                && fits("scrape_duration_seconds", WriteOrigin::Scrape, 5)
+        );
+        assert!(!fits("scrape_pages_total", WriteOrigin::Scrape, 0));
     }
 
     #[test]
@@ -128,7 +172,7 @@ mod tests {
         let mut region = Vec::new();
         push_pair(&mut region, "__name__", "m");
         push_pair(&mut region, RESERVED_LABEL, "eu");
-        let result = labels(&region, decode_canonical, &TenantLimits::default(), &mut LabelsBuilder::new());
+        let result = labels(&region, decode_canonical, &mut LabelsBuilder::new());
         assert_eq!(
             result.unwrap_err().text,
             r#"series m{__region__="eu"} has the reserved label __region__"#

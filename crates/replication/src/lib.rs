@@ -59,6 +59,6 @@ pub use meta::settings::RestoreMode;
 pub use node::{
     BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, RestorePart, SalvageLine,
 };
-pub use shard::admission::{RejectedSeries, SeriesAdmission};
+pub use shard::admission::{Exclusions, RejectedSeries, SeriesAdmission};
 pub use storage::scheduling::ask_for_short_slices;
 pub use storage::{SelectorTable, SeriesSelector};

@@ -322,7 +322,7 @@ fn carry_out<'a>(
     peer: &'a Identity,
     call: wire::Call,
 ) -> BoxFuture<'a, wire::Answer> {
-    let wire::Call { id, kind, group, body, limit_ms } = call;
+    let wire::Call { id, kind, group, body, limit_ms, origin } = call;
     let limit = Duration::from_millis(limit_ms.into());
     Box::pin(async move {
         let work = async {
@@ -333,7 +333,7 @@ fn carry_out<'a>(
             )?;
             match kind {
                 Ok(wire::Kind::Raft) => service.raft(peer.node, group, body).await.map(Bytes::from),
-                Ok(wire::Kind::Write) => write(service, peer, group, &body, limit).await,
+                Ok(wire::Kind::Write) => write(service, peer, group, &body, origin, limit).await,
                 Ok(wire::Kind::ReadIndex) => read_index(service, body).await,
                 Ok(wire::Kind::Unknown) | Err(_) => {
                     Err(Failure::new(Code::Unimplemented, "unsupported call type"))
@@ -355,10 +355,12 @@ async fn write(
     peer: &Identity,
     shard: u64,
     body: &[u8],
+    origin: u32,
     limit: Duration,
 ) -> Result<Bytes, Failure> {
     let shard = u32::try_from(shard).map_err(|_| Failure::invalid("there is no such shard"))?;
-    let batch = batch::decode(body).map_err(|error| Failure::invalid(error.to_string()))?;
+    let mut batch = batch::decode(body).map_err(|error| Failure::invalid(error.to_string()))?;
+    batch.origin = batch::decode_origin(origin);
     let written = service.write(peer.node, ShardId(shard), batch, limit).await;
     Ok(report::encode(&written).into())
 }

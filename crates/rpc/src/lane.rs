@@ -51,6 +51,8 @@ pub(crate) struct Call {
     pub(crate) limit: Duration,
     /// It may wait a little for others to share its frame.
     pub(crate) patient: bool,
+    /// Of a write; otherwise 0.
+    pub(crate) origin: u32,
 }
 
 type Answer = Result<Bytes, PeerError>;
@@ -145,7 +147,7 @@ impl LaneHandle {
     }
 
     async fn send(&self, call: Call) -> Answer {
-        let Call { kind, group, body, limit, patient } = call;
+        let Call { kind, group, body, limit, patient, origin } = call;
         let deadline = Instant::now() + limit;
         let cost = (body.len() + CALL_COST).min(self.budget_bytes);
         let budget =
@@ -153,7 +155,7 @@ impl LaneHandle {
         let budget = budget.map_err(|_| self.gone())?;
         let (answer, wait) = oneshot::channel();
         let limit_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
-        let call = wire::Call { id: 0, kind: kind.into(), group, body, limit_ms };
+        let call = wire::Call { id: 0, kind: kind.into(), group, body, limit_ms, origin };
         let waiting = Waiting { call, deadline, limit, patient, answer, budget };
         self.queue.send(Request::Call(waiting)).await.map_err(|_| self.gone())?;
         wait.await.unwrap_or_else(|_| Err(self.gone()))

@@ -214,7 +214,7 @@ impl Peers {
         patient: bool,
         limit: Duration,
     ) -> Result<Bytes, PeerError> {
-        let call = Call { kind: wire::Kind::Raft, group, body: message, limit, patient };
+        let call = Call { kind: wire::Kind::Raft, group, body: message, limit, patient, origin: 0 };
         self.call(node, lane, call).await
     }
 
@@ -227,7 +227,9 @@ impl Peers {
         limit: Duration,
     ) -> Result<WriteResponse, PeerError> {
         let body = Bytes::from(batch::encode(batch));
-        let call = Call { kind: wire::Kind::Write, group: shard.0.into(), body, limit, patient: false };
+        let origin = batch::encode_origin(batch.origin);
+        let call =
+            Call { kind: wire::Kind::Write, group: shard.0.into(), body, limit, patient: false, origin };
         let answer = self.call(node, Lane::Request, call).await?;
         report::decode(&answer).map_err(|what| self.malformed(node, what))
     }
@@ -241,7 +243,7 @@ impl Peers {
     ) -> Result<Vec<Result<LogIndex, ReadRejection>>, PeerError> {
         let request = wire::ReadIndexRequest { shards: shards.iter().map(|shard| shard.0).collect() };
         let body = Bytes::from(request.encode_to_vec());
-        let call = Call { kind: wire::Kind::ReadIndex, group: 0, body, limit, patient: false };
+        let call = Call { kind: wire::Kind::ReadIndex, group: 0, body, limit, patient: false, origin: 0 };
         let answer = self.call(node, Lane::Control, call).await?;
         let answer = wire::ReadIndexAnswer::decode(answer)
             .map_err(|_| self.malformed(node, Malformed("not a read index response")))?;

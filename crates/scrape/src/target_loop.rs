@@ -353,7 +353,13 @@ impl Scraper {
         let _storing = shared.storing.token();
         self.gather().await;
         let warning = match deliver(&shared, self.target.id, batch, self.target.interval).await {
-            Delivery::Stored(written) => self.lost_samples(written, sent, left_out),
+            Delivery::Stored(written) => {
+                // A limit that rejects series may have dropped their metadata too.
+                if written.rejected.contains_key(&RejectReason::SeriesLimit) {
+                    self.cache.resend_metadata();
+                }
+                self.lost_samples(written, sent, left_out)
+            }
             Delivery::Held(why) => format!("the scrape is held until it can be stored: {why}"),
             Delivery::Fenced => {
                 self.cache.resend_metadata();

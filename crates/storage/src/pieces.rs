@@ -223,6 +223,7 @@ impl BatchPieces {
             token: batch.token,
             ignores_window: batch.ignores_window,
             is_delta: batch.is_delta,
+            origin: batch.origin,
             ..ShardBatch::default()
         };
         if with_known {

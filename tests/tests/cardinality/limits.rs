@@ -75,9 +75,10 @@ fn one_target_uses_the_whole_limit_and_existing_series_lose_nothing() -> Result<
 
     reload(&node, dir.path(), &limits("max_series: 10"))?;
     assert!(api.write(&series("m", 0..101, 1, start + 1))?.contains("(1 series_limit), 100 were"));
-    for exempt in ["up", "scrape_duration_seconds", "ALERTS_FOR_STATE"] {
-        assert_eq!(api.write(&series(exempt, 0..20, 20, start))?, "");
+    for reserved in ["up", "scrape_duration_seconds", "ALERTS_FOR_STATE"] {
+        assert_eq!(api.write(&series(reserved, 0..20, 20, start))?, "");
     }
+    assert!(api.write(&series("scrape_pages_total", 0..20, 20, start))?.contains("(20 series_limit)"));
     let ended =
         series("m", 0..95, 1, start + 2).into_iter().map(|one| one.float(start + 3, model::stale_nan()));
     assert_eq!(api.write(&Vec::from_iter(ended))?, "");
@@ -152,5 +153,8 @@ fn a_node_above_its_memory_limit_accepts_only_existing_series() -> Result<()> {
         "{text}"
     );
     assert!(second.get("/metrics")?.1.contains("isobar_ingest_memory_limit_exceeded 1"));
+
+    let text = Api::of(&second, "").write(&series("up", 0..6000, 5, now()))?;
+    assert!(text.contains("(1000 series_limit), 5000 were"), "reports have a bounded reserve: {text}");
     Ok(())
 }

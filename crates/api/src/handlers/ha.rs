@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use model::Failure;
 use model::seam::{BoxFuture, HaConfig, HaPairStatus};
 use model::time::format_rfc3339;
+use model::{Failure, TenantId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -17,8 +17,8 @@ use crate::state::SharedState;
 
 /// The nodes of a cluster.
 pub trait HaPeers: Send + Sync {
-    /// The block `isobar.ha` of this node.
-    fn config(&self) -> HaConfig;
+    /// The HA settings of `tenant` on this node.
+    fn config(&self, tenant: &TenantId) -> HaConfig;
 
     /// What [`export_ha_pairs`] returns on every node, this one too.
     fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
@@ -99,7 +99,7 @@ pub(crate) async fn status(State(state): SharedState, request: Request) -> Resul
         tenants.as_ref().is_none_or(|tenants| tenants.iter().any(|tenant| tenant.as_str() == view.tenant))
     };
     let (enabled, nodes) = match &state.ha {
-        Some(peers) => (peers.config().enabled, peers.collect().await),
+        Some(peers) => (peers.config(&state.settings.default_tenant).enabled, peers.collect().await),
         None => (false, Vec::new()),
     };
     let (mut pairs, mut warnings) = (BTreeMap::<_, MergedPair>::new(), Vec::new());

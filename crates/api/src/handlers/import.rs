@@ -66,21 +66,29 @@ async fn limits(State(state): SharedState, params: Params) -> Response {
     let info = (state.runtime)();
     let tenant = params.tenant();
     let matcher = |matcher: &Matcher| json!({"name": matcher.name(), "type": matcher.op().as_str(), "value": matcher.value()});
-    let mut rules = Vec::new();
-    for (owner, matchers, floor) in &info.series_floors {
-        if owner.as_ref().is_none_or(|owner| *owner == tenant) {
-            let matchers: Vec<Value> = matchers.iter().map(matcher).collect();
-            rules
-                .push(json!({"matchers": matchers, "oldestTimestamp": (*floor > i64::MIN).then_some(floor)}));
-        }
+    let own =
+        info.series_floors.iter().filter(|(owner, ..)| owner.as_ref().is_none_or(|owner| *owner == tenant));
+    let own: Vec<_> = own.map(|(_, matchers, floor)| (matchers, *floor)).collect();
+    let finite = |floor: i64| (floor > i64::MIN).then_some(floor);
+    let rules = own.iter().map(|(matchers, floor)| {
+        json!({"matchers": matchers.iter().map(matcher).collect::<Value>(), "oldestTimestamp": finite(*floor)})
+    });
+
+    let (mut retention, mut oldest) = (info.retention.clone(), info.retention_floor);
+    if let Some((_, time_ms)) = info.tenant_retentions.iter().find(|(owner, _)| *owner == tenant) {
+        // Rules in front of the tenant's own may keep some series for longer; those behind it never apply.
+        let applicable = own.split_inclusive(|(matchers, _)| matchers.is_empty()).next().unwrap_or_default();
+        retention = model::time::format_duration(*time_ms);
+        oldest = oldest.max(applicable.iter().map(|(_, floor)| *floor).min().and_then(finite));
     }
+    let ha = state.ha.as_ref().map(|peers| peers.config(&tenant)).filter(|ha| ha.enabled);
 
     respond(&json!({
         "tenancy": state.settings.tenancy,
-        "replicaLabels": info.replica_labels,
-        "retentionRules": rules,
-        "retention": info.retention,
-        "oldestTimestamp": info.retention_floor,
+        "replicaLabels": ha.iter().flat_map(|ha| ha.replica_labels()).collect::<Value>(),
+        "retentionRules": rules.collect::<Value>(),
+        "retention": retention,
+        "oldestTimestamp": oldest,
         "maxRequestBytes": state.settings.write_limits.max_bytes,
     }))
 }

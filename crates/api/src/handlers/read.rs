@@ -57,7 +57,7 @@ async fn answer(
     let request = remote_read::decode(&body).map_err(refused)?;
     let (frontend, external) = match asked {
         Some(frontend) => (frontend, Labels::empty()),
-        None => (&state.frontend, external_labels(state, &request.queries)),
+        None => (&state.frontend, external_labels(state, &tenant, &request.queries)),
     };
     let question = Question::new(request.queries, external);
     let options = Options { for_frontend: own, ..Options::of(tenant) };
@@ -69,9 +69,9 @@ async fn answer(
 
 /// The external labels, and the replica label that `queries` select. A Prometheus selects its own external labels, and
 /// would otherwise find none of the series that were stored without that one.
-fn external_labels(state: &ApiState, queries: &[ReadQuery]) -> Labels {
+fn external_labels(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQuery]) -> Labels {
     let external = (state.external_labels)();
-    let Some(ha) = state.ha.as_ref().map(|peers| peers.config()).filter(|ha| ha.enabled) else {
+    let Some(ha) = state.ha.as_ref().map(|peers| peers.config(tenant)).filter(|ha| ha.enabled) else {
         return external;
     };
     let selects_replica = |matcher: &&Matcher| {

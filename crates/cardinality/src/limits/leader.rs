@@ -1,26 +1,37 @@
-//! The part of a shard's leader: reports its active series to the ledger, and reserves room there for new ones.
+//! The account of a shard's leader: reports its active series to the ledger, and reserves room there for further ones.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use hashbrown::HashMap;
-use model::seam::{BoxFuture, ShardBatch, ShardSeries};
-use model::{Failure, LimitTable, NodeId, TenantId};
-use replication::{RejectedSeries, SeriesAdmission};
+use hashbrown::{HashMap, HashSet};
+use model::{Failure, LimitTable, NodeId, ShardId, TenantId};
+use parking_lot::Mutex;
+use roaring::RoaringTreemap;
 use storage::Shard;
 use tokio::sync::OwnedMutexGuard;
 
-use super::claims::{Claims, NewSeries, Scope, is_exempt};
-use super::growth::GrowthSketch;
+use super::candidates::{Candidate, KnownSeries};
+use super::claims::{Claims, Scope};
 use super::ledger::Reservation;
-use super::usage::{FAILOVER, TenantUsage};
-use super::{Limiter, Request};
+use super::origins::SeriesOrigins;
+use super::reserves::{Reserve, ReserveScope};
+use super::usage::{Admitted, FAILOVER, Recount, TenantUsage};
+use super::{Limiter, Request, TIMEOUT};
 use crate::{RETRY, blocking, running};
 
+/// The shortest time between two records of a shard's origins.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The shortest and longest time between two recounts. Within these they take 1 % of a core.
 const RECOUNT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
-/// The state of a shard's leader. Its lock is held during requests to the ledger, which therefore arrive in order.
+/// The state of a shard's leader.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LedShard {
+    pub(super) account: Arc<tokio::sync::Mutex<ShardAccount>>,
+    pub(super) known: Arc<Mutex<KnownSeries>>,
+}
+
+/// The counts of a shard. Its lock is held during requests to the ledger, which therefore arrive in order.
 #[derive(Debug, Default)]
 pub(super) struct ShardAccount {
     term: u64,
@@ -32,11 +43,43 @@ pub(super) struct ShardAccount {
     reported_to: Option<(NodeId, u64)>,
     /// Since when the ledger is unavailable, and the last failure.
     outage: Option<(Duration, Failure)>,
+    /// The origins in the coordination store.
+    saved_origins: SeriesOrigins,
+    next_save: Duration,
 }
 
 impl ShardAccount {
     fn note_failure(&mut self, error: Failure, now: Duration) {
         self.outage = Some((self.outage.as_ref().map_or(now, |(since, _)| *since), error));
+    }
+
+    /// Counts the series of all tenants with limits. Blocks.
+    fn recount(&mut self, shard: &Shard, known: &Mutex<KnownSeries>, now_ms: i64, now: Duration) {
+        let Self { tenants, limits, term, .. } = self;
+        for tenant in shard.tenants() {
+            tenants.entry(tenant).or_default();
+        }
+        tenants.retain(|tenant, _| limits.of(tenant.as_str()).limits_series());
+
+        // In this order, the origin of every series below `next_ref` is known.
+        let next_ref = shard.next_ref();
+        tenants.iter().for_each(|(tenant, usage)| usage.note_origins(shard, tenant, known));
+        let origins = known.lock().origins.clone();
+        let (missing, inactive) = (origins.clone(), RoaringTreemap::new());
+        let mut recount = Recount { shard, now_ms, now, next_ref, origins, missing, inactive };
+        let mut full_reserves = HashSet::new();
+        let rules =
+            Scope::Reserve(ReserveScope { reserve: Reserve::Rules, metric: String::new(), is_daily: false });
+        for (tenant, usage) in tenants {
+            let limits = limits.of(tenant.as_str());
+            usage.recount(&mut recount, tenant, limits);
+            full_reserves.extend((usage.count(&rules) >= limits.reserve_size()).then(|| tenant.clone()));
+        }
+
+        // A series that was created meanwhile is still among the admitted ones, which restore its origin.
+        let mut known = known.lock();
+        known.origins.remove_all(&recount.missing);
+        (known.term, known.inactive, known.full_reserves) = (*term, recount.inactive, full_reserves);
     }
 }
 
@@ -45,6 +88,7 @@ impl Limiter {
     async fn recount(
         &self,
         mut account: OwnedMutexGuard<ShardAccount>,
+        known: &Arc<Mutex<KnownSeries>>,
         shard: &Arc<Shard>,
         term: u64,
     ) -> Result<OwnedMutexGuard<ShardAccount>, Failure> {
@@ -53,35 +97,61 @@ impl Limiter {
         if account.term >= term && Arc::ptr_eq(&limits, &account.limits) && !is_due {
             return Ok(account);
         }
-        let (shard, clock, shards) =
-            (Arc::clone(shard), Arc::clone(&self.clock), self.accounts.lock().len() as u32);
+        if account.term < term {
+            let saved_origins = self.load_origins(shard.id());
+            known.lock().origins.merge(&saved_origins);
+            *account = ShardAccount { term, saved_origins, ..ShardAccount::default() };
+        }
+        let (shard, known, clock) = (Arc::clone(shard), Arc::clone(known), Arc::clone(&self.clock));
+        let shards = self.led_shards.lock().len() as u32;
         blocking(move || {
-            if account.term < term {
-                *account = ShardAccount { term, ..ShardAccount::default() };
-            }
-            for tenant in shard.tenants() {
-                account.tenants.entry(tenant).or_default();
-            }
-            account.tenants.retain(|tenant, _| limits.of(tenant.as_str()).limits_series());
-            for (tenant, usage) in &mut account.tenants {
-                usage.recount(&shard, tenant, limits.of(tenant.as_str()), clock.now_ms(), now);
-            }
+            (account.limits, account.reported_to) = (limits, None);
+            account.recount(&shard, &known, clock.now_ms(), now);
             let took = clock.monotonic().saturating_sub(now);
             account.next_recount = now + (took * 100 * shards).clamp(RECOUNT.0, RECOUNT.1);
-            (account.limits, account.reported_to) = (limits, None);
             account
         })
         .await
+    }
+
+    fn load_origins(&self, shard: ShardId) -> SeriesOrigins {
+        let record =
+            running(&self.replication).and_then(|node| node.duties().get(&SeriesOrigins::key(shard)));
+        let origins = record.and_then(|record| record.as_deref().map(SeriesOrigins::decode).transpose());
+        let failed = |error: &Failure| {
+            tracing::warn!(%shard, %error, "failed to read the origins of series; rule output counts against the limits until it is written again");
+        };
+        origins.inspect_err(failed).ok().flatten().unwrap_or_default()
+    }
+
+    /// Saves the origins of a shard's series if they have changed and that is due.
+    pub(super) async fn save_origins(&self, led: &LedShard, shard: ShardId) -> Result<(), Failure> {
+        let origins = {
+            let Ok(mut account) = led.account.try_lock() else { return Ok(()) };
+            let (known, now) = (led.known.lock(), self.clock.monotonic());
+            if now < account.next_save || known.origins == account.saved_origins {
+                return Ok(());
+            }
+            account.next_save = now + SAVE_INTERVAL;
+            known.origins.clone()
+        };
+        let write = (SeriesOrigins::key(shard), Some(origins.clone().encode()?));
+        let store = running(&self.replication)?.duties();
+        let late = |_| Failure::unavailable("the coordination store does not respond", RETRY);
+        tokio::time::timeout(TIMEOUT, store.change(Vec::new(), vec![write])).await.map_err(late)??;
+        led.account.lock().await.saved_origins = origins;
+        Ok(())
     }
 
     /// Brings the counts of a shard up to date, here and in the ledger.
     pub(super) async fn report(
         &self,
         account: OwnedMutexGuard<ShardAccount>,
+        known: &Arc<Mutex<KnownSeries>>,
         shard: &Arc<Shard>,
         term: u64,
     ) -> Result<(), Failure> {
-        let mut account = self.recount(account, shard, term).await?;
+        let mut account = self.recount(account, known, shard, term).await?;
         let ledger = running(&self.replication)?.meta_leader();
         if ledger.is_some() && account.reported_to == ledger && account.outage.is_none() {
             return Ok(());
@@ -97,23 +167,25 @@ impl Limiter {
         Ok(())
     }
 
-    /// For each of `series`, the limit that rejects it. Those that have been admitted before are removed from the list.
-    async fn reserve(
+    /// Takes room for `series`. Returns the positions of those without, each with the scope that is full and its limit.
+    pub(super) async fn reserve(
         &self,
+        led: &LedShard,
         shard: &Arc<Shard>,
         term: u64,
         tenant: &TenantId,
-        series: &mut Vec<NewSeries<'_>>,
-    ) -> Result<Vec<Option<(Scope, u64)>>, Failure> {
-        let mut account = self.recount(self.account(shard.id()).lock_owned().await, shard, term).await?;
-        // While this waited for the lock, a series may have been stored, and removed from the admitted ones.
-        retain_unknown(shard, tenant, series);
+        mut series: Vec<&Candidate>,
+    ) -> Result<Vec<(usize, Scope, u64)>, Failure> {
+        let account = Arc::clone(&led.account).lock_owned().await;
+        let mut account = self.recount(account, &led.known, shard, term).await?;
+        // While this waited for the lock, a series may have been stored, counted, and removed from the admitted ones.
+        retain_uncounted(shard, tenant, &led.known, &mut series);
         let limits = Arc::clone(&account.limits);
         let usage = account.tenants.entry(tenant.clone()).or_default();
-        series.retain(|new| !usage.admitted.contains_key(new.labels));
-        let (claims, units) = Claims::of(limits.of(tenant.as_str()), series);
+        series.retain(|candidate| !usage.admitted.contains_key(&candidate.labels));
+        let (claims, units) = Claims::of(limits.of(tenant.as_str()), &series);
         if claims.scopes.is_empty() {
-            return Ok(vec![None; series.len()]);
+            return Ok(Vec::new());
         }
         let counts = claims.scopes.iter().map(|(scope, _)| usage.count(scope)).collect();
         let mut rooms = Vec::new();
@@ -144,86 +216,29 @@ impl Limiter {
             return Err(Failure::unavailable(format!("failed to check the series limits: {error}"), RETRY));
         }
         usage.book(&claims, &allotment.granted, outage.is_none().then_some(&rooms));
-        let admitted = series.iter().zip(&units).filter(|(_, unit)| allotment.full[**unit].is_none());
-        usage.admitted.extend(admitted.map(|(new, _)| (new.labels.clone(), now)));
-        Ok(units.iter().map(|unit| allotment.full[*unit].map(|scope| claims.scopes[scope].clone())).collect())
-    }
-
-    async fn admit_series(
-        &self,
-        shard: &Arc<Shard>,
-        term: u64,
-        batch: &ShardBatch,
-    ) -> Result<Option<RejectedSeries>, Failure> {
-        let pressure = self.pressure_on(shard.id());
-        let is_limited =
-            |tenant: &&TenantId| pressure.is_some() || self.limits.load().of(tenant.as_str()).limits_series();
-        let Some(tenant) = batch.tenant.as_ref().filter(is_limited) else { return Ok(None) };
-        let mut series = with_labels(batch);
-        retain_unknown(shard, tenant, &mut series);
-        if series.is_empty() {
-            return Ok(None);
-        }
-        let (mut reason, mut metric) = (pressure.transpose()?, None);
-        let mut is_rejected = vec![true; series.len()];
-        if reason.is_some() {
-            self.count_rejected(tenant.as_str(), "memory", series.len());
-        } else {
-            let verdicts = self.reserve(shard, term, tenant, &mut series).await?;
-            is_rejected = verdicts.iter().map(Option::is_some).collect();
-            let exceeded: Vec<(Scope, u64)> = verdicts.into_iter().flatten().collect();
-            for run in exceeded.chunk_by(|a, b| a == b) {
-                self.count_rejected(tenant.as_str(), run[0].0.names().0, run.len());
-            }
-            if let Some((scope, limit)) = exceeded.into_iter().next() {
-                let (key, name) = scope.names();
-                let separator = if name.is_empty() { "" } else { " for " };
-                reason = Some(format!("tenant {tenant} has reached {key} of {limit}{separator}{name}"));
-                if let Scope::Metric(name) = scope {
-                    metric = Some(name);
-                }
+        let mut exceeded = Vec::new();
+        for (Candidate { position, labels, origin, returning, .. }, unit) in series.into_iter().zip(units) {
+            if let Some(full) = allotment.full[unit] {
+                let (scope, limit) = claims.scopes[full].clone();
+                exceeded.push((*position, scope, limit));
+            } else {
+                usage
+                    .admitted
+                    .insert(labels.clone(), Admitted { since: now, origin: *origin, returning: *returning });
             }
         }
-        let mut sketches = self.growth.lock();
-        let sketch =
-            sketches.entry(tenant.clone()).or_insert_with(|| GrowthSketch::new(self.clock.monotonic()));
-        let judged =
-            series.iter().zip(is_rejected).inspect(|(new, is_rejected)| sketch.add(new.labels, *is_rejected));
-        let positions = judged.filter(|(_, is_rejected)| *is_rejected).map(|(new, _)| new.position).collect();
-        Ok(reason.map(|reason| {
-            let cause = sketch.describe(metric.as_deref()).map(|cause| format!(": {cause}"));
-            RejectedSeries { positions, reason: reason + &cause.unwrap_or_default() }
-        }))
+        Ok(exceeded)
     }
 }
 
-/// The series that the router does not know, if they have samples and are subject to limits.
-fn with_labels(batch: &ShardBatch) -> Vec<NewSeries<'_>> {
-    let (mut found, mut before) = (Vec::new(), (0, 0));
-    for (position, (series, end)) in batch.series.iter().zip(&batch.ends).enumerate() {
-        if std::mem::replace(&mut before, *end) != *end
-            && let ShardSeries::New { labels, key } = series
-            && !is_exempt(labels)
-        {
-            found.push(NewSeries { position, labels, key: *key });
-        }
-    }
-    found
-}
-
-fn retain_unknown(shard: &Shard, tenant: &TenantId, series: &mut Vec<NewSeries<'_>>) {
-    let mut refs =
-        shard.refs_of(tenant, &series.iter().map(|new| new.labels).collect::<Vec<_>>()).into_iter();
-    series.retain(|_| refs.next().flatten().is_none());
-}
-
-impl SeriesAdmission for Limiter {
-    fn admit<'a>(
-        &'a self,
-        shard: &'a Arc<Shard>,
-        term: u64,
-        batch: &'a ShardBatch,
-    ) -> BoxFuture<'a, Result<Option<RejectedSeries>, Failure>> {
-        Box::pin(self.admit_series(shard, term, batch))
-    }
+fn retain_uncounted(
+    shard: &Shard,
+    tenant: &TenantId,
+    known: &Mutex<KnownSeries>,
+    series: &mut Vec<&Candidate>,
+) {
+    let labels: Vec<_> = series.iter().map(|candidate| &candidate.labels).collect();
+    let mut refs = shard.refs_of(tenant, &labels).into_iter();
+    let known = known.lock();
+    series.retain(|_| refs.next().flatten().is_none_or(|reference| known.inactive.contains(reference)));
 }

@@ -5,11 +5,13 @@
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use model::{Failure, LimitTable};
+use model::limits::LimitUsage;
+use model::{Failure, TenantLimits};
 use serde::{Deserialize, Serialize};
 
 use super::claims::{Claims, Scope};
 use super::rate::TokenBucket;
+use super::reserves::Reserve;
 use crate::RETRY;
 
 /// How long a new ledger waits for the counts of all shards. One without a quorum sends none.
@@ -113,44 +115,53 @@ impl Ledger {
         account.shards.insert(from.0, own);
         Ok(rooms)
     }
+}
 
-    /// Tenant, key and scope of each limit that is set, with its usage and value. Of the metrics, only the largest.
-    pub(super) fn usage(&self, table: &LimitTable, now: Duration) -> Vec<([String; 3], u64, u64)> {
-        let mut all = Vec::new();
-        for (tenant, account) in &self.tenants {
-            let limits = table.of(tenant);
-            let mut totals: HashMap<&Scope, u64> =
-                HashMap::from([(&Scope::CreatedToday, account.created.series)]);
-            account
-                .shards
-                .values()
-                .flatten()
-                .for_each(|(scope, count)| *totals.entry(scope).or_default() += count);
-            let metrics = totals.iter().filter(|(scope, _)| matches!(scope, Scope::Metric(_)));
-            let largest = metrics.max_by_key(|(scope, count)| (**count, scope.names()));
-            let scopes =
-                [(Scope::All, limits.max_series), (Scope::CreatedToday, limits.max_new_series_per_day)]
-                    .into_iter()
-                    .chain(largest.map(|(scope, _)| ((*scope).clone(), limits.max_series_per_metric)))
-                    .chain(
-                        limits
-                            .limits_per_label_set
-                            .iter()
-                            .map(|(set, limit)| (Scope::of_label_set(set), *limit)),
-                    );
-            let mut add = |(key, scope): (&str, &str), used, limit| {
-                all.extend((limit > 0).then(|| ([tenant, key, scope].map(str::to_owned), used, limit)));
-            };
-            scopes.for_each(|(scope, limit)| {
-                add(scope.names(), totals.get(&scope).copied().unwrap_or(0), limit)
+impl TenantAccount {
+    /// The usage of each limit that is set. Of the metrics, and of the bounds of each reserve, only the fullest.
+    pub(super) fn usage(&self, limits: &TenantLimits, now: Duration) -> Vec<LimitUsage> {
+        let mut totals: HashMap<&Scope, u64> = HashMap::from([(&Scope::CreatedToday, self.created.series)]);
+        self.shards.values().flatten().for_each(|(scope, count)| *totals.entry(scope).or_default() += count);
+        let fullest = |limit_of: &dyn Fn(&Scope) -> Option<u64>| {
+            let scopes = totals.iter().filter_map(|(scope, count)| Some((*scope, *count, limit_of(scope)?)));
+            let fullest = scopes.max_by_key(|(scope, count, limit)| {
+                ((u128::from(*count) << 64).checked_div(u128::from(*limit)), scope.metric(), scope.is_daily())
             });
-            add(
-                ("max_samples_per_second", ""),
-                account.samples.rate(now) as u64,
-                limits.max_samples_per_second,
-            );
+            fullest.map(|(scope, _, limit)| (scope.clone(), limit))
+        };
+
+        let mut scopes = vec![
+            (Scope::All, limits.max_series),
+            (Scope::CreatedToday, limits.max_new_series_per_day),
+            (Scope::Metadata, limits.metadata_limit()),
+        ];
+        scopes.extend(fullest(&|scope| {
+            matches!(scope, Scope::Metric(_)).then_some(limits.max_series_per_metric)
+        }));
+        scopes.extend(
+            limits.limits_per_label_set.iter().map(|(set, limit)| (Scope::of_label_set(set), *limit)),
+        );
+        for reserve in Reserve::ALL {
+            scopes.extend(fullest(&|scope| match scope {
+                Scope::Reserve(scope) if scope.reserve == reserve => Some(scope.limit(limits)),
+                _ => None,
+            }));
         }
-        all
+
+        let usage = scopes.iter().map(|(scope, limit)| {
+            (scope.key(), scope.name(), totals.get(scope).copied().unwrap_or(0), *limit)
+        });
+        let rate = (
+            "max_samples_per_second",
+            String::new(),
+            self.samples.rate(now) as u64,
+            limits.max_samples_per_second,
+        );
+        usage
+            .chain([rate])
+            .filter(|(.., limit)| *limit > 0)
+            .map(|(key, scope, used, limit)| LimitUsage { key: key.to_owned(), scope, used, limit })
+            .collect()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Weak;
 
+use model::limits::LimitUsage;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
@@ -13,14 +14,14 @@ pub(super) struct UsageCollector(pub(super) Weak<Limiter>);
 
 impl Collector for UsageCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let usage = self.0.upgrade().and_then(|limiter| limiter.usage().ok()).unwrap_or_default();
+        let usage = self.0.upgrade().and_then(|limiter| limiter.usage(None).ok()).unwrap_or_default();
         let families = [
             ("isobar_tenant_limit_usage", "A tenant's usage of a limit in the whole cluster"),
             ("isobar_tenant_limit", "A limit of a tenant"),
         ];
         for (at, (name, help)) in families.into_iter().enumerate() {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for ([tenant, key, scope], used, limit) in &usage {
+            for (tenant, LimitUsage { key, scope, used, limit }) in &usage {
                 let labels = [("tenant", tenant.as_str()), ("limit", key), ("scope", scope)];
                 family.encode_family(&labels)?.encode_gauge(&(*[used, limit][at] as f64))?;
             }

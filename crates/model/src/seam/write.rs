@@ -45,13 +45,17 @@ pub struct BatchSeries {
 }
 
 /// What produced a batch, which decides the limits that apply to it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum WriteOrigin {
-    /// A client or a scrape target.
+    /// A client.
     #[default]
     External,
     /// A rule, an SLO or an aggregation.
     Rule,
+    /// The scraper: the series of a target, followed by the report of the scrape.
+    Scrape,
+    /// An import of history.
+    Import,
 }
 
 /// Samples of one tenant as they came in, not yet routed.
@@ -90,7 +94,7 @@ pub struct WriteBatch {
     pub is_delta: bool,
     /// Set for remote write, the only samples in which HA pairs are deduplicated.
     pub is_remote_write: bool,
-    /// What produced it.
+    /// What produced it. Scrapes and imports need not set it: see [`Self::effective_origin`].
     pub origin: WriteOrigin,
 }
 
@@ -115,6 +119,15 @@ impl WriteBatch {
             is_delta: false,
             is_remote_write: false,
             origin: WriteOrigin::External,
+        }
+    }
+
+    /// What produced it, including scrapes and imports.
+    pub fn effective_origin(&self) -> WriteOrigin {
+        match self.origin {
+            WriteOrigin::External if self.scrape.is_some() => WriteOrigin::Scrape,
+            WriteOrigin::External if self.backfill => WriteOrigin::Import,
+            origin => origin,
         }
     }
 
@@ -374,6 +387,8 @@ pub struct ShardBatch {
     pub ignores_window: bool,
     /// See [`WriteBatch::is_delta`]. Older nodes cannot decode a batch that has it set.
     pub is_delta: bool,
+    /// What produced it. Older nodes ignore it, and their batches arrive as [`WriteOrigin::External`].
+    pub origin: WriteOrigin,
 }
 
 /// The answer to a committed [`ShardBatch`].

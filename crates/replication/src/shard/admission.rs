@@ -1,26 +1,40 @@
-//! The point at which a shard's leader has new series admitted, before it plans their batch.
+//! The point at which a shard's leader has series and metadata admitted, before it plans their batch.
 
 use std::sync::Arc;
 
 use model::Failure;
-use model::seam::{BoxFuture, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
+use model::seam::{BoxFuture, Counts, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use storage::Shard;
 
 use super::LocalShards;
 use super::write::ShardHandle;
 
-/// Decides which series may be created.
+/// Decides which series may be created or become active again, and which metadata is kept.
 pub trait SeriesAdmission: Send + Sync {
-    /// The series of `batch` that `shard`, which this node leads in `term`, must not create. A failure fails the batch.
+    /// Whether `batch` needs admission although it names all its series by ref and has no metadata.
+    fn checks_known_series(&self, batch: &ShardBatch) -> bool;
+
+    /// What `shard`, which this node leads in `term`, must not store of `batch`. A failure fails the batch.
     fn admit<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
         term: u64,
         batch: &'a ShardBatch,
-    ) -> BoxFuture<'a, Result<Option<RejectedSeries>, Failure>>;
+    ) -> BoxFuture<'a, Result<Exclusions, Failure>>;
 }
 
-/// New series that are over a limit.
+/// The parts of a batch that are not stored. All positions ascend.
+#[derive(Debug, Default)]
+pub struct Exclusions {
+    /// Series that are over a limit.
+    pub rejected: Option<RejectedSeries>,
+    /// Series that do not exist and have only staleness markers. There is nothing to end, so these count as written.
+    pub lone_markers: Vec<usize>,
+    /// Entries of metadata that are over a limit.
+    pub metadata: Vec<usize>,
+}
+
+/// Series that are over a limit.
 #[derive(Debug)]
 pub struct RejectedSeries {
     /// Their positions in the batch, ascending.
@@ -30,30 +44,62 @@ pub struct RejectedSeries {
 }
 
 impl LocalShards {
-    /// Commits the series of `batch` that exist or are admitted.
+    /// Commits the parts of `batch` that are admitted.
     pub(super) async fn write_admitted(
         &self,
         handle: &ShardHandle,
-        batch: Arc<ShardBatch>,
+        mut batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        let has_labels = batch.series.iter().any(|series| matches!(series, ShardSeries::New { .. }));
-        let Some(admission) = self.admission.get().filter(|_| has_labels) else {
-            return handle.write(batch).await;
+        let may_add = !batch.metadata.is_empty()
+            || batch.series.iter().any(|series| matches!(series, ShardSeries::New { .. }));
+        let admission =
+            self.admission.get().filter(|admission| may_add || admission.checks_known_series(&batch));
+        let Some(admission) = admission else { return handle.write(batch).await };
+        let term = match handle.group.leading() {
+            Some(term) => term,
+            None => handle.group.wait_leading(self.context.config.leader_wait).await?,
         };
-        let term = handle.group.wait_leading(self.context.config.leader_wait).await?;
-        let rejected = admission.admit(&handle.shard, term, &batch).await.map_err(ShardWriteError::Failed)?;
-        let Some(RejectedSeries { positions, reason }) = rejected else { return handle.write(batch).await };
-        let (kept, first_timestamp) = without_samples_of(&batch, &positions);
-        let count = batch.samples.len() + batch.histograms.len() - kept.samples.len() - kept.histograms.len();
-        let mut report = handle.write(Arc::new(kept)).await?;
-        report.rejected.insert(RejectReason::SeriesLimit, count as u64);
-        let first = positions.first().zip(first_timestamp);
-        report
-            .rejections
-            .extend(first.map(|(at, timestamp)| (*at as u32, timestamp, RejectReason::SeriesLimit)));
-        report.exceeded_limit = Some(reason).filter(|_| self.context.has_newest_format());
+        let Exclusions { rejected, lone_markers, metadata } =
+            admission.admit(&handle.shard, term, &batch).await.map_err(ShardWriteError::Failed)?;
+
+        if !metadata.is_empty() {
+            let entries = batch.metadata.iter().enumerate();
+            let kept =
+                entries.filter(|(at, _)| metadata.binary_search(at).is_err()).map(|(_, entry)| entry.clone());
+            let kept = kept.collect();
+            Arc::make_mut(&mut batch).metadata = kept;
+        }
+        let (markers, _) = remove_samples(&mut batch, &lone_markers);
+        let positions = rejected.as_ref().map_or(&[][..], |rejected| &rejected.positions);
+        let (removed, first_timestamp) = remove_samples(&mut batch, positions);
+
+        let mut report = handle.write(batch).await?;
+        report.written += markers;
+        if let Some(RejectedSeries { positions, reason }) = rejected {
+            report.rejected.insert(RejectReason::SeriesLimit, removed.samples + removed.histograms);
+            let first = positions.first().zip(first_timestamp);
+            report
+                .rejections
+                .extend(first.map(|(at, timestamp)| (*at as u32, timestamp, RejectReason::SeriesLimit)));
+            report.exceeded_limit = Some(reason).filter(|_| self.context.has_newest_format());
+        }
         Ok(report)
     }
+}
+
+/// Removes the samples of some series. Returns their number and the first timestamp among them.
+fn remove_samples(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, Option<i64>) {
+    if positions.is_empty() {
+        return (Counts::default(), None);
+    }
+    let (kept, first_timestamp) = without_samples_of(batch, positions);
+    let removed = Counts {
+        samples: (batch.samples.len() - kept.samples.len()) as u64,
+        histograms: (batch.histograms.len() - kept.histograms.len()) as u64,
+        exemplars: 0,
+    };
+    *batch = Arc::new(kept);
+    (removed, first_timestamp)
 }
 
 /// The batch without the samples of some series, and the first timestamp among these. The series stay listed, so that the

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use model::seam::{FencingToken, HaReplica, ScrapeMark, ShardBatch, ShardSeries};
+use model::seam::{FencingToken, HaReplica, ScrapeMark, ShardBatch, ShardSeries, WriteOrigin};
 use model::{Epoch, Exemplar, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId};
 
 use super::encoding::{ABSENT, Malformed, WireDecoder, WireEncoder};
@@ -28,7 +28,23 @@ const IGNORES_WINDOW: u8 = 64;
 /// The last free bit: another flag needs a new version.
 const DELTA: u8 = 128;
 
-/// The bytes of `batch`.
+/// The number of an origin, which is sent beside the bytes of its batch.
+pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
+    match origin {
+        WriteOrigin::External => 0,
+        WriteOrigin::Rule => 1,
+        WriteOrigin::Scrape => 2,
+        WriteOrigin::Import => 3,
+    }
+}
+
+/// An origin that only a newer node knows counts as external.
+pub(crate) fn decode_origin(number: u32) -> WriteOrigin {
+    let known = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::Import];
+    known.into_iter().find(|origin| encode_origin(*origin) == number).unwrap_or_default()
+}
+
+/// The bytes of `batch`, without its origin.
 pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     let mut out = WireEncoder(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
     out.byte(if batch.replicas.is_empty() { VERSION } else { VERSION_WITH_REPLICAS });

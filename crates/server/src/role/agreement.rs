@@ -208,7 +208,7 @@ impl ConfigComparison {
                 retention.map_or_else(none, |rules| format!("{:016x}", rules.fingerprint())),
             ),
             ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
-            ("tenant-limits", true, limits.map_or_else(none, |limits| digest(&format!("{limits:?}")))),
+            ("tenant-limits", true, limits.map_or_else(none, |limits| digest(&limits.comparable_text()))),
             ("otlp-deltas", true, format!("{:?}", self.delta_mode).to_lowercase()),
             ("rule-files", rule, summary.rule_files.unwrap_or_else(none)),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),

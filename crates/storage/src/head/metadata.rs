@@ -11,15 +11,26 @@ const MAX_ENTRIES: usize = 10;
 
 /// The entries of each tenant's families, newest first.
 #[derive(Debug, Default)]
-pub(crate) struct MetadataTable(BTreeMap<(u32, String), Vec<MetricMetadata>>);
+pub(crate) struct MetadataTable {
+    families: BTreeMap<(u32, String), Vec<MetricMetadata>>,
+    /// The number of entries, by tenant.
+    counts: BTreeMap<u32, usize>,
+}
 
 impl MetadataTable {
     pub(crate) fn of_family(&self, tenant: u32, family: &str) -> &[MetricMetadata] {
-        self.0.get(&(tenant, family.to_owned())).map_or(&[], Vec::as_slice)
+        self.families.get(&(tenant, family.to_owned())).map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn of_tenant(&self, tenant: u32) -> impl Iterator<Item = &MetricMetadata> {
-        self.0.range((tenant, String::new())..(tenant + 1, String::new())).flat_map(|(_, entries)| entries)
+        self.families
+            .range((tenant, String::new())..(tenant + 1, String::new()))
+            .flat_map(|(_, entries)| entries)
+    }
+
+    /// The number of entries of a tenant.
+    pub(crate) fn count(&self, tenant: u32) -> usize {
+        self.counts.get(&tenant).copied().unwrap_or(0)
     }
 
     pub(crate) fn contains(&self, tenant: u32, item: &MetricMetadata) -> bool {
@@ -29,10 +40,11 @@ impl MetadataTable {
     /// Returns whether the table changed.
     pub(crate) fn add(&mut self, tenant: u32, item: MetricMetadata) -> bool {
         let known = self.of_family(tenant, &item.family);
-        if known.contains(&item) || (known.is_empty() && self.0.len() >= MAX_FAMILIES) {
+        if known.contains(&item) || (known.is_empty() && self.families.len() >= MAX_FAMILIES) {
             return false;
         }
-        let entries = self.0.entry((tenant, item.family.clone())).or_default();
+        let entries = self.families.entry((tenant, item.family.clone())).or_default();
+        *self.counts.entry(tenant).or_default() += usize::from(entries.len() < MAX_ENTRIES);
         entries.truncate(MAX_ENTRIES - 1);
         entries.reserve_exact(1);
         entries.insert(0, item);
@@ -41,7 +53,9 @@ impl MetadataTable {
 
     /// Restores what [`Self::of_family`] returned.
     pub(crate) fn load(&mut self, tenant: u32, family: &str, entries: Vec<MetricMetadata>) {
-        self.0.insert((tenant, family.to_owned()), entries);
+        let count = self.counts.entry(tenant).or_default();
+        *count += entries.len();
+        *count -= self.families.insert((tenant, family.to_owned()), entries).map_or(0, |old| old.len());
     }
 }
 
@@ -58,5 +72,6 @@ mod tests {
         assert!(!table.add(1, item(5)));
         assert_eq!(table.of_family(1, "a"), (2..12).rev().map(item).collect::<Vec<_>>());
         assert_eq!([0, 1, 2].map(|tenant| table.of_tenant(tenant).count()), [0, 10, 0]);
+        assert_eq!([0, 1, 2].map(|tenant| table.count(tenant)), [0, 10, 0]);
     }
 }

@@ -154,10 +154,12 @@ fn runtime_info(
         let reload_error = configuration.state.error();
         let floors = configuration.replication.requested_floors().0.into_iter();
         let loaded = configuration.current.load();
-        let ha = &loaded.isobar.ha;
+        let of_tenants = loaded.isobar.retention.iter().filter(|rule| rule.matchers.is_empty());
         RuntimeInfo {
             series_floors: floors.map(|(series, floor)| (series.tenant, series.matchers, floor)).collect(),
-            replica_labels: ha.replica_labels().filter(|_| ha.enabled).map(str::to_owned).collect(),
+            tenant_retentions: of_tenants
+                .filter_map(|rule| Some((rule.tenant.clone()?, rule.time_ms)))
+                .collect(),
             reload_success,
             reload_error,
             last_config_ms,

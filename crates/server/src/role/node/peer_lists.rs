@@ -70,8 +70,8 @@ impl PeerLists for Members {
 struct PairSources(Members, Arc<Ingest>);
 
 impl HaPeers for PairSources {
-    fn config(&self) -> HaConfig {
-        self.1.ha()
+    fn config(&self, tenant: &model::TenantId) -> HaConfig {
+        self.1.ha(tenant)
     }
 
     fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>> {

@@ -1,4 +1,4 @@
-//! The cardinality statistics behind the API: series counts, and the metric reads of all nodes.
+//! The cardinality statistics behind the API: series counts, the usage of limits, and the metric reads of all nodes.
 //!
 //! Each node adds its reads to the coordination store (`reads/TENANT`) from time to time, so they outlive stateless nodes.
 
@@ -6,10 +6,11 @@ use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cardinality::Explorer;
+use cardinality::{Explorer, Limiter};
 use futures::future::join_all;
+use model::limits::LimitUsage;
 use model::seam::{BoxFuture, CardinalityReport, CardinalityRequest, Clock};
-use model::{Failure, TenantId};
+use model::{Failure, TenantId, TenantLimits};
 use query::{Frontend, MetricReads};
 use replication::Replication;
 use replication::coordination::{Coordinator, Responder};
@@ -22,6 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct CardinalityStatistics {
     explorer: Arc<Explorer>,
+    limiter: Arc<Limiter>,
     frontend: Frontend,
     replication: Weak<Replication>,
     store: Coordinator,
@@ -38,10 +40,15 @@ fn json<T>(result: serde_json::Result<T>) -> Result<T, Failure> {
 }
 
 impl CardinalityStatistics {
-    pub(super) fn start(replication: &Arc<Replication>, frontend: &Frontend) -> Arc<Self> {
+    pub(super) fn start(
+        replication: &Arc<Replication>,
+        frontend: &Frontend,
+        limiter: &Arc<Limiter>,
+    ) -> Arc<Self> {
         let clock = replication.agreed_clock();
         let statistics = Arc::new(Self {
             explorer: Explorer::start(replication),
+            limiter: Arc::clone(limiter),
             frontend: frontend.clone(),
             replication: Arc::downgrade(replication),
             store: replication.duties(),
@@ -104,6 +111,14 @@ impl CardinalityStatistics {
 impl api::CardinalitySource for CardinalityStatistics {
     fn count(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>> {
         Box::pin(self.explorer.count(request))
+    }
+
+    fn limits(&self, tenant: &TenantId) -> TenantLimits {
+        self.limiter.limits_of(tenant)
+    }
+
+    fn limit_usage<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>> {
+        Box::pin(self.limiter.usage_of(tenant))
     }
 
     fn reads<'a>(

@@ -1,9 +1,75 @@
-//! The series in memory, as series limits count them.
+//! The series and the metadata in memory, as limits count them.
 
-use model::{Labels, STALE_NAN_BITS, TenantId};
+use std::sync::Arc;
 
+use hashbrown::HashSet;
+use model::{Labels, MetricMetadata, STALE_NAN_BITS, TenantId};
+
+use crate::head::Head;
 use crate::head::source::NO_SERIES;
 use crate::shard::{CHUNK, Shard};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    Active,
+    /// By a recent staleness marker.
+    Ended,
+    Idle,
+}
+
+impl Head {
+    /// Samples up to `since` (ms) are not recent.
+    fn activity(&self, (id, slot): (u32, u32), since: i64) -> Activity {
+        let source = &self.sources[id];
+        if self.last_written(id, slot as usize) <= since || source.gone.contains(&slot) {
+            Activity::Idle
+        } else if source.slots[slot as usize].bits == STALE_NAN_BITS {
+            Activity::Ended
+        } else {
+            Activity::Active
+        }
+    }
+}
+
+/// Series by ref and position in the index.
+type SeriesList = Vec<(u64, u32)>;
+
+/// The series of one source.
+#[derive(Default)]
+struct SourceSeries {
+    key: u128,
+    /// With whether the value is 0.
+    active: Vec<(u64, u32, bool)>,
+    /// Those that its latest staleness markers ended.
+    ended_last: SeriesList,
+    inactive: Vec<u64>,
+}
+
+impl SourceSeries {
+    fn of(head: &Head, id: u32, since: i64, next_ref: u64) -> Self {
+        let Some(source) = head.sources.get(id) else { return Self::default() };
+        let (mut found, mut ended_at) = (Self { key: source.key, ..Self::default() }, i64::MIN);
+        for (at, slot) in (0u32..).zip(&source.slots) {
+            if slot.series == NO_SERIES || head.series.is_evicted(slot.series) {
+                continue;
+            }
+            let reference = head.series.reference(slot.series);
+            match head.activity((id, at), since) {
+                _ if reference >= next_ref => {}
+                Activity::Active => found.active.push((reference, slot.series, slot.bits == 0)),
+                Activity::Ended if slot.last >= ended_at => {
+                    if slot.last > ended_at {
+                        found.inactive.extend(found.ended_last.drain(..).map(|(reference, _)| reference));
+                        ended_at = slot.last;
+                    }
+                    found.ended_last.push((reference, slot.series));
+                }
+                Activity::Ended | Activity::Idle => found.inactive.push(reference),
+            }
+        }
+        found
+    }
+}
 
 impl Shard {
     /// The tenants that ever had a series.
@@ -23,39 +89,89 @@ impl Shard {
         refs
     }
 
-    /// Gives `each` the labels with these `names` of the series that were written after `since` (ms) and have not ended.
-    /// Returns the ref from which on series are left out because they were created meanwhile. Blocks.
-    pub fn visit_active(
+    /// The labels and the newest timestamp of each series that has ended or was last written up to `since` (ms); `None` for
+    /// active and unknown ones.
+    pub fn inactive_series(&self, tenant: &TenantId, refs: &[u64], since: i64) -> Vec<Option<(Labels, i64)>> {
+        let mut found = Vec::with_capacity(refs.len());
+        for part in refs.chunks(CHUNK) {
+            let head = &self.state.read().head;
+            let tenant = head.find_tenant(tenant.as_str());
+            found.extend(part.iter().map(|reference| {
+                let sid =
+                    head.series.by_ref(*reference).filter(|sid| Some(head.series.tenant(*sid)) == tenant)?;
+                let (source, slot) = head.series.place(sid);
+                let is_inactive = head.activity((source, slot), since) != Activity::Active;
+                is_inactive.then(|| (head.labels(sid), head.sources[source].slots[slot as usize].last))
+            }));
+        }
+        found
+    }
+
+    /// Returns for a series of `tenant` the oldest timestamp that the retention accepts now.
+    pub fn retention_floors<'a>(&self, tenant: &'a TenantId) -> impl Fn(&Labels) -> i64 + use<'a> {
+        let head = &self.state.read().head;
+        let (floor, floors) = (head.floor, Arc::clone(&head.series_floors));
+        move |labels| floor.max(floors.of(tenant, labels))
+    }
+
+    /// Series that are created from now on get this ref or a higher one.
+    pub fn next_ref(&self) -> u64 {
+        self.state.read().head.next_ref
+    }
+
+    /// Gives `each` the ref of every series below `next_ref`, and its labels with these `names` if it is active: written after
+    /// `since` (ms), and not ended. If `names` include the metric name, the series that a failed scrape ended are active too
+    /// while their target is down, since they are about to return. Blocks.
+    pub fn visit_activity(
         &self,
         tenant: &TenantId,
-        since: i64,
+        (since, next_ref): (i64, u64),
         names: &[String],
-        each: &mut dyn FnMut(Labels),
-    ) -> u64 {
+        each: &mut dyn FnMut(u64, Option<Labels>),
+    ) {
         let _picking = self.picking.read();
-        let (next_ref, index, sources) = {
+        let (index, sources) = {
             let head = &self.state.read().head;
-            let Some((number, index)) = head.index_of(tenant) else { return head.next_ref };
+            let Some((number, index)) = head.index_of(tenant) else { return };
             let sources = head.sources.with_ids().filter(|(_, source)| source.tenant == number);
-            (head.next_ref, index, sources.map(|(id, _)| id).collect::<Vec<_>>())
+            (index, sources.map(|(id, _)| id).collect::<Vec<_>>())
         };
-        let mut active = Vec::new();
+        // A large target has several sources with the same key, and `up` in one of them.
+        let (mut down, mut ended) = (HashSet::new(), Vec::new());
         for id in sources {
-            {
-                let head = &self.state.read().head;
-                let Some(source) = head.sources.get(id) else { continue };
-                let slots = source.slots.iter().enumerate().filter(|(at, slot)| {
-                    slot.series != NO_SERIES
-                        && slot.bits != STALE_NAN_BITS
-                        && head.last_written(id, *at) > since
-                        && !source.gone.contains(&(*at as u32))
-                        && !head.series.is_evicted(slot.series)
-                        && head.series.reference(slot.series) < next_ref
-                });
-                active.extend(slots.map(|(_, slot)| slot.series));
+            let SourceSeries { key, active, ended_last, inactive } =
+                SourceSeries::of(&self.state.read().head, id, since, next_ref);
+            inactive.into_iter().for_each(|reference| each(reference, None));
+            ended.extend((!ended_last.is_empty()).then_some((key, ended_last)));
+            let index = index.read();
+            let mut labels_of = index.label_reader(Some(names));
+            for (reference, sid, is_zero) in active {
+                let labels = labels_of(sid);
+                if is_zero && labels.metric_name() == "up" {
+                    down.insert(key);
+                }
+                each(reference, Some(labels));
             }
-            active.drain(..).map(index.read().label_reader(Some(names))).for_each(&mut *each);
         }
-        next_ref
+        for (key, series) in ended {
+            let (index, is_down) = (index.read(), down.contains(&key));
+            let mut labels_of = index.label_reader(Some(names));
+            series.into_iter().for_each(|(reference, sid)| each(reference, is_down.then(|| labels_of(sid))));
+        }
+    }
+
+    /// The number of metadata entries of `tenant`.
+    pub fn metadata_count(&self, tenant: &TenantId) -> u64 {
+        let head = &self.state.read().head;
+        head.find_tenant(tenant.as_str()).map_or(0, |tenant| head.metadata.count(tenant) as u64)
+    }
+
+    /// The positions of those of `entries` that are not stored.
+    pub fn unknown_metadata(&self, tenant: &TenantId, entries: &[MetricMetadata]) -> Vec<usize> {
+        let head = &self.state.read().head;
+        let tenant = head.find_tenant(tenant.as_str());
+        let is_stored =
+            |at: &usize| tenant.is_some_and(|tenant| head.metadata.contains(tenant, &entries[*at]));
+        (0..entries.len()).filter(|at| !is_stored(at)).collect()
     }
 }

@@ -1,0 +1,165 @@
+//! Finds the series of a batch that need room: those that it would create, and inactive ones that it would bring back.
+
+use hashbrown::HashSet;
+use model::seam::{ShardBatch, ShardSeries, WriteOrigin};
+use model::{Labels, METRIC_NAME, SCRAPE_REPORT_NAMES, TenantId, is_stale};
+use parking_lot::Mutex;
+use roaring::RoaringTreemap;
+use storage::Shard;
+
+use super::origins::SeriesOrigins;
+use super::reserves::Reserve;
+
+/// A series that needs room.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    /// In the batch.
+    pub(super) position: usize,
+    pub(super) labels: Labels,
+    /// The same for the series of a classic histogram or summary.
+    pub(super) key: u64,
+    pub(super) origin: WriteOrigin,
+    /// `None` for a new series.
+    pub(super) returning: Option<Returning>,
+}
+
+/// An inactive series that is still in memory.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Returning {
+    pub(super) reference: u64,
+    /// The timestamp of its newest sample.
+    pub(super) last_ms: i64,
+}
+
+impl Candidate {
+    pub(super) fn reserve(&self) -> Option<Reserve> {
+        Reserve::of(self.origin, self.labels.metric_name())
+    }
+}
+
+/// What every write of a limited tenant consults. Unlike the shard's account, it is never locked during a request.
+#[derive(Debug, Default)]
+pub(super) struct KnownSeries {
+    /// The term of the last recount.
+    pub(super) term: u64,
+    /// The series that it did not count.
+    pub(super) inactive: RoaringTreemap,
+    pub(super) origins: SeriesOrigins,
+    /// Tenants whose rules have filled their reserve. Existing series that they write to keep counting against the limits.
+    pub(super) full_reserves: HashSet<TenantId>,
+}
+
+/// A batch, with the refs of the series that exist.
+pub(super) struct ResolvedBatch<'a> {
+    shard: &'a Shard,
+    tenant: &'a TenantId,
+    batch: &'a ShardBatch,
+    refs: Vec<Option<u64>>,
+}
+
+impl<'a> ResolvedBatch<'a> {
+    pub(super) fn new(shard: &'a Shard, tenant: &'a TenantId, batch: &'a ShardBatch) -> Self {
+        let labelled = batch.series.iter().filter_map(|series| match series {
+            ShardSeries::New { labels, .. } => Some(labels),
+            ShardSeries::Known(_) => None,
+        });
+        let mut found = shard.refs_of(tenant, &labelled.collect::<Vec<_>>()).into_iter();
+        let refs = batch.series.iter().map(|series| match series {
+            ShardSeries::New { .. } => found.next().flatten(),
+            ShardSeries::Known(reference) => Some(reference.0),
+        });
+        Self { shard, tenant, batch, refs: refs.collect() }
+    }
+
+    /// The origin of one series. The scraper appends its report, so an earlier `up` is the target's own.
+    fn origin(&self, position: usize) -> WriteOrigin {
+        match self.batch.origin {
+            WriteOrigin::Scrape if position + SCRAPE_REPORT_NAMES.len() < self.refs.len() => {
+                WriteOrigin::External
+            }
+            origin => origin,
+        }
+    }
+
+    fn existing(&self) -> impl Iterator<Item = (usize, u64)> {
+        self.refs.iter().enumerate().filter_map(|(position, reference)| Some((position, (*reference)?)))
+    }
+
+    /// For each sample of a series that is accepted from `oldest` on, whether it is a staleness marker.
+    fn accepted_samples(&self, position: usize, oldest: i64) -> impl Iterator<Item = bool> {
+        let ShardBatch { ends, samples, histograms, min_timestamp, max_timestamp, .. } = self.batch;
+        let from = position.checked_sub(1).and_then(|before| ends.get(before)).copied().unwrap_or_default();
+        let until = ends.get(position).copied().unwrap_or(from);
+        let floats = samples.get(from.0 as usize..until.0 as usize).unwrap_or_default().iter();
+        let histograms = histograms.get(from.1 as usize..until.1 as usize).unwrap_or_default().iter();
+        let times = oldest.max(*min_timestamp)..=*max_timestamp;
+        floats
+            .map(|sample| (sample.timestamp, is_stale(sample.value)))
+            .chain(histograms.map(|(timestamp, histogram)| (*timestamp, histogram.is_stale())))
+            .filter_map(move |(timestamp, is_marker)| times.contains(&timestamp).then_some(is_marker))
+    }
+
+    /// The series that would be created: those with samples, and those with nothing but staleness markers.
+    pub(super) fn new_series(&self) -> (Vec<Candidate>, Vec<Candidate>) {
+        let (mut with_samples, mut with_markers) = (Vec::new(), Vec::new());
+        if self.refs.iter().all(Option::is_some) {
+            return (with_samples, with_markers);
+        }
+        let floor_of = self.shard.retention_floors(self.tenant);
+        for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate() {
+            let (ShardSeries::New { labels, key }, None) = (series, reference) else { continue };
+            let Some(only_markers) = self.accepted_samples(position, floor_of(labels)).reduce(|a, b| a && b)
+            else {
+                continue;
+            };
+            let origin = self.origin(position);
+            // An import is verified sample by sample, markers included.
+            let is_lone = only_markers && origin != WriteOrigin::Import;
+            let list = if is_lone { &mut with_markers } else { &mut with_samples };
+            list.push(Candidate { position, labels: labels.clone(), key: *key, origin, returning: None });
+        }
+        (with_samples, with_markers)
+    }
+
+    /// Learns the origins of existing series: they may predate this leader or the tenant's limits.
+    pub(super) fn note_origins(&self, known: &Mutex<KnownSeries>) {
+        if !matches!(self.batch.origin, WriteOrigin::Rule | WriteOrigin::Scrape) {
+            return;
+        }
+        let mut known = known.lock();
+        if self.batch.origin == WriteOrigin::Rule && known.full_reserves.contains(self.tenant) {
+            return;
+        }
+        for (position, reference) in self.existing() {
+            let origin = self.origin(position);
+            if origin != WriteOrigin::External {
+                known.origins.set(reference, origin);
+            }
+        }
+    }
+
+    /// The series that would become active again. Samples up to `since` (ms) keep none active.
+    pub(super) fn returning_series(
+        &self,
+        known: &Mutex<KnownSeries>,
+        term: u64,
+        since: i64,
+    ) -> Vec<Candidate> {
+        let (positions, refs): (Vec<usize>, Vec<u64>) = {
+            let known = known.lock();
+            self.existing()
+                .filter(|(_, reference)| known.term != term || known.inactive.contains(*reference))
+                .unzip()
+        };
+        let inactive = self.shard.inactive_series(self.tenant, &refs, since);
+        let candidate = |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
+            let (labels, last_ms) = series?;
+            self.accepted_samples(position, last_ms.saturating_add(1)).find(|is_marker| !is_marker)?;
+            let key =
+                labels.filtered(|name| ![METRIC_NAME, "le", "quantile"].contains(&name)).hash128() as u64;
+            let returning = Some(Returning { reference, last_ms });
+            Some(Candidate { position, labels, key, origin: self.origin(position), returning })
+        };
+        positions.into_iter().zip(refs).zip(inactive).filter_map(candidate).collect()
+    }
+}
