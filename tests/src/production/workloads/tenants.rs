@@ -1,6 +1,7 @@
-//! A tenant at its series limit: it loses no sample, gets no further series, and sees no other tenant's data.
+//! A tenant at its series limit: it loses no sample, gets no further series, and sees no other tenant's data. Its recording rule
+//! and the alert on that start at the limit, and are stored and delivered all the same.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 use serde_json::json;
 
@@ -9,20 +10,66 @@ use crate::cluster::Cluster;
 use crate::production::client::{Api, Request};
 use crate::production::config::Config;
 use crate::production::sender::Sender;
-use crate::production::wait::now_ms;
+use crate::production::wait::{now_ms, wait_for};
+use crate::receivers::Receivers;
 use crate::remote_write::Series;
 use crate::tls::User;
 
 const MAX_SERIES: usize = 2;
+const RECORDED: &str = "trial:series:count";
+const PATH: &str = "/trial";
 
 #[derive(Default)]
 pub(super) struct Tenants {
     sender: Sender,
     rejected: usize,
+    receivers: Option<Receivers>,
+    /// Since when the output of the rules is known to be stored.
+    recorded_ms: Option<i64>,
 }
 
 fn series(instance: usize) -> Series {
     Series::of(&[("__name__", "trial_rounds"), ("instance", &instance.to_string()), ("job", "trial")])
+}
+
+impl Tenants {
+    /// Stores the tenant's own receiver and rules, and waits for their output.
+    fn start_rules(&mut self, api: &Api) -> Result<()> {
+        let receivers = self.receivers.insert(Receivers::start()?);
+        let routing = json!({
+            "route": {"receiver": "own", "group_wait": "0s", "group_interval": "1s", "repeat_interval": "1d"},
+            "receivers": [{"name": "own", "webhook_configs": [{"url": format!("http://{}{PATH}", receivers.address)}]}],
+        });
+        let group = json!({"name": "at-limit", "interval": "3s", "rules": [
+            {"record": RECORDED, "expr": "count(last_over_time(trial_rounds[1h]))"},
+            {"alert": "TrialAtLimit", "expr": format!("{RECORDED} >= {MAX_SERIES}"), "for": "1s"},
+        ]});
+        let documents = [
+            ("/api/v1/alerts", json!({"alertmanager_config": routing.to_string()})),
+            ("/prometheus/config/v1/rules/trial", group),
+        ];
+        for (path, document) in documents {
+            api.send(&Request::post(path, "application/yaml", document.to_string().into_bytes()))?;
+        }
+
+        let stored_ms = wait_for("the rules of a tenant at its limit are stored", || {
+            let now = now_ms();
+            check_rule_output(api, now).map(|()| now)
+        })?;
+        self.recorded_ms = Some(stored_ms);
+        Ok(())
+    }
+}
+
+fn check_rule_output(api: &Api, as_of_ms: i64) -> Result<()> {
+    let recorded = api.value(&format!("max_over_time({RECORDED}[1d])"), as_of_ms)?;
+    ensure!(
+        recorded == Some(MAX_SERIES as f64),
+        "I29 limit: the recording rule has counted {recorded:?} series"
+    );
+    let firing = api.value("last_over_time(ALERTS{alertstate='firing'}[1d])", as_of_ms)?;
+    ensure!(firing.is_some(), "I29 limit: the state of the alert is not stored");
+    Ok(())
 }
 
 impl Workload for Tenants {
@@ -30,7 +77,10 @@ impl Workload for Tenants {
         config.add(json!({"isobar": {"tenancy": {
             "enabled": true,
             "limits": {"max_series": 100_000},
-            "overrides": {"trial": {"max_series": MAX_SERIES}, "shop": {"max_samples_per_second": 10_000}},
+            "overrides": {
+                "trial": {"max_series": MAX_SERIES, "allowed_receiver_networks": ["127.0.0.0/8"]},
+                "shop": {"max_samples_per_second": 10_000},
+            },
         }}}));
         Ok(())
     }
@@ -55,6 +105,10 @@ impl Workload for Tenants {
             "I29 limit: a series beyond it got {status} {body}"
         );
         self.rejected += 1;
+
+        if self.recorded_ms.is_none() {
+            self.start_rules(&api.with_user(User::Trial))?;
+        }
         Ok(())
     }
 
@@ -65,7 +119,16 @@ impl Workload for Tenants {
             self.sender.check_series(&api, &selector, as_of_ms, |round| round as f64)?;
         }
 
-        let visible = api.query("{__name__=~'.+'}", as_of_ms)?;
+        let stored = api.query("count_over_time(trial_rounds[1d])", as_of_ms)?;
+        ensure!(stored.len() == MAX_SERIES, "I29 limit: the tenant has stored {stored:?}");
+        if self.recorded_ms.is_some_and(|since| since < as_of_ms) {
+            check_rule_output(&api, as_of_ms)?;
+        }
+
+        let others = format!(
+            "{{__name__=~'.+', __name__!~'{RECORDED}|ALERTS.*'}} or ALERTS{{alertname!='TrialAtLimit'}}"
+        );
+        let visible = api.query(&others, as_of_ms)?;
         ensure!(visible.len() == MAX_SERIES, "I29 isolation: the tenant sees {visible:?}");
 
         let headers = [("Authorization", User::Trial.authorization()), ("X-Scope-OrgID", "shop")];
@@ -75,7 +138,17 @@ impl Workload for Tenants {
     }
 
     fn finish(&mut self, _api: &Api) -> Result<String> {
+        let receivers = self.receivers.as_ref().context("the rules were never stored")?;
+        wait_for("the receiver of a tenant at its limit is notified", || {
+            let is_paged = receivers.got(PATH).iter().any(|one| one.body["status"] == "firing");
+            ensure!(is_paged, "I24 lost: the alert on a recorded series of a tenant at its limit");
+            Ok(())
+        })?;
+
         let samples = self.sender.stop()? * MAX_SERIES;
-        Ok(format!("tenant at its limit: {samples} samples stored, {} new series rejected", self.rejected))
+        Ok(format!(
+            "tenant at its limit: {samples} samples stored, {} new series rejected, its alert delivered",
+            self.rejected
+        ))
     }
 }
