@@ -55,6 +55,9 @@ pub struct Alert {
     /// How `ends_at` is to be read.
     #[serde(default)]
     pub expiry: Expiry,
+    /// The tenant whose rule or request raised it. Earlier versions do not state it; the label `tenant` then decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 impl Alert {
@@ -107,7 +110,9 @@ impl Alert {
     pub fn merged(self, other: Self) -> Self {
         let overlaps = other.ends_at > self.starts_at && other.ends_at < self.ends_at
             || other.starts_at > self.starts_at && other.starts_at < self.ends_at;
+        let owner = other.owner.clone().or_else(|| self.owner.clone());
         let (old, mut new) = if other.updated_at < self.updated_at { (other, self) } else { (self, other) };
+        new.owner = owner;
         if !overlaps {
             return new;
         }
@@ -181,6 +186,7 @@ mod tests {
             updated_at,
             timeout,
             expiry: Expiry::Unknown,
+            owner: None,
             generator_url: String::new(),
         };
         let span = |old: Alert, new: Alert| {

@@ -147,10 +147,10 @@ impl Alerting {
     pub async fn take(&self, mut alerts: Vec<Alert>) -> Result<IntakeReport, Failure> {
         if let Some(tenant) = &self.tenant {
             // One without labels stays invalid.
-            alerts
-                .iter_mut()
-                .filter(|alert| !alert.labels.is_empty())
-                .for_each(|alert| alert.labels = tenant.label_alert(&alert.labels));
+            for alert in alerts.iter_mut().filter(|alert| !alert.labels.is_empty()) {
+                alert.labels = tenant.label_alert(&alert.labels);
+                alert.owner = Some(tenant.to_string());
+            }
         }
         let taken = self.change(|shared, core, now| take_in(shared, core, alerts, now)).await?;
         // A resend writes nothing, so it would not reveal that another node has the lease by now.
@@ -188,10 +188,11 @@ impl Alerting {
 
     /// Sends an alert of this node itself through the routing tree, without lease or storage. Known silences apply to it.
     pub async fn take_built_in(&self, alert: Alert) {
-        let labels = alert.labels.clone();
+        let copy = alert.clone();
         let silences = self.shared.with_core(move |shared, core, now| {
             let knows = shared.is_here() || shared.shows_replica.load(Ordering::Relaxed);
-            knows.then(|| core.state.silence_index(now).muting(&labels, now).cloned().collect())
+            let owner = core.loaded.config.tenants.owner_if_enabled(&copy);
+            knows.then(|| core.state.silence_index(now).muting(&copy.labels, owner, now).cloned().collect())
         });
         let silences = silences.await;
         // Until it has begun, its state may still be replaced. The sender lives as long as `self`.
@@ -357,7 +358,7 @@ fn take_in(
         }
         if alert.ends_at == 0 {
             alert.timeout = true;
-            alert.ends_at = now + loaded.config.of_alert(&alert.labels).resolve_timeout;
+            alert.ends_at = now + loaded.config.of_alert(&alert).resolve_timeout;
         }
         if !(1..now).contains(&alert.updated_at) {
             alert.updated_at = now;

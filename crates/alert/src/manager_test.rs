@@ -119,6 +119,7 @@ fn alert() -> Alert {
         timeout: false,
         generator_url: String::new(),
         expiry: Expiry::Unknown,
+        owner: None,
     }
 }
 

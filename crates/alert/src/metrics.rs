@@ -39,6 +39,8 @@ pub(crate) struct StatusLabel {
 pub(crate) struct Metrics {
     pub(crate) notifications: Family<IntegrationLabel, Counter>,
     pub(crate) failed: Family<IntegrationLabel, Counter>,
+    /// By tenant and integration.
+    pub(crate) failed_of_tenants: Family<[(&'static str, String); 2], Counter>,
     pub(crate) requests: Family<IntegrationLabel, Counter>,
     pub(crate) latency: Histogram,
     pub(crate) received: Family<StatusLabel, Counter>,
@@ -57,6 +59,7 @@ impl Metrics {
         let metrics = Self {
             notifications: Family::default(),
             failed: Family::default(),
+            failed_of_tenants: Family::default(),
             requests: Family::default(),
             latency: Histogram::new([1.0, 5.0, 10.0, 15.0, 20.0]),
             received: Family::default(),
@@ -119,6 +122,11 @@ impl Metrics {
             "isobar_alerting_stand_ins",
             "Notifications delivered to a fallback receiver because the original receiver failed",
             metrics.stand_ins.clone(),
+        );
+        registry.register(
+            "isobar_alerting_tenant_notifications_failed",
+            "Failed notifications to receivers in a tenant's own Alertmanager configuration",
+            metrics.failed_of_tenants.clone(),
         );
         let help = "Failed executions of notification templates";
         registry.register("isobar_alerting_template_failures", help, TEMPLATE_FAILURES.clone());

@@ -159,7 +159,14 @@ async fn deliver(shared: &DispatcherShared, errand: &DeliveryAttempt<'_>) -> Del
     shared.metrics.requests.get_or_create(&label).inc_by(u64::from(outcome.attempts));
     shared.metrics.latency.observe(shared.clock.monotonic().saturating_sub(started).as_secs_f64());
     if outcome.error.is_some() {
-        shared.metrics.failed.get_or_create(&label).inc();
+        match errand.tenant {
+            None => shared.metrics.failed.get_or_create(&label).inc(),
+            // Counted apart, because the operator is paged for the failures of the operator's receivers.
+            Some(own) => {
+                let labels = [("tenant", own.tenant.to_string()), ("integration", label.integration)];
+                shared.metrics.failed_of_tenants.get_or_create(&labels).inc()
+            }
+        };
     }
     outcome
 }
@@ -180,21 +187,23 @@ async fn note(
         instead_of = std::mem::replace(&mut key.receiver, receiver.to_owned());
     }
     let (integration, group, alerts) = (&key.integration, &key.group, notification.alerts.len());
+    let loaded = Arc::clone(&shared.loaded.lock());
+    let tenant = loaded.config.tenants.of_route(&notification.group.0).map(|own| own.tenant.as_str());
     match &outcome.error {
         None => {
-            tracing::debug!(%receiver, %integration, %group, alerts, attempts = outcome.attempts, "notification delivered")
+            tracing::debug!(tenant, %receiver, %integration, %group, alerts, attempts = outcome.attempts, "notification delivered")
         }
         Some(error) if outcome.accepted => {
-            tracing::warn!(%receiver, %integration, %group, alerts, %error, "a notification was accepted with an error; it is not sent again");
+            tracing::warn!(tenant, %receiver, %integration, %group, alerts, %error, "a notification was accepted with an error; it is not sent again");
         }
         Some(error) => {
-            tracing::error!(%receiver, %integration, %group, alerts, %error, "failed to deliver a notification");
+            tracing::error!(tenant, %receiver, %integration, %group, alerts, %error, "failed to deliver a notification");
         }
     }
     let resolved = notification.alerts.iter().filter(|alert| alert.is_resolved(notification.now)).count();
-    let (loaded, mut tenants) = (Arc::clone(&shared.loaded.lock()), BTreeMap::<String, [usize; 2]>::new());
+    let mut tenants = BTreeMap::<String, [usize; 2]>::new();
     for alert in notification.alerts.iter().filter(|_| loaded.config.tenants.is_enabled) {
-        let counts = tenants.entry(loaded.config.tenants.owner(&alert.labels).to_owned()).or_default();
+        let counts = tenants.entry(loaded.config.tenants.owner(alert).to_owned()).or_default();
         counts[usize::from(alert.is_resolved(notification.now))] += 1;
     }
     let delivery = Delivery {

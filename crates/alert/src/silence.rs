@@ -58,13 +58,13 @@ pub struct Silence {
     /// It mutes only in these hours; always when absent.
     #[serde(default)]
     pub schedule: Option<Schedule>,
-    /// The tenant that it belongs to, to which its last matcher confines it; `None` for the operator's.
+    /// The tenant whose alerts it mutes; `None` for the operator's, which mute those of all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
 impl Silence {
-    /// Makes it one of `tenant`. A matcher does that, so it also holds on a lease holder of an earlier version.
+    /// Makes it one of `tenant`. The added matcher confines it on a lease holder of an earlier version.
     pub(crate) fn confine_to(&mut self, tenant: &TenantId) -> Result<(), String> {
         self.matchers.push(match tenant.as_str() {
             TenantId::ANONYMOUS => Matcher::new(TenantId::LABEL, MatchOp::Regex, format!("{tenant}|"))
@@ -78,9 +78,8 @@ impl Silence {
     /// As `tenant` has created it; `None` if it is not one of that tenant. Without a tenant, as it is.
     pub(crate) fn seen_by(self: &Arc<Self>, tenant: Option<&TenantId>) -> Option<Arc<Self>> {
         let Some(tenant) = tenant else { return Some(Arc::clone(self)) };
-        let (_, own) =
-            self.matchers.split_last().filter(|_| self.tenant.as_deref() == Some(tenant.as_str()))?;
-        Some(Arc::new(Self { matchers: own.to_vec(), ..Self::clone(self) }))
+        (self.tenant.as_deref() == Some(tenant.as_str()))
+            .then(|| Arc::new(Self { matchers: self.own_matchers().to_vec(), ..Self::clone(self) }))
     }
 
     /// Where it stands at `now`. One with a schedule waits between the hours in which it mutes.
@@ -102,9 +101,21 @@ impl Silence {
         }
     }
 
-    /// Whether it mutes an alert with `labels` at `now`.
-    pub fn mutes(&self, labels: &Labels, now: i64) -> bool {
-        self.state(now) == SilenceState::Active && matches(&self.matchers, labels)
+    /// The matchers without the one that confines it to its tenant.
+    pub(crate) fn own_matchers(&self) -> &[Matcher] {
+        match (&self.tenant, self.matchers.split_last()) {
+            (Some(_), Some((_, own))) => own,
+            _ => &self.matchers,
+        }
+    }
+
+    /// Whether it mutes an alert with `labels` at `now`. `owner` is the alert's tenant, or `None` without multi-tenancy.
+    pub fn mutes(&self, labels: &Labels, owner: Option<&str>, now: i64) -> bool {
+        self.state(now) == SilenceState::Active
+            && match (self.tenant.as_deref(), owner) {
+                (Some(tenant), Some(owner)) => tenant == owner && matches(self.own_matchers(), labels),
+                _ => matches(&self.matchers, labels),
+            }
     }
 
     /// What is wrong with it, in upstream's words.

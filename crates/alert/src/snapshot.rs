@@ -63,9 +63,8 @@ impl FiringAlerts {
         tenant: Option<&TenantId>,
         now: i64,
     ) -> Self {
-        let is_visible = |alert: &Alert| {
-            tenant.is_none_or(|tenant| loaded.config.tenants.owner(&alert.labels) == tenant.as_str())
-        };
+        let is_visible =
+            |alert: &Alert| tenant.is_none_or(|tenant| loaded.config.tenants.owner(alert) == tenant.as_str());
         let firing = state.alerts.iter().filter(|(_, alert)| !alert.is_resolved(now) && is_visible(alert));
         let groups = state.groups.iter();
         Self {
@@ -111,10 +110,10 @@ impl FiringAlerts {
     }
 
     fn status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
-        let routes = self.loaded.config.routes_of(&alert.labels);
+        let routes = self.loaded.config.routes_of(alert);
         let ends_at = if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_FOR };
         AlertStatus {
-            suppressed: Suppression::of(&alert.labels, &self.silences, sources, self.now),
+            suppressed: Suppression::of(alert, &self.silences, sources, self.now),
             receivers: routes
                 .iter()
                 .map(|route| route.receiver.clone())

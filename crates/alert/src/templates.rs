@@ -282,6 +282,7 @@ mod tests {
             updated_at: 0,
             timeout: false,
             expiry: crate::Expiry::Unknown,
+            owner: None,
             generator_url: "http://p/graph".into(),
         };
         let alerts = [

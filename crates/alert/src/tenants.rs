@@ -1,13 +1,13 @@
-//! Tenants in alerting. All share one state and one lease. An alert belongs to the tenant that its label `tenant` names, and is
-//! routed by that tenant's own configuration if it has one.
+//! Tenants in alerting. All share one state and one lease. An alert belongs to the tenant whose rule or request raised it,
+//! whatever its labels, and is routed by that tenant's own configuration if it has one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http_client::Firewall;
-use model::{Labels, LimitTable, TenantId};
+use model::{LimitTable, TenantId};
 
-use crate::{Config, NotificationTemplates, Route, Transport};
+use crate::{Alert, Config, NotificationTemplates, Route, Transport};
 
 /// The defaults of `max_alerts` and `max_silences` with multi-tenancy.
 const MAX_ALERTS: u64 = 50_000;
@@ -16,7 +16,7 @@ const MAX_SILENCES: u64 = 10_000;
 /// What alerting knows of tenants.
 #[derive(Clone, Debug, Default)]
 pub struct Tenants {
-    /// Otherwise `tenant` is a label like any other.
+    /// Otherwise all alerts belong to the anonymous tenant.
     pub is_enabled: bool,
     /// Their limits.
     pub limits: Arc<LimitTable>,
@@ -26,8 +26,14 @@ pub struct Tenants {
 
 impl Tenants {
     /// The tenant of an alert.
-    pub(crate) fn owner<'l>(&self, labels: &'l Labels) -> &'l str {
-        labels.get(TenantId::LABEL).filter(|_| self.is_enabled).unwrap_or(TenantId::ANONYMOUS)
+    pub(crate) fn owner<'a>(&self, alert: &'a Alert) -> &'a str {
+        let owner = alert.owner.as_deref().or_else(|| alert.labels.get(TenantId::LABEL));
+        owner.filter(|_| self.is_enabled).unwrap_or(TenantId::ANONYMOUS)
+    }
+
+    /// The same, but `None` without multi-tenancy.
+    pub(crate) fn owner_if_enabled<'a>(&self, alert: &'a Alert) -> Option<&'a str> {
+        self.is_enabled.then(|| self.owner(alert))
     }
 
     fn limit(&self, configured: Option<u64>, default: u64) -> usize {
@@ -54,6 +60,7 @@ impl Tenants {
 
 /// A tenant's own Alertmanager configuration.
 pub struct TenantConfig {
+    pub(crate) tenant: TenantId,
     pub(crate) config: Config,
     pub(crate) templates: Arc<NotificationTemplates>,
     pub(crate) transport: Arc<dyn Transport>,
@@ -79,14 +86,14 @@ impl TenantConfig {
             route.routes.iter_mut().for_each(|below| prefix(below, tenant));
         }
         prefix(&mut config.route, tenant);
-        Self { config, templates: Arc::new(templates), transport, firewall }
+        Self { tenant: tenant.clone(), config, templates: Arc::new(templates), transport, firewall }
     }
 }
 
 impl Config {
     /// The configuration that applies to an alert.
-    pub(crate) fn of_alert(&self, labels: &Labels) -> &Self {
-        self.tenants.configs.get(self.tenants.owner(labels)).map_or(self, |own| &own.config)
+    pub(crate) fn of_alert(&self, alert: &Alert) -> &Self {
+        self.tenants.configs.get(self.tenants.owner(alert)).map_or(self, |own| &own.config)
     }
 
     /// The configuration that a route or a group key belongs to.
@@ -94,8 +101,8 @@ impl Config {
         self.tenants.of_route(id).map_or(self, |own| &own.config)
     }
 
-    pub(crate) fn routes_of(&self, labels: &Labels) -> Vec<&Route> {
-        self.of_alert(labels).route.find(labels)
+    pub(crate) fn routes_of(&self, alert: &Alert) -> Vec<&Route> {
+        self.of_alert(alert).route.find(&alert.labels)
     }
 
     /// By ID, including those of tenants.

@@ -38,7 +38,7 @@ impl TenantId {
 
     /// The labels of an alert of this tenant.
     ///
-    /// The label `tenant` decides who sees and receives an alert, so neither a series, a rule nor a client sets it. Their value becomes
+    /// Receivers rely on the label `tenant` of such an alert, so neither a series, a rule nor a client sets it. Their value becomes
     /// `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous tenant get the label only in the place of another value.
     pub fn label_alert(&self, labels: &Labels) -> Labels {
         match labels.get(Self::LABEL).filter(|given| *given != self.as_str()) {

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use crate::group::RunningGroup;
 use crate::step::{AlertState, OutgoingAlert, VALID_PERIODS};
-use crate::store::with_external;
 
 /// A process that wakes up later than this was frozen, and does not know yet whether the group is still its own.
 const FROZEN: Duration = Duration::from_secs(2);
@@ -57,8 +56,9 @@ impl RunningGroup {
                     expr: rule.expr.clone(),
                     // Not now: should another node have resolved the alert since, that counts.
                     evaluated_at: self.evaluated_at.load(Ordering::Relaxed),
+                    owner: None,
                 };
-                notices.push(with_external(notice, &around, self.tenant_label()));
+                notices.push(self.outgoing(notice, &around));
             }
         }
         notices

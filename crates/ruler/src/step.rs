@@ -85,6 +85,8 @@ pub struct OutgoingAlert {
     pub expr: String,
     /// The slot whose evaluation says so: of two messages about an alert the later slot's counts, whichever comes last.
     pub evaluated_at: i64,
+    /// The tenant of its rule. The group sets it, together with the external labels.
+    pub owner: Option<model::TenantId>,
 }
 
 /// When an evaluation takes place.
@@ -343,6 +345,7 @@ fn due(
             ends_at: alert.resolved_at.unwrap_or(slot + VALID_PERIODS * interval.max(resend_delay)),
             expr: rule.expr.clone(),
             evaluated_at: slot,
+            owner: None,
         });
     }
     notices

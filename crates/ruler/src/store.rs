@@ -47,7 +47,7 @@ impl RunningGroup {
                 Ok(outcome) => {
                     self.rules[index].lock().0 = outcome.state;
                     let told = outcome.notices.into_iter();
-                    notices.extend(told.map(|notice| with_external(notice, around, self.tenant_label())));
+                    notices.extend(told.map(|notice| self.outgoing(notice, around)));
                     (one.samples, one.ended) = (outcome.samples, outcome.ended);
                     one.error = outcome.error.unwrap_or_default();
                 }
@@ -73,9 +73,29 @@ impl RunningGroup {
         count
     }
 
+    /// The alert with its owner, and with the server's external labels where it has none of these names itself.
+    pub(crate) fn outgoing(&self, mut notice: OutgoingAlert, around: &TemplateEnvironment) -> OutgoingAlert {
+        notice.owner = Some(self.group.tenant.clone());
+        if let Some(tenant) = self.tenant_label() {
+            notice.labels = tenant.label_alert(&notice.labels);
+        }
+        // Every region must send the same global alert.
+        if model::scope::is_global(&notice.labels) {
+            return notice;
+        }
+        let mut builder = LabelsBuilder::from_labels(&notice.labels);
+        for (name, value) in
+            around.external_labels.iter().filter(|(name, _)| notice.labels.get(name).is_none())
+        {
+            builder.set(name, value);
+        }
+        notice.labels = builder.build().unwrap_or(notice.labels);
+        notice
+    }
+
     /// The tenant that the label `tenant` of its alerts must name; `None` where that is a label like any other: without tenancy,
     /// and in the operator's files as long as the default tenant has no name.
-    pub(crate) fn tenant_label(&self) -> Option<&TenantId> {
+    fn tenant_label(&self) -> Option<&TenantId> {
         let group = &self.group;
         let is_tenants =
             group.tenant != TenantId::anonymous() || group.stored && self.shared.settings.tenancy;
@@ -160,27 +180,6 @@ impl RunningGroup {
             None => Ok(()),
         }
     }
-}
-
-/// The alert with the server's external labels, where it has none of these names itself, and with its tenant.
-pub(crate) fn with_external(
-    mut notice: OutgoingAlert,
-    around: &TemplateEnvironment,
-    tenant: Option<&TenantId>,
-) -> OutgoingAlert {
-    if let Some(tenant) = tenant {
-        notice.labels = tenant.label_alert(&notice.labels);
-    }
-    // Every region must send the same global alert.
-    if model::scope::is_global(&notice.labels) {
-        return notice;
-    }
-    let mut builder = LabelsBuilder::from_labels(&notice.labels);
-    for (name, value) in around.external_labels.iter().filter(|(name, _)| notice.labels.get(name).is_none()) {
-        builder.set(name, value);
-    }
-    notice.labels = builder.build().unwrap_or(notice.labels);
-    notice
 }
 
 /// A batch with one sample a series.

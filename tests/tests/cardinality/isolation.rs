@@ -119,6 +119,52 @@ fn alerts_silences_and_configurations_are_a_tenants_own_also_after_a_failover() 
 }
 
 #[test]
+fn the_operators_alerts_about_a_tenant_stay_the_operators_and_the_tenants_failures_its_own() -> Result<()> {
+    let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
+    let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
+    let group = json!({"name": "g", "interval": "1s", "rules": [{"alert": "Rule", "expr": "m"}]});
+    std::fs::write(dir.path().join("alertmanager.yml"), alertmanager(&hook("operator")))?;
+    std::fs::write(dir.path().join("rules.yml"), json!({"groups": [group]}).to_string())?;
+    // Not even the operator's relabelling moves an alert to another tenant.
+    let config = "rule_files: [rules.yml]
+alerting: {alert_relabel_configs: [{target_label: tenant, replacement: a}]}
+isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {allowed_receiver_networks: [127.0.0.0/8]}}}";
+    let mut node = node(dir.path(), config, &[])?;
+    let [operator, a, b] = ["", "a", "b"].map(|tenant| Api::of(&node, tenant));
+    receivers.refuse("/a", 400);
+    eventually(|| a.expect(201, "POST", "/api/v1/alerts", &document(&hook("a"))))?;
+    for name in ["Rule", "Posted"] {
+        eventually(|| a.expect(200, "POST", "/api/v2/silences", &silence("", name)))?;
+    }
+
+    operator.expect(
+        200,
+        "POST",
+        "/api/v2/alerts",
+        &alerts(&[json!({"alertname": "Posted", "tenant": "a"})]),
+    )?;
+    b.expect(202, "POST", "/config/v1/rules/n", &group.to_string())?;
+    for api in [&operator, &b] {
+        api.write(&series("m", 0..1, 1, now()))?;
+    }
+    let has_all = |body: &Value| body["alerts"].as_array().is_some_and(|all| all.len() == 3);
+    eventually(|| receivers.find("/operator", has_all).context("three alerts, two with equal labels"))?;
+    assert_eq!((seen(&a)?, seen(&b)?), (vec![], vec!["a Rule active".to_owned()]));
+    assert!(receivers.got("/a").is_empty());
+
+    a.expect(200, "POST", "/api/v2/alerts", &alerts(&[json!({"alertname": "Own"})]))?;
+    assert!(node.wait_for("failed to deliver a notification")?.contains("tenant=a"));
+    let (_, metrics) = node.get("/metrics")?;
+    assert!(
+        metrics.contains(
+            r#"isobar_alerting_tenant_notifications_failed_total{tenant="a",integration="webhook"}"#
+        )
+    );
+    assert!(!metrics.contains("alertmanager_notifications_failed_total{"));
+    Ok(())
+}
+
+#[test]
 fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
     let (dir, listener) = (tempfile::tempdir()?, std::net::TcpListener::bind("127.0.0.1:0")?);
     let node = node(dir.path(), "", &["--tenancy.enabled"])?;

@@ -26,6 +26,7 @@ pub(crate) fn alert(summary: &str, ends_at: i64) -> Alert {
         updated_at: NOW,
         timeout: false,
         expiry: crate::Expiry::Unknown,
+        owner: None,
         generator_url: "http://prom/graph?g0.expr=up".into(),
     }
 }

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::Labels;
-
 use super::inhibit::InhibitSources;
 use super::log::reason;
 use super::{GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State, group_key};
@@ -118,11 +116,13 @@ impl State {
     fn muted(&mut self, config: &Config, due: &[GroupId], now: i64) -> BTreeSet<u64> {
         let silences = self.silence_index(now);
         let sources = InhibitSources::new(config, &self.alerts, now);
-        let is_muted = |labels: &Labels| {
-            sources.inhibit(labels).next().is_some() || silences.muting(labels, now).next().is_some()
+        let is_muted = |alert: &Alert| {
+            let owner = config.tenants.owner_if_enabled(alert);
+            sources.inhibit(alert).next().is_some()
+                || silences.muting(&alert.labels, owner, now).next().is_some()
         };
         let alerts = due.iter().filter_map(|id| self.groups.get(id)).flat_map(|group| &group.alerts);
-        alerts.filter(|(_, alert)| is_muted(&alert.labels)).map(|(fingerprint, _)| *fingerprint).collect()
+        alerts.filter(|(_, alert)| is_muted(alert)).map(|(fingerprint, _)| *fingerprint).collect()
     }
 
     fn flush_group(

@@ -34,7 +34,7 @@ struct Census {
 }
 
 fn tenant(alert: &Alert) -> &str {
-    alert.labels.get("tenant").unwrap_or_default()
+    alert.owner.as_deref().or_else(|| alert.labels.get("tenant")).unwrap_or_default()
 }
 
 impl State {
@@ -49,7 +49,7 @@ impl State {
                 _ if alert.ends_at <= now => Expiry::Ended,
                 _ => Expiry::Open(alert.ends_at),
             };
-            let fingerprint = alert.fingerprint();
+            let fingerprint = self.identify(config, &mut alert, now);
             let begins = !alert.is_resolved(now)
                 && self.alerts.get(&fingerprint).is_none_or(|known| known.is_resolved(now));
             if begins && !self.is_within_limit(config, &alert, &mut firing, now) {
@@ -59,7 +59,11 @@ impl State {
             let mut is_recorded = false;
             if let Some(known) = self.alerts.get(&fingerprint) {
                 alert = known.clone().merged(alert);
-                is_recorded = renew(known, &mut alert, config, now);
+                is_recorded = renew(known, &mut alert, config, now) && known.owner == alert.owner;
+                // An earlier version routed it by its label.
+                if config.tenants.owner(known) != config.tenants.owner(&alert) {
+                    self.remove_from_groups(config, &known.clone());
+                }
             } else if self.alerts.len() >= MAX_ALERTS {
                 let census = census.get_or_insert_with(|| self.census(now));
                 if alert.is_resolved(now) || !self.make_room(config, census, &alert, &mut overflow, now) {
@@ -84,13 +88,12 @@ impl State {
         firing: &mut HashMap<String, usize>,
         now: i64,
     ) -> bool {
-        let tenant = config.tenants.owner(&alert.labels);
+        let tenant = config.tenants.owner(alert);
         let limit = config.tenants.max_alerts(tenant);
         if self.alerts.len() < limit {
             return true;
         }
-        let is_own =
-            |other: &&Alert| !other.is_resolved(now) && config.tenants.owner(&other.labels) == tenant;
+        let is_own = |other: &&Alert| !other.is_resolved(now) && config.tenants.owner(other) == tenant;
         let count =
             firing.entry(tenant.to_owned()).or_insert_with(|| self.alerts.values().filter(is_own).count());
         *count += 1;
@@ -132,11 +135,7 @@ impl State {
         let Some(old) = found.and_then(|fingerprint| self.alerts.remove(&fingerprint)) else {
             return *count <= FEW && self.alerts.len() < MAX_ALERTS + RESERVE;
         };
-        for route in config.routes_of(&old.labels) {
-            if let Some(group) = self.groups.get_mut(&(route.id.clone(), route.group_labels(&old.labels))) {
-                group.alerts.remove(&old.fingerprint());
-            }
-        }
+        self.remove_from_groups(config, &old);
         overflow.evicted.push(old.labels);
         true
     }

@@ -13,6 +13,7 @@ mod inhibit;
 mod intake;
 mod journal;
 mod log;
+mod ownership;
 mod peers;
 mod record;
 mod silence_index;
@@ -111,14 +112,11 @@ pub struct Suppression {
 }
 
 impl Suppression {
-    pub(crate) fn of(
-        labels: &Labels,
-        silences: &SilenceIndex,
-        sources: &InhibitSources<'_>,
-        now: i64,
-    ) -> Self {
-        let ids: BTreeSet<&String> = silences.muting(labels, now).map(|silence| &silence.id).collect();
-        let inhibitors: BTreeSet<u64> = sources.inhibit(labels).take(MAX_INHIBITORS).collect();
+    pub(crate) fn of(alert: &Alert, silences: &SilenceIndex, sources: &InhibitSources<'_>, now: i64) -> Self {
+        let owner = sources.config.tenants.owner_if_enabled(alert);
+        let ids: BTreeSet<&String> =
+            silences.muting(&alert.labels, owner, now).map(|silence| &silence.id).collect();
+        let inhibitors: BTreeSet<u64> = sources.inhibit(alert).take(MAX_INHIBITORS).collect();
         Self {
             silenced_by: ids.into_iter().cloned().collect(),
             inhibited_by: inhibitors.into_iter().collect(),
@@ -129,7 +127,7 @@ impl Suppression {
 impl State {
     /// Puts an alert into its groups.
     fn place(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
-        for route in config.routes_of(&alert.labels) {
+        for route in config.routes_of(alert) {
             let id = (route.id.clone(), route.group_labels(&alert.labels));
             if !self.timers.contains_key(&id) {
                 // A group whose first alert is older than its wait has waited.
@@ -137,6 +135,15 @@ impl State {
                 self.timers.insert(id.clone(), if waited { now } else { now + route.timers.wait });
             }
             self.groups.entry(id).or_default().alerts.insert(fingerprint, alert.clone());
+        }
+    }
+
+    /// Takes an alert out of its groups.
+    fn remove_from_groups(&mut self, config: &Config, alert: &Alert) {
+        for route in config.routes_of(alert) {
+            if let Some(group) = self.groups.get_mut(&(route.id.clone(), route.group_labels(&alert.labels))) {
+                group.alerts.remove(&alert.fingerprint());
+            }
         }
     }
 
@@ -257,10 +264,10 @@ impl State {
         true
     }
 
-    /// Why alerts with `labels` are not told of at `now`.
-    pub fn suppressed(&mut self, config: &Config, labels: &Labels, now: i64) -> Suppression {
+    /// Why `alert` is muted at `now`.
+    pub fn suppressed(&mut self, config: &Config, alert: &Alert, now: i64) -> Suppression {
         let silences = self.silence_index(now);
-        Suppression::of(labels, &silences, &InhibitSources::new(config, &self.alerts, now), now)
+        Suppression::of(alert, &silences, &InhibitSources::new(config, &self.alerts, now), now)
     }
 
     /// Forgets what nobody needs any more.

@@ -53,12 +53,12 @@ fn keys(matcher: &Matcher) -> Vec<Key<'_>> {
 impl SilenceIndex {
     fn new(silences: &[&Arc<Silence>], now: i64) -> Self {
         let mut uses: HashMap<(&str, Key<'_>), usize> = HashMap::new();
-        for matcher in silences.iter().flat_map(|silence| &silence.matchers) {
+        for matcher in silences.iter().flat_map(|silence| silence.own_matchers()) {
             keys(matcher).into_iter().for_each(|key| *uses.entry((matcher.name(), key)).or_default() += 1);
         }
         let mut index = Self { built_at: now, ..Self::default() };
         for silence in silences {
-            let choices = silence.matchers.iter().map(|matcher| (matcher.name(), keys(matcher)));
+            let choices = silence.own_matchers().iter().map(|matcher| (matcher.name(), keys(matcher)));
             let best = choices.filter(|(_, keys)| !keys.is_empty()).min_by_key(|(name, keys)| {
                 (keys[0] == Key::Prefix(""), keys.iter().map(|key| uses[&(*name, *key)]).max())
             });
@@ -96,13 +96,14 @@ impl SilenceIndex {
         lists.flatten().chain(&self.others)
     }
 
-    /// The silences that mute an alert with `labels` at `now`.
+    /// The silences that [mute](Silence::mutes) an alert at `now`.
     pub(crate) fn muting<'a>(
         &'a self,
         labels: &'a Labels,
+        owner: Option<&'a str>,
         now: i64,
     ) -> impl Iterator<Item = &'a Arc<Silence>> {
-        self.candidates(labels).filter(move |silence| silence.mutes(labels, now))
+        self.candidates(labels).filter(move |silence| silence.mutes(labels, owner, now))
     }
 }
 
@@ -161,10 +162,10 @@ mod tests {
         for (a, b) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
             let labels = Labels::from_pairs([("a", a), ("b", b)]).unwrap();
             let all: BTreeSet<_> =
-                silences.iter().filter(|s| s.mutes(&labels, START)).map(|s| &s.id).collect();
+                silences.iter().filter(|s| s.mutes(&labels, None, START)).map(|s| &s.id).collect();
             assert!(!all.is_empty());
             assert_eq!(
-                index.muting(&labels, START).map(|s| &s.id).collect::<BTreeSet<_>>(),
+                index.muting(&labels, None, START).map(|s| &s.id).collect::<BTreeSet<_>>(),
                 all,
                 "{labels:?}"
             );

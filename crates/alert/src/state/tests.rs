@@ -1,5 +1,6 @@
 //! Tests of which notifications are sent when, minute by minute, without receivers or clocks.
 
+mod ownership;
 mod peers;
 
 use std::path::Path;
@@ -63,6 +64,7 @@ fn alert(text: &str, minute: i64, ends: i64) -> Alert {
         updated_at: START + minute * MINUTE,
         timeout: false,
         expiry: Expiry::Unknown,
+        owner: None,
         generator_url: String::new(),
     }
 }
@@ -301,7 +303,7 @@ fn silences_mute_and_leave_no_trace() {
     let silence = maintenance();
     let id = bench.state.set_silence(silence.clone(), "id-1", START).unwrap();
     bench.fire(0, &["alertname=A i=1", "alertname=A i=3"]);
-    let suppressed = bench.state.suppressed(&bench.config, &alert("alertname=A i=1", 0, 1).labels, START);
+    let suppressed = bench.state.suppressed(&bench.config, &alert("alertname=A i=1", 0, 1), START);
     assert_eq!(suppressed.silenced_by, ["id-1"]);
     assert_eq!(bench.flush(1), ["slack 1+0 first notification"]);
     bench.outcome(true);
@@ -328,8 +330,8 @@ fn silences_recur() {
     bench.fire(0, &["alertname=A"]);
     let day = 24 * 60;
     for (minute, muted) in [(0, false), (5, true), (64, true), (65, false), (day + 5, true), (day, false)] {
-        let labels = alert("alertname=A", 0, 1).labels;
-        let by = bench.state.suppressed(&bench.config, &labels, START + minute * MINUTE).silenced_by;
+        let alert = alert("alertname=A", 0, 1);
+        let by = bench.state.suppressed(&bench.config, &alert, START + minute * MINUTE).silenced_by;
         assert_eq!(!by.is_empty(), muted, "{minute}");
     }
     // An update without a schedule keeps the existing one.
@@ -351,8 +353,8 @@ fn a_source_alert_inhibits_its_targets() {
     bench.outcome(true);
     // Labels that both lack are equal.
     bench.fire(2, &["alertname=Outage", "alertname=Bare i=1"]);
-    let labels = alert("alertname=Bare i=1", 0, 1).labels;
-    let suppressed = bench.state.suppressed(&bench.config, &labels, START + 2 * MINUTE);
+    let bare = alert("alertname=Bare i=1", 0, 1);
+    let suppressed = bench.state.suppressed(&bench.config, &bare, START + 2 * MINUTE);
     assert_eq!(suppressed.inhibited_by.len(), 1);
 }
 

@@ -86,6 +86,7 @@ fn render(
             updated_at: now,
             timeout: false,
             expiry: alert::Expiry::Unknown,
+            owner: None,
             generator_url: text_of(&one["generatorURL"]),
         })
     };

@@ -105,6 +105,7 @@ impl RestoreGuard {
         alerting.set_hold(Arc::new(move |alert, now| {
             guard.holds(&AlertFacts {
                 labels: &alert.labels,
+                owner: alert.owner.as_deref(),
                 starts_at: alert.starts_at,
                 updated_at: alert.updated_at,
                 is_resolved: alert.is_resolved(now),
@@ -116,6 +117,7 @@ impl RestoreGuard {
         external.set_hold(Arc::new(move |alert| {
             let is_held = guard.holds(&AlertFacts {
                 labels: &alert.labels,
+                owner: alert.owner.as_ref().map(TenantId::as_str),
                 starts_at: alert.starts_at,
                 updated_at: alert.evaluated_at,
                 is_resolved: alert.ends_at <= alert.evaluated_at,

@@ -384,6 +384,7 @@ impl ruler::AlertSink for AlertForwarder {
             ends_at: notice.ends_at,
             updated_at: notice.evaluated_at,
             timeout: false,
+            owner: notice.owner.map(|tenant| tenant.to_string()),
             expiry: if notice.ends_at > notice.evaluated_at {
                 alert::Expiry::Held
             } else {

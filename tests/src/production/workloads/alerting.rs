@@ -1,6 +1,9 @@
 //! Incidents that begin and end at checkpoints. Each pages once and resolves once, and never resolves while it lasts.
 //!
 //! They alternate between a rule file and a tenant's stored rule group. Both alert on the output of a recording rule.
+//!
+//! All carry the label `tenant="shop"`, but each reaches only its owner. That tenant has its own Alertmanager configuration, with
+//! one receiver that always fails.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,7 @@ use serde_json::{Value, json};
 use super::Workload;
 use super::slo;
 use crate::cluster::Cluster;
-use crate::production::client::{Api, Request};
+use crate::production::client::{Api, Request, items};
 use crate::production::config::Config;
 use crate::production::wait::{now_ms, wait_for};
 use crate::receivers::{Received, Receivers};
@@ -18,6 +21,10 @@ use crate::remote_write::Series;
 use crate::tls::User;
 
 const PATH: &str = "/pager";
+const SHOP_PATH: &str = "/shop";
+const BROKEN_PATH: &str = "/broken";
+/// The tenant's alert that goes to `BROKEN_PATH`.
+const UNDELIVERABLE: &str = "Undeliverable";
 /// An incident lasts for this many checkpoints, so that some span each fault.
 const OPEN_INCIDENTS: usize = 3;
 
@@ -39,6 +46,7 @@ fn write_state(api: &Api, incident: usize, value: f64) -> Result<()> {
         ("__name__", "incident_active"),
         ("instance", &incident.to_string()),
         ("job", "incidents"),
+        ("tenant", "shop"),
     ]);
     let user = [User::Operator, User::Shop][incident % 2];
     api.with_user(user).write(&[series.float(now_ms(), value)])
@@ -50,14 +58,46 @@ fn subject(notification: &Received) -> &str {
     labels["instance"].as_str().or(labels["alertname"].as_str()).unwrap_or_default()
 }
 
+/// The path of the receiver that is responsible for a subject.
+fn path_of(subject: &str) -> &'static str {
+    subject.parse::<usize>().map_or(PATH, |incident| [PATH, SHOP_PATH][incident % 2])
+}
+
 impl Alerting {
+    /// An Alertmanager configuration that sends alerts to `path`, but those named `other` to `other_receiver`.
+    fn routing(&self, path: &str, other: &str, other_receiver: &str) -> Value {
+        let webhook = |path: &str| json!([{"url": format!("http://{}{path}", self.receivers.address)}]);
+        json!({
+            "route": {
+                "receiver": "pager",
+                "group_by": ["..."],
+                "group_wait": "0s",
+                "group_interval": "1s",
+                "repeat_interval": "1d",
+                "routes": [
+                    {"matchers": [format!("alertname={other}")], "receiver": other_receiver, "group_interval": "10s"},
+                ],
+            },
+            "receivers": [
+                {"name": "pager", "webhook_configs": webhook(path)},
+                {"name": "broken", "webhook_configs": webhook(BROKEN_PATH)},
+                {"name": "none"},
+            ],
+        })
+    }
+
+    /// The notifications of both owners.
+    fn received(&self) -> Vec<Received> {
+        [PATH, SHOP_PATH].map(|path| self.receivers.got(path)).concat()
+    }
+
     pub(super) fn new() -> Result<Self> {
         Ok(Self { receivers: Receivers::start()?, ended_ms: Vec::new() })
     }
 
     fn wait_for_notification(&self, wanted: &str, status: &str) -> Result<()> {
         wait_for("the receiver is notified", || {
-            let received = self.receivers.got(PATH);
+            let received = self.received();
             let is_received =
                 received.iter().any(|one| subject(one) == wanted && one.body["status"] == status);
             ensure!(is_received, "I24 lost: incident {wanted} is {status}");
@@ -75,33 +115,38 @@ impl Alerting {
 impl Workload for Alerting {
     fn configure(&self, config: &mut Config) -> Result<()> {
         let rules = config.write_file("rules.yml", &json!({"groups": [rule_group()]}))?;
-        let routing = json!({
-            "route": {
-                "receiver": "pager",
-                "group_by": ["..."],
-                "group_wait": "0s",
-                "group_interval": "1s",
-                "repeat_interval": "1d",
-                // A node that a busy machine stalls is right to send this alert.
-                "routes": [{"matchers": ["alertname=IsobarQuorumLost"], "receiver": "none"}],
-            },
-            "receivers": [
-                {"name": "pager", "webhook_configs": [{"url": format!("http://{}{PATH}", self.receivers.address)}]},
-                {"name": "none"},
-            ],
-        });
+        // A node that a busy machine stalls is right to send that alert.
+        let routing = self.routing(PATH, "IsobarQuorumLost", "none");
         let routing = config.write_file("alertmanager.yml", &routing)?;
-        config.add(json!({"rule_files": [rules], "isobar": {"alertmanager_file": routing}}));
+        let tenancy = json!({"overrides": {"shop": {"allowed_receiver_networks": ["127.0.0.0/8"]}}});
+        config.add(
+            json!({"rule_files": [rules], "isobar": {"alertmanager_file": routing, "tenancy": tenancy}}),
+        );
         Ok(())
     }
 
     fn start(&mut self, cluster: &Cluster) -> Result<()> {
         let group = rule_group().to_string().into_bytes();
         let request = Request::post("/prometheus/config/v1/rules/production", "application/yaml", group);
-        Api::of(cluster, 0).with_user(User::Shop).send(&request).map(drop)
+        let shop = Api::of(cluster, 0).with_user(User::Shop);
+        let routing = self.routing(SHOP_PATH, UNDELIVERABLE, "broken").to_string();
+        let document = json!({"alertmanager_config": routing}).to_string().into_bytes();
+        shop.send(&Request::post("/api/v1/alerts", "application/yaml", document))?;
+        shop.send(&request)?;
+
+        self.receivers.refuse(BROKEN_PATH, 400);
+        let alerts = json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
+        shop.send(&Request::post("/api/v2/alerts", "application/json", alerts.to_string().into_bytes()))
+            .map(drop)
     }
 
     fn advance(&mut self, api: &Api) -> Result<()> {
+        let visible: Value =
+            serde_json::from_str(&api.with_user(User::Shop).send(&Request::get("/api/v2/alerts"))?)?;
+        for incident in items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str()) {
+            ensure!(path_of(incident) == SHOP_PATH, "I29 the tenant sees the operator's incident {incident}");
+        }
+
         let next = self.ended_ms.len();
         self.ended_ms.push(None);
         write_state(api, next, 1.0)?;
@@ -116,7 +161,11 @@ impl Workload for Alerting {
     }
 
     fn check(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
-        check_notifications(&self.receivers.got(PATH), &self.ended_ms)
+        let received = self.received();
+        if let Some(stray) = received.iter().find(|one| one.path != path_of(subject(one))) {
+            anyhow::bail!("I29 sent to {}, which is not its owner's: {}", stray.path, stray.body);
+        }
+        check_notifications(&received, &self.ended_ms)
     }
 
     fn finish(&mut self, api: &Api) -> Result<String> {
@@ -128,10 +177,8 @@ impl Workload for Alerting {
             self.wait_for_notification(&incident.to_string(), "resolved")?;
         }
         self.wait_for_notification(slo::ALERT, "firing")?;
-        Ok(format!(
-            "alerting: {count} incidents and one SLO page in {} notifications",
-            self.receivers.got(PATH).len()
-        ))
+        ensure!(!self.receivers.got(BROKEN_PATH).is_empty(), "the tenant's failing receiver was never tried");
+        Ok(format!("alerting: {count} incidents and one SLO page in {} notifications", self.received().len()))
     }
 }
 

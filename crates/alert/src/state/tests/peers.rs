@@ -84,7 +84,7 @@ fn a_copied_silence_mutes_only_global_alerts_and_expires_in_both_regions() {
     }
     sync(&eu, &mut us, 0);
     let mutes = |region: &Bench, text| {
-        region.state.silences["A"].mutes(&alert(text, 0, 1).labels, START + 2 * MINUTE)
+        region.state.silences["A"].mutes(&alert(text, 0, 1).labels, None, START + 2 * MINUTE)
     };
     assert!(us.state.silences.len() == 1 && mutes(&us, GLOBAL) && !mutes(&us, "alertname=A"));
     us.state.expire_silence("A", START + MINUTE);

@@ -28,6 +28,8 @@ pub(crate) struct PostedAlert {
     ends_at: Option<String>,
     /// Only our own nodes say so.
     updated_at: Option<String>,
+    /// Likewise.
+    owner: Option<String>,
     generator_url: Option<String>,
 }
 
@@ -39,9 +41,10 @@ impl Fields for PostedAlert {
             "startsat" => &mut self.starts_at,
             "endsat" => &mut self.ends_at,
             "generatorurl" => &mut self.generator_url,
-            // Alertmanager does not know this key, so a client may send anything in it.
-            "updatedat" => {
-                self.updated_at = map.next_value::<serde_json::Value>()?.as_str().map(str::to_owned);
+            // Alertmanager does not know these keys, so a client may send anything in them.
+            "updatedat" | "owner" => {
+                let field = if name == "owner" { &mut self.owner } else { &mut self.updated_at };
+                *field = map.next_value::<serde_json::Value>()?.as_str().map(str::to_owned);
                 return Ok(());
             }
             _ => return skip(map),
@@ -91,6 +94,8 @@ impl PostedAlert {
             updated_at,
             timeout: false,
             generator_url,
+            // The operator's, unless the request has a tenant: `Alerting::take` then sets that.
+            owner: if from_rules { self.owner.clone() } else { Some(model::TenantId::ANONYMOUS.to_owned()) },
             // Earlier versions do not mark the requests of clients, but those have no `updatedAt`.
             expiry: if from_rules && (1..ends_at).contains(&updated_at) {
                 Expiry::Held

@@ -47,6 +47,8 @@ struct Posted<'a> {
     updated_at: String,
     #[serde(rename = "generatorURL")]
     generator_url: &'a str,
+    /// Earlier versions ignore it.
+    owner: Option<&'a str>,
 }
 
 /// Sends alerts to the node that does the alerting. Fails with [`model::Code::Invalid`] when it rejects the request as a whole.
@@ -60,6 +62,7 @@ pub(super) async fn send(there: &RemoteLeaseHolder, alerts: &[Alert]) -> Result<
             ends_at: time::format_rfc3339(alert.ends_at),
             updated_at: time::format_rfc3339(alert.updated_at),
             generator_url: &alert.generator_url,
+            owner: alert.owner.as_deref(),
         })
         .collect();
     let body = serde_json::to_vec(&posted).map_err(|error| Failure::internal(error.to_string()))?;

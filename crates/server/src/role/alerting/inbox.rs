@@ -33,9 +33,9 @@ type Numbered = (u64, Alert);
 
 #[derive(Default)]
 struct Waiting {
-    /// By fingerprint.
+    /// By [`key_of`].
     alerts: HashMap<u64, Numbered>,
-    /// Their fingerprints by rule, oldest first.
+    /// Their keys by rule, oldest first.
     queues: BTreeMap<u64, VecDeque<u64>>,
     /// The rule whose turn it is.
     turn: u64,
@@ -45,7 +45,12 @@ struct Waiting {
 /// Tells the alerts of one rule from those of others.
 fn rule_of(alert: &Alert) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new()
-        .hash_one(["tenant", "alertname"].map(|name| alert.labels.get(name)))
+        .hash_one((&alert.owner, ["tenant", "alertname"].map(|name| alert.labels.get(name))))
+}
+
+/// Identifies an alert. Those of two tenants may have equal labels.
+fn key_of(alert: &Alert) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((&alert.owner, alert.labels.as_bytes()))
 }
 
 fn size(alert: &Alert) -> usize {
@@ -55,14 +60,14 @@ fn size(alert: &Alert) -> usize {
 impl Waiting {
     fn has_room_for(&self, alert: &Alert) -> bool {
         self.alerts.len() < MOST
-            || self.alerts.contains_key(&alert.fingerprint())
+            || self.alerts.contains_key(&key_of(alert))
             || self.alerts.len() < 2 * MOST && self.queues.get(&rule_of(alert)).map_or(0, VecDeque::len) < FEW
     }
 
     fn push(&mut self, (number, alert): Numbered) {
-        let (fingerprint, rule) = (alert.fingerprint(), rule_of(&alert));
-        if self.alerts.insert(fingerprint, (number, alert)).is_none() {
-            self.queues.entry(rule).or_default().push_back(fingerprint);
+        let (key, rule) = (key_of(&alert), rule_of(&alert));
+        if self.alerts.insert(key, (number, alert)).is_none() {
+            self.queues.entry(rule).or_default().push_back(key);
         }
     }
 
@@ -70,11 +75,11 @@ impl Waiting {
         let rule = *self.queues.range(self.turn..).chain(&self.queues).next()?.0;
         self.turn = rule.wrapping_add(1);
         let queue = self.queues.get_mut(&rule)?;
-        let fingerprint = queue.pop_front();
+        let key = queue.pop_front();
         if queue.is_empty() {
             self.queues.remove(&rule);
         }
-        self.alerts.remove(&fingerprint?)
+        self.alerts.remove(&key?)
     }
 }
 
@@ -139,7 +144,7 @@ impl Inbox {
     fn put_back(&self, alerts: Vec<Numbered>) {
         let mut waiting = self.waiting.lock();
         for numbered in alerts {
-            if !waiting.alerts.contains_key(&numbered.1.fingerprint()) {
+            if !waiting.alerts.contains_key(&key_of(&numbered.1)) {
                 waiting.push(numbered);
             }
         }
@@ -217,6 +222,7 @@ mod tests {
             timeout: false,
             generator_url: String::new(),
             expiry: alert::Expiry::Held,
+            owner: None,
         }
     }
 

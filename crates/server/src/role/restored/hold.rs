@@ -15,6 +15,8 @@ const SELF_MONITORING_PREFIX: &str = "Isobar";
 /// What the decision needs to know about an alert.
 pub(super) struct AlertFacts<'a> {
     pub(super) labels: &'a Labels,
+    /// Unknown for an alert of an earlier version.
+    pub(super) owner: Option<&'a str>,
     pub(super) starts_at: i64,
     pub(super) updated_at: i64,
     pub(super) is_resolved: bool,
@@ -78,11 +80,14 @@ impl NotificationHold {
     pub(super) fn holds(&self, alert: &AlertFacts<'_>, now: i64) -> bool {
         let name = alert.labels.get("alertname").unwrap_or_default();
         let default = self.default_tenant.as_str();
-        let labeled = alert.labels.get(TenantId::LABEL).filter(|_| self.has_tenancy).unwrap_or(default);
-        // An alert from the operator's rules can have the label too, from its series.
+        let named = alert.owner.or_else(|| alert.labels.get(TenantId::LABEL)).filter(|_| self.has_tenancy);
+        // What the operator posts belongs to the anonymous tenant, which may have no samples at all.
+        let has_samples = |name: &&str| *name != TenantId::ANONYMOUS || self.rules.contains_key(*name);
+        let named = named.filter(has_samples).unwrap_or(default);
+        // The label of an alert without an owner may come from a series of the operator's.
         let rule_of = |tenant| Some((tenant, *self.rules.get(tenant)?.get(name)?));
-        let (owner, delays) = rule_of(labeled).or_else(|| rule_of(default)).unzip();
-        let tenant = owner.unwrap_or(labeled);
+        let (owner, delays) = rule_of(named).or_else(|| rule_of(default)).unzip();
+        let tenant = owner.unwrap_or(named);
 
         // What other senders post to this cluster does not depend on its samples.
         let is_external = !(alert.is_from_rule || alert.is_resolved && delays.is_some());
@@ -143,8 +148,14 @@ mod tests {
                 .into(),
         );
         let labels = &Labels::from_pairs([("alertname", "Down"), ("tenant", "shop")]).unwrap();
-        let firing =
-            AlertFacts { labels, starts_at: 0, updated_at: 1500, is_resolved: false, is_from_rule: true };
+        let firing = AlertFacts {
+            labels,
+            owner: None,
+            starts_at: 0,
+            updated_at: 1500,
+            is_resolved: false,
+            is_from_rule: true,
+        };
         let resolved = AlertFacts { is_resolved: true, is_from_rule: false, ..firing };
 
         hold.returned.insert(bank, 1000);
@@ -167,8 +178,14 @@ mod tests {
         hold.returned.insert(tenant, 2000);
 
         let labels = &Labels::from_pairs([("alertname", "LowTraffic")]).unwrap();
-        let firing =
-            AlertFacts { labels, starts_at: 2100, updated_at: 2100, is_resolved: false, is_from_rule: true };
+        let firing = AlertFacts {
+            labels,
+            owner: None,
+            starts_at: 2100,
+            updated_at: 2100,
+            is_resolved: false,
+            is_from_rule: true,
+        };
         assert!(hold.holds(&firing, 2599) && !hold.holds(&firing, 2600));
     }
 
@@ -176,8 +193,14 @@ mod tests {
     fn alerts_about_the_restored_cluster_itself_are_not_held() {
         let hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
         let labels = &Labels::from_pairs([("alertname", "IsobarDeletionPending")]).unwrap();
-        let firing =
-            AlertFacts { labels, starts_at: 0, updated_at: 1500, is_resolved: false, is_from_rule: true };
+        let firing = AlertFacts {
+            labels,
+            owner: None,
+            starts_at: 0,
+            updated_at: 1500,
+            is_resolved: false,
+            is_from_rule: true,
+        };
 
         assert!(!hold.holds(&firing, 1500));
         let resolved = AlertFacts { is_resolved: true, ..firing };

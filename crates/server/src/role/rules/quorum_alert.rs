@@ -8,8 +8,8 @@ use std::time::Duration;
 use alert::{Alert, Expiry};
 use arc_swap::ArcSwap;
 use config::LoadedConfig;
-use model::Labels;
 use model::seam::Clock;
+use model::{Labels, TenantId};
 use replication::coordination::{Coordinator, Quorum};
 use ruler::OutgoingAlert;
 use ruler::notifier::Alertmanagers;
@@ -178,7 +178,7 @@ impl Watcher {
         let link = format!("{}/cluster", self.external_url);
         let notices = self.outside.relabel(vec![notice]);
         self.outside.send(&notices, |_| link.clone());
-        for OutgoingAlert { labels, annotations, starts_at, ends_at, evaluated_at, .. } in notices {
+        for OutgoingAlert { labels, annotations, starts_at, ends_at, evaluated_at, owner, .. } in notices {
             let alert = Alert {
                 labels,
                 annotations,
@@ -188,6 +188,7 @@ impl Watcher {
                 timeout: false,
                 generator_url: link.clone(),
                 expiry: Expiry::Unknown,
+                owner: owner.map(|tenant| tenant.to_string()),
             };
             self.alerting.served().take_built_in(alert).await;
         }
@@ -206,6 +207,7 @@ impl Watcher {
             // Only the finished link is known.
             expr: alert.generator_url,
             evaluated_at: now,
+            owner: alert.owner.and_then(|name| TenantId::new(&name).ok()),
         };
         let notices: Vec<OutgoingAlert> =
             self.alerting.served().rule_alerts().await.into_iter().map(notice).collect();
@@ -233,6 +235,7 @@ fn notice(quorum: &Quorum, external_labels: &Labels, now: i64) -> OutgoingAlert 
         ends_at: now + VALIDITY,
         expr: String::new(),
         evaluated_at: now,
+        owner: Some(TenantId::anonymous()),
     }
 }
 
