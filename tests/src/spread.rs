@@ -105,6 +105,7 @@ impl Spread {
             read_level: ReadLevel::Linearizable,
             deadline: std::time::Duration::from_secs(10),
             memory_bytes: 0,
+            is_rule: false,
             lookback_ms: ctx.lookback_ms,
             features: ctx.features,
             steps: None,

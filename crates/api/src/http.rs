@@ -6,6 +6,7 @@ pub(crate) mod bucket;
 pub(crate) mod connections;
 pub(crate) mod form;
 pub(crate) mod guard;
+pub(crate) mod held;
 pub(crate) mod layers;
 pub(crate) mod linger;
 pub mod listen;

@@ -36,6 +36,7 @@ pub(crate) fn options(params: &Params) -> Result<Options, ApiError> {
         per_step,
         lacks: Some(MissingRegions::new(params.flag("partial_response")?)),
         for_frontend: false,
+        memory: query::ResultMemory::default(),
     })
 }
 

@@ -170,6 +170,12 @@ impl Columns {
         Self { list: Vec::new(), charge: Charge::new(budget) }
     }
 
+    /// The columns. Their memory stays charged until the query ends, for the result that replaces them.
+    pub(crate) fn into_result(mut self) -> Vec<Column> {
+        self.charge.bytes = 0;
+        self.list
+    }
+
     /// Adds all of `other`.
     pub(crate) fn append(&mut self, other: Self) {
         let Self { mut list, charge } = other;

@@ -30,6 +30,7 @@ mod window;
 
 pub use annotations::{Annotation, AnnotationKind, Annotations};
 pub use error::EvalError;
+pub use eval::info_name_matchers;
 pub use steps::StepCounts;
 pub use value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};
 

@@ -6,8 +6,8 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use engine::{EvalContext, EvalError, Features, SampleValue, Value, evaluate};
-use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
+use model::seam::{QueryBudget, QueryLimits};
 use model::{Histogram, StepGrid, TenantId};
 use promql::series::SeriesValue;
 use promql::{ParseOptions, parse, parse_series};
@@ -198,7 +198,7 @@ fn budgets_stop_queries() {
 
 #[test]
 fn work_on_one_series_or_group_can_be_stopped_half_way() {
-    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::cooperative(0, stop_at_large_work));
+    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::cooperative(QueryLimits::of_memory(0), None, stop_at_large_work));
     // Nothing else of these queries is as much work as two series.
     fn stop_at_large_work(series: usize) {
         if series > 1 {

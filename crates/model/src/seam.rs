@@ -7,6 +7,7 @@
 //! | [`ShardWriter`] | `ingest` | `replication` (this node's leaders), later `rpc` (other nodes) |
 //! | [`ShardReader`] | `query` | `replication` (this node's replicas), later `rpc` |
 //! | [`FragmentRunner`] | `rpc` (for other nodes) | `query` |
+//! | [`MemoryAccount`] | [`QueryBudget`] | `query` |
 //! | [`Clock`] | everybody | [`SystemClock`], [`fake::ManualClock`] |
 //! | [`TargetsView`], [`StorageView`], [`ClusterView`] | `api` | `scrape`, `replication` |
 
@@ -29,7 +30,7 @@ mod windows;
 mod write;
 
 pub use backup::{BackupPlan, BackupSource, PieceStream};
-pub use budget::QueryBudget;
+pub use budget::{MemoryAccount, QueryBudget, QueryLimits};
 pub use cardinality::{CardinalityReport, CardinalityRequest, LabelFocus};
 pub use clock::{Clock, SystemClock};
 pub use cluster::{

@@ -17,7 +17,8 @@ use crate::distributed::fan_out::is_here;
 use crate::distributed::snapshot;
 use crate::distributed::union::Union;
 use crate::error::QueryError;
-use crate::frontend::{Frontend, Options, until_stopped};
+use crate::frontend::{Frontend, Options};
+use crate::memory::Account;
 use crate::select_cache::{CachingSource, SelectCache};
 
 /// The answer to one of several expressions, and how long its evaluation took.
@@ -93,32 +94,34 @@ impl Frontend {
                 CachingSource { source: Union::new(sources, overlapping), repeats: Arc::clone(&repeats) }
             };
             let sources: Vec<CachingSource<Union>> = needed.into_iter().map(source).collect();
-            let budgets: Vec<Arc<QueryBudget>> = texts
-                .iter()
-                .map(|_| crate::scheduler::threads::budget(inner.config.max_memory_bytes))
-                .collect();
-            let _stop = Stop(budgets.clone());
+            let budgets: Vec<_> =
+                texts.iter().map(|_| self.budget(&call.tenant, call.limits.query)).collect();
+            let _stop = Stop(budgets.iter().map(|(budget, _)| Arc::clone(budget)).collect());
             let metrics = inner.metrics.clone();
             let work = move || {
-                let one = |((expr, source), budget): (
-                    (Result<_, QueryError>, CachingSource<Union>),
-                    Arc<QueryBudget>,
-                )| {
+                let one = |expr: Result<_, QueryError>,
+                           source: CachingSource<Union>,
+                           budget: Arc<QueryBudget>,
+                           account: Arc<Account>| {
                     let began = Instant::now();
                     let context = EvalContext { budget: Arc::clone(&budget), ..context.clone() };
                     let value = expr.and_then(|expr| {
-                        let answer = engine::evaluate(&expr, grid, &source, &context);
-                        answer
-                            .map(|answer| answer.value)
-                            .map_err(|e| QueryError::from(model::Failure::from(e)))
+                        let answer =
+                            engine::evaluate(&expr, grid, &source, &context).map_err(model::Failure::from)?;
+                        budget.check_samples()?;
+                        account.keep_result(budget.used_bytes())?;
+                        Ok(answer.value)
                     });
                     metrics.samples.inc_by(budget.samples());
                     (value, began.elapsed())
                 };
-                Ok(exprs.into_iter().zip(sources).zip(budgets).map(one).collect())
+                let all = exprs.into_iter().zip(sources).zip(budgets);
+                Ok(all
+                    .map(|((expr, source), (budget, account))| one(expr, source, budget, account))
+                    .collect())
             };
             self.evaluations().run(place, call.deadline, &call.budget, work).await.map(Some)
         };
-        until_stopped(&call.active, run).await
+        call.attempt(run).await
     }
 }

@@ -16,6 +16,8 @@ pub struct Config {
     pub max_points: i64,
     /// Most memory that one query may use, bytes; 0 = no limit. Default 1 GiB.
     pub max_memory_bytes: u64,
+    /// The memory that all queries share. No limit by default.
+    pub memory: crate::QueryMemory,
     /// How far back an instant selector looks for a sample, ms. Default 5 m.
     pub lookback_ms: i64,
     /// Step of subqueries that name none, ms (upstream: the global evaluation interval). Default 1 m.
@@ -36,6 +38,7 @@ impl Default for Config {
             max_queued: 1_000,
             max_points: 11_000,
             max_memory_bytes: 1 << 30,
+            memory: crate::QueryMemory::default(),
             lookback_ms: 300_000,
             subquery_step_ms: 60_000,
             active_file: None,

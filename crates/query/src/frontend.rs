@@ -1,19 +1,22 @@
 //! The entry point, with one method per kind of request: parse, admit, snapshot, evaluate.
 
 mod analyze;
+mod call;
 mod lookups;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use engine::{Annotation, EvalContext, StepCounts, Value};
 use model::seam::{Clock, QueryBudget, ReadLevel, SeriesSource, ShardReader};
-use model::{Epoch, Matcher, ShardId, StepGrid, TenantId, time};
+use model::{Epoch, LimitTable, Matcher, ShardId, StepGrid, TenantId, time};
 use prometheus_client::registry::Registry;
 use promql::ast::Expr;
 use tokio::time::Instant;
 
+pub(crate) use self::call::CallContext;
 use crate::config::Config;
 use crate::distributed::candidates::{self, SelectorNeeds};
 use crate::distributed::fan_out::{FanOut, Group, has_left, is_here};
@@ -24,8 +27,9 @@ use crate::federation::Federation;
 use crate::federation::foreign::Store;
 use crate::federation::missing_regions::MissingRegions;
 use crate::log::{LoggedQuery, Origin, QueryLog};
+use crate::memory::ResultMemory;
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
-use crate::scheduler::active::{ActiveGuard, ActiveQuery, ActiveTable};
+use crate::scheduler::active::{ActiveQuery, ActiveTable};
 use crate::scheduler::pool::{Permit, PermitPool};
 use crate::scheduler::threads::Priority;
 use crate::stats::{NetworkStats, QueryStats, StepSamples, Timings};
@@ -55,6 +59,8 @@ pub struct Options {
     pub for_frontend: bool,
     /// A raw read for the server's own purposes, which does not count as a use of its metrics.
     pub is_internal: bool,
+    /// Keeps the result in the node's memory budget for as long as the caller has it.
+    pub memory: ResultMemory,
 }
 
 impl Options {
@@ -72,6 +78,7 @@ impl Options {
             lacks: None,
             for_frontend: false,
             is_internal: false,
+            memory: ResultMemory::default(),
         }
     }
 }
@@ -105,12 +112,13 @@ pub struct Frontend {
 pub(crate) struct Inner {
     pub(crate) config: Config,
     subquery_step_ms: AtomicI64,
+    limits: ArcSwap<LimitTable>,
     pub(crate) clock: Arc<dyn Clock>,
     /// Evaluations; label calls have places of their own, so that completion in a page never waits for dashboards.
     evaluations: PermitPool,
     lookups: PermitPool,
     /// Parts of queries over several nodes, whoever asks; see `runner.rs` for why they are apart.
-    pub(crate) leaves: PermitPool,
+    leaves: PermitPool,
     /// The same two for rules, which never queue behind ad-hoc queries.
     rule_evaluations: PermitPool,
     rule_leaves: PermitPool,
@@ -120,18 +128,6 @@ pub(crate) struct Inner {
     pub(crate) log: QueryLog,
     pub(crate) reads: parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
     pub(crate) metrics: Metrics,
-}
-
-/// What one call carries through its stages.
-pub(crate) struct CallContext {
-    pub(crate) tenant: TenantId,
-    pub(crate) level: ReadLevel,
-    pub(crate) deadline: Instant,
-    started: Instant,
-    pub(crate) budget: Arc<QueryBudget>,
-    pub(crate) active: ActiveGuard,
-    per_step: bool,
-    lacks: Option<MissingRegions>,
 }
 
 /// Samples by step, if they were counted.
@@ -150,10 +146,12 @@ impl Frontend {
         registry: &mut Registry,
     ) -> Self {
         let metrics = Metrics::register(registry, config.max_concurrency);
+        config.memory.register(registry);
         let pool =
             |priority| PermitPool::new(config.max_concurrency, config.max_queued, priority, metrics.clone());
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
+            limits: ArcSwap::default(),
             clock,
             evaluations: pool(Priority::Low),
             lookups: pool(Priority::Low),
@@ -194,8 +192,8 @@ impl Frontend {
         Self { local_to: Some(federation), ..self.clone() }
     }
 
-    /// The same frontend with the permits of rules, evaluating at the priority of writes. Fragments that it sends to other nodes run
-    /// there as those of any query.
+    /// The same frontend with the permits of rules, evaluating at the priority of writes and with precedence for memory. So do
+    /// the fragments that it sends to other nodes.
     #[must_use]
     pub fn with_rule_priority(self) -> Self {
         Self { priority: Priority::Normal, ..self }
@@ -227,6 +225,19 @@ impl Frontend {
             Priority::Normal if self.is_for_global_rules => &self.inner.global_rule_evaluations,
             Priority::Normal => &self.inner.rule_evaluations,
         }
+    }
+
+    /// The pool for parts of queries.
+    pub(crate) fn leaves(&self) -> &PermitPool {
+        match self.priority {
+            Priority::Low => &self.inner.leaves,
+            Priority::Normal => &self.inner.rule_leaves,
+        }
+    }
+
+    /// The frontend for a part of another node's query.
+    pub(crate) fn for_part(&self, is_rule: bool) -> Self {
+        if is_rule { self.clone().with_rule_priority() } else { self.clone() }
     }
 
     /// Sets the step of subqueries that name none, ms (positive): `global.evaluation_interval` after a reload.
@@ -291,8 +302,8 @@ impl Frontend {
         }
         let grid = StepGrid::range(start_ms, end_ms, step_ms);
         let expr = self.parse(text)?;
-        let budget = crate::scheduler::threads::budget(self.inner.config.max_memory_bytes);
-        let context = self.context(options, end_ms, false, budget);
+        let context =
+            self.context(options, end_ms, false, QueryBudget::new(self.inner.config.max_memory_bytes));
         let (groups, overlapping) = self.places(&expr, grid, &context);
         explain::explain(self.reader(), &expr, grid, &context, &groups, overlapping)
     }
@@ -329,13 +340,6 @@ impl Frontend {
         Ok(needs.iter().map(|need| need.matchers.to_vec()).filter(|matchers| !matchers.is_empty()).collect())
     }
 
-    pub(crate) fn count_reads_of(&self, tenant: &TenantId, expr: &Expr) {
-        self.count_reads(
-            tenant,
-            candidates::needs(expr, StepGrid::instant(0), 0, 0, 1).iter().map(|need| need.matchers),
-        );
-    }
-
     /// `text` in canonical form over several lines.
     pub fn format(&self, text: &str) -> Result<String, QueryError> {
         Ok(promql::prettify(&self.parse(text)?))
@@ -355,11 +359,16 @@ impl Frontend {
         is_instant: bool,
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
-        let call = self.admit_unmirrored(kind, text.to_owned(), options);
-        let expr = self.parse(text)?;
+        let mut call = self.admit_within(kind, text.to_owned(), options, self.limits(&options.tenant));
+        let expr = Arc::new(self.parse(text)?);
         self.count_reads_of(&call.tenant, &expr);
-        let run = self.run(&call, Arc::new(expr), grid, end_ms, is_instant, options);
-        let result = until_stopped(&call.active, run).await.map_err(|error| self.with_limit(error, options));
+        let result = loop {
+            let result =
+                call.attempt(self.run(&call, Arc::clone(&expr), grid, end_ms, is_instant, options)).await;
+            if let Some(result) = call.outcome(result).await {
+                break result.map_err(|error| Self::with_limit(error, &call, options));
+            }
+        };
         if self.inner.log.is_on() {
             self.log(&call, text, grid, end_ms, options, &result);
         }
@@ -367,12 +376,12 @@ impl Frontend {
     }
 
     /// A timeout that says how long it was, and who set it.
-    fn with_limit(&self, error: QueryError, options: &Options) -> QueryError {
+    fn with_limit(error: QueryError, call: &CallContext, options: &Options) -> QueryError {
         let QueryError::Timeout(message) = error else { return error };
-        let limit = self.inner.config.timeout;
+        let limit = call.limits.timeout;
         let (taken, by) = match options.timeout {
             Some(asked) if asked < limit => (asked, "the request's timeout"),
-            _ => (limit, "--query.timeout"),
+            _ => (limit, call.limits.timeout_setting),
         };
         let taken = time::format_duration(i64::try_from(taken.as_millis()).unwrap_or(i64::MAX));
         QueryError::Timeout(format!("{message}: limit {taken} ({by})"))
@@ -552,10 +561,7 @@ impl Frontend {
         let inner = &self.inner;
         FanOut {
             reader: self.reader(),
-            leaves: match self.priority {
-                Priority::Low => &inner.leaves,
-                Priority::Normal => &inner.rule_leaves,
-            },
+            leaves: self.leaves(),
             roots: self.evaluations(),
             metrics: &inner.metrics,
             tenant: &call.tenant,
@@ -563,36 +569,10 @@ impl Frontend {
             level: call.level,
             deadline: call.deadline,
             budget: &call.budget,
-            memory_bytes: inner.config.max_memory_bytes,
             label: None,
             store: self.store.as_ref(),
             lacks: call.lacks.as_ref(),
             warnings: call.lacks.as_ref().map(|lacks| &lacks.warnings),
-        }
-    }
-
-    pub(crate) fn admit(&self, kind: &'static str, text: String, options: &Options) -> CallContext {
-        let call = self.admit_unmirrored(kind, text, options);
-        call.active.mirror();
-        call
-    }
-
-    fn admit_unmirrored(&self, kind: &'static str, text: String, options: &Options) -> CallContext {
-        let inner = &self.inner;
-        let limit = inner.config.timeout;
-        let started = Instant::now();
-        let budget = crate::scheduler::threads::budget(inner.config.max_memory_bytes);
-        let now_ms = inner.clock.now_ms();
-        let active = inner.active.enter(options.tenant.clone(), kind, text, now_ms, Arc::clone(&budget));
-        CallContext {
-            tenant: options.tenant.clone(),
-            level: options.read_level,
-            deadline: started + options.timeout.map_or(limit, |asked| asked.min(limit)),
-            started,
-            budget,
-            active,
-            per_step: options.per_step,
-            lacks: options.lacks.clone(),
         }
     }
 
@@ -643,19 +623,6 @@ impl Frontend {
             metrics.failures.get_or_create(&ErrorLabel { error: error.kind() }).inc();
         }
         result
-    }
-}
-
-/// Runs a query until it ends or an operator cancels it.
-pub(crate) async fn until_stopped<T>(
-    active: &ActiveGuard,
-    run: impl Future<Output = Result<T, QueryError>>,
-) -> Result<T, QueryError> {
-    tokio::select! {
-        result = run => result,
-        () = active.stopped.cancelled() => {
-            Err(QueryError::Cancelled("query was canceled in expression evaluation".into()))
-        }
     }
 }
 

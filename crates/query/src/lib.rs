@@ -4,6 +4,7 @@
 //! candidate shards, and evaluates (`engine`) over their union. Shards on other nodes get fragments of the query ([`distributed`]), and
 //! [`federation`] does the same with whole regions. The result has annotations and [`QueryStats`], and gets a line in the query [`log`].
 //! [`batch`] evaluates the queries of a rule group together. Remote read and `/federate` take the same path without an expression ([`raw`]).
+//! All of them share the node's [`memory`] budget.
 //!
 //! Not here: HTTP and JSON (`api`), the internals of a shard (`storage` and `replication`, behind
 //! [`model::seam::ShardReader`]), and evaluation itself (`engine`).
@@ -16,6 +17,7 @@ mod federation;
 mod frontend;
 mod language;
 mod log;
+mod memory;
 mod metrics;
 mod raw;
 mod reads;
@@ -39,6 +41,7 @@ pub use federation::transport::{LinkStatus, REGION_LABEL, RegionLink, RegionTran
 pub use federation::{Federation, LocalCluster, Region};
 pub use frontend::{Frontend, Options, QueryOutcome};
 pub use log::Origin;
+pub use memory::{HeldResult, QueryMemory, ResultMemory};
 pub use raw::RawSelection;
 pub use reads::{MetricReads, ReadCount, matcher_text};
 pub use scheduler::active::ActiveQuery;

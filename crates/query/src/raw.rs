@@ -1,5 +1,6 @@
 //! Raw samples for remote read and federation. The caller's function receives one series at a time on a pool thread and
-//! returns how many bytes it retains, which count against the query's memory limit.
+//! returns how many bytes it retains, which count against the query's memory limit. What the function has done cannot be
+//! undone, so a read that has to yield its memory is not restarted: it fails, to be retried by its caller.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use model::{MatchOp, Matcher, TimeRange};
 
 use crate::distributed::candidates::SelectorNeeds;
 use crate::error::QueryError;
-use crate::frontend::{Frontend, Options, until_stopped};
+use crate::frontend::{Frontend, Options};
 
 /// Selectors that the list of active queries shows.
 const SHOWN: usize = 20;
@@ -52,10 +53,16 @@ impl Frontend {
         if !options.is_internal {
             self.count_reads(&options.tenant, texts.iter().copied());
         }
-        let call =
-            self.admit(kind, crate::frontend::selectors_text(&texts[..texts.len().min(SHOWN)]), options);
+        // The limits of a tenant's queries must not stall its aggregations or imports.
+        let mut limits = self.node_limits();
+        if !options.is_internal && !limits.query.is_rule {
+            limits = self.limits(&options.tenant);
+        }
+        let text = crate::frontend::selectors_text(&texts[..texts.len().min(SHOWN)]);
+        let call = self.admit_within(kind, text, options, limits);
+        call.active.mirror();
         let run = async {
-            let pool = if options.for_frontend { &self.inner().leaves } else { self.evaluations() };
+            let pool = if options.for_frontend { self.leaves() } else { self.evaluations() };
             let place = pool.place(&call.tenant, call.deadline).await?;
             let needs: Vec<SelectorNeeds<'_>> = wanted
                 .iter()
@@ -86,7 +93,7 @@ impl Frontend {
             };
             pool.run(place, call.deadline, &call.budget, work).await
         };
-        until_stopped(&call.active, run).await
+        call.attempt(run).await
     }
 }
 

@@ -1,8 +1,11 @@
 //! Counts which metrics queries, rules and raw reads select. Label lookups do not count.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use model::{METRIC_NAME, MatchOp, Matcher, TenantId};
+use promql::ast::{Expr, ExprKind};
+use promql::functions::Action;
 use serde::{Deserialize, Serialize};
 
 use crate::frontend::Frontend;
@@ -88,7 +91,29 @@ pub fn matcher_text(matcher: &Matcher) -> String {
     format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
 }
 
+/// The selectors of the series that `expr` reads. The second argument of `info()` is not one: it stands for the info series.
+fn selectors_of<'e>(expr: &'e Expr, found: &mut Vec<Cow<'e, [Matcher]>>) {
+    match &expr.kind {
+        ExprKind::Selector(selector) => found.push(selector.matchers.as_slice().into()),
+        ExprKind::Matrix(matrix) => found.push(matrix.selector.matchers.as_slice().into()),
+        ExprKind::Call(call) if call.function.action == Action::Info => {
+            call.args.iter().take(1).for_each(|base| selectors_of(base, found));
+            let given = call.args.get(1).into_iter().flat_map(|labels| labels.selectors());
+            let names =
+                given.flat_map(|(selector, _)| &selector.matchers).filter(|one| one.name() == METRIC_NAME);
+            found.extend(engine::info_name_matchers(names.cloned().collect()).map(Cow::Owned));
+        }
+        _ => expr.children().into_iter().for_each(|child| selectors_of(child, found)),
+    }
+}
+
 impl Frontend {
+    pub(crate) fn count_reads_of(&self, tenant: &TenantId, expr: &Expr) {
+        let mut selectors = Vec::new();
+        selectors_of(expr, &mut selectors);
+        self.count_reads(tenant, selectors.iter().map(|matchers| &**matchers));
+    }
+
     pub(crate) fn count_reads<'m>(&self, tenant: &TenantId, selectors: impl Iterator<Item = &'m [Matcher]>) {
         let (now, mut all) = (self.inner().clock.now_ms(), self.inner().reads.lock());
         for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
@@ -108,6 +133,20 @@ mod tests {
 
     fn parse(text: &str) -> Vec<Matcher> {
         promql::parse_selector(text, &promql::ParseOptions::default()).unwrap()
+    }
+
+    #[test]
+    fn info_reads_the_info_metrics() {
+        for (text, expected) in [
+            ("sum(info(rate(a[5m])))", "a target_info"),
+            ("info(a, {version=~'.+'})", "a target_info"),
+            ("max_over_time(info(a, {__name__='build_info'})[5m:])", "a build_info"),
+            ("info(a, {__name__!='target_info', version='1'})", "a .+_info"),
+        ] {
+            let (expr, mut found) = (promql::parse(text, &promql::ParseOptions::ALL).unwrap(), Vec::new());
+            selectors_of(&expr, &mut found);
+            assert_eq!(found.iter().map(|all| all[0].value()).collect::<Vec<_>>().join(" "), expected);
+        }
     }
 
     #[test]

@@ -343,3 +343,52 @@ async fn shards_that_leave_while_they_are_read_are_read_where_they_went() {
         assert_eq!(values.unwrap().len(), 12);
     }
 }
+
+#[tokio::test]
+async fn the_limits_of_a_tenant_replace_the_flags_on_all_nodes() {
+    let of = |limits| Arc::new(model::LimitTable { defaults: limits, ..Default::default() });
+    for nodes in [0, 3] {
+        let all = cluster(nodes, false, &Config { max_memory_bytes: 2_000, ..Config::default() });
+        for (max_query_memory, max_query_samples, error) in [
+            (0, 0, Some("limit 2000 bytes (--query.max-memory)")),
+            (1_000, 0, Some("limit 1000 bytes (max_query_memory)")),
+            (1 << 20, 500, Some("limit 500 (max_query_samples)")),
+            (1 << 20, 5_000, None),
+        ] {
+            let limits =
+                of(model::TenantLimits { max_query_memory, max_query_samples, ..Default::default() });
+            all.frontends.iter().for_each(|frontend| frontend.set_limits(&limits));
+            let found = all.frontends[0].range("c_total", 0, 1_200_000, 15_000, &options()).await.err();
+            assert_eq!(found.is_some(), error.is_some(), "{found:?}");
+            assert!(
+                found.iter().zip(error).all(|(found, text)| found.to_string().contains(text)),
+                "{found:?}"
+            );
+        }
+    }
+    let one = cluster(0, false, &Config::default());
+    one.frontends[0].set_limits(&of(model::TenantLimits { query_timeout_ms: 1, ..Default::default() }));
+    let endless = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
+    let error = one.frontends[0].instant(endless, 0, &options()).await.unwrap_err();
+    assert!(error.to_string().contains("limit 1ms (query_timeout)"), "{error}");
+}
+
+#[tokio::test]
+async fn a_rule_takes_the_memory_of_ad_hoc_queries_on_other_nodes() {
+    const BUDGET: u64 = 8 << 20;
+    let three =
+        cluster(3, false, &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX), ..Config::default() });
+    let (text, grid) = ("sum(sort(c_total))", (0, 1_000_000, 100));
+    // A response of the same tenant fills the budget, which these nodes share.
+    let slow_client = options();
+    three.frontends[0].instant("vector(1)", 0, &slow_client).await.unwrap();
+    let response = slow_client.memory.hold(Some(BUDGET), 0).unwrap().unwrap();
+
+    let impatient = Options { timeout: Some(std::time::Duration::from_millis(300)), ..options() };
+    assert!(three.frontends[0].range(text, grid.0, grid.1, grid.2, &impatient).await.is_err());
+
+    let aborted = tokio::spawn(async move { response.yielded().await });
+    let rules = three.frontends[0].clone().with_rule_priority();
+    rules.range(text, grid.0, grid.1, grid.2, &options()).await.unwrap();
+    aborted.await.unwrap();
+}

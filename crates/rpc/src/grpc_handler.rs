@@ -64,7 +64,7 @@ impl Peer for GrpcHandler {
     ) -> Result<Response<Self::SelectStream>, Status> {
         self.expect_member()?;
         let request = request.into_inner();
-        let select = selector(request.selector)?;
+        let select = selector(request.selector, &*self.service)?;
         let source = self.source(request.replica).await?;
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         // When nobody reads any more, what is under way stops at its next check.
@@ -86,7 +86,7 @@ impl Peer for GrpcHandler {
         self.expect_member()?;
         let wire::LookRequest { replica, selector: selected, what, name, limit } = request.into_inner();
         let what = wire::Look::try_from(what).unwrap_or(wire::Look::Unknown);
-        let select = selector(selected)?;
+        let select = selector(selected, &*self.service)?;
         let source = self.source(replica).await?;
         let guard = CancelOnDrop(Arc::clone(&select.budget));
         let looked =
@@ -185,9 +185,9 @@ fn internal(message: impl Into<String>) -> Status {
     status::to_status(&Failure::internal(message))
 }
 
-fn selector(selector: Option<wire::Selector>) -> Result<SelectRequest, Status> {
+fn selector(selector: Option<wire::Selector>, service: &dyn PeerService) -> Result<SelectRequest, Status> {
     let selector = selector.ok_or_else(|| invalid("the request has no selector"))?;
-    request_of(selector).map_err(|failure| status::to_status(&failure))
+    request_of(selector, service).map_err(|failure| status::to_status(&failure))
 }
 
 fn send_series(

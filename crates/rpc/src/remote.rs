@@ -11,7 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use model::seam::{QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource};
+use model::seam::{
+    QueryBudget, QueryLimits, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
+};
 use model::{
     Code, Exemplar, Failure, Labels, LogIndex, MatchOp, Matcher, MetricKind, MetricMetadata, NodeId, ShardId,
     TenantId, TimeRange,
@@ -337,12 +339,16 @@ fn selector_of(request: &SelectRequest) -> wire::Selector {
         matchers: matchers.collect(),
         after: request.range.after,
         until: request.range.until,
-        memory_limit: request.budget.limit_bytes(),
+        memory_limit: request.budget.limits().memory_bytes,
+        is_rule: request.budget.limits().is_rule,
     }
 }
 
-/// The request in a selector, with a budget of its own.
-pub(crate) fn request_of(selector: wire::Selector) -> Result<SelectRequest, Failure> {
+/// The request in a selector, with a budget from `service`.
+pub(crate) fn request_of(
+    selector: wire::Selector,
+    service: &dyn crate::PeerService,
+) -> Result<SelectRequest, Failure> {
     let tenant = TenantId::new(&selector.tenant).map_err(Failure::invalid)?;
     let mut matchers = Vec::with_capacity(selector.matchers.len());
     for wire::Matcher { name, op, value } in selector.matchers {
@@ -358,11 +364,12 @@ pub(crate) fn request_of(selector: wire::Selector) -> Result<SelectRequest, Fail
         let matcher = Matcher::new(name, op, value).map_err(|error| Failure::invalid(error.to_string()))?;
         matchers.push(matcher);
     }
+    let limits = QueryLimits { is_rule: selector.is_rule, ..QueryLimits::of_memory(selector.memory_limit) };
     Ok(SelectRequest {
+        budget: service.read_budget(&tenant, limits),
         tenant,
         matchers,
         range: TimeRange { after: selector.after, until: selector.until },
-        budget: QueryBudget::new(selector.memory_limit),
     })
 }
 

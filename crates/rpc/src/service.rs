@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::seam::{BoxFuture, SeriesSource, ShardBatch, ShardReport, ShardWriteError};
-use model::{Failure, LogIndex, NodeId, ShardId};
+use model::seam::{
+    BoxFuture, QueryBudget, QueryLimits, SeriesSource, ShardBatch, ShardReport, ShardWriteError,
+};
+use model::{Failure, LogIndex, NodeId, ShardId, TenantId};
 
 use crate::identity::Identity;
 
@@ -78,6 +80,11 @@ pub trait PeerService: Send + Sync + 'static {
         shard: ShardId,
         need: ReadRequirement,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>>;
+
+    /// The budget for reading series or labels for a query of another node.
+    fn read_budget(&self, _tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+        QueryBudget::new(limits.memory_bytes)
+    }
 
     /// Evaluates a plan fragment, which carries its own deadline, into a partial; both opaque here.
     fn fragment(&self, from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;

@@ -111,6 +111,9 @@ pub struct Selector {
     /// What the query may use, bytes; 0 = no limit.
     #[prost(uint64, tag = "5")]
     pub memory_limit: u64,
+    /// The query evaluates a rule.
+    #[prost(bool, tag = "6")]
+    pub is_rule: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SelectRequest {

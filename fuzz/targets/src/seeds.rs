@@ -107,6 +107,7 @@ fn fragment() -> Vec<u8> {
         read_level: ReadLevel::Linearizable,
         deadline: Duration::from_secs(3),
         memory_bytes: 1 << 20,
+        is_rule: false,
         lookback_ms: 300_000,
         features: Features::default(),
         steps: Some(StepGrid::range(0, 600_000, 60_000)),

@@ -13,6 +13,7 @@ use model::{Histogram, Labels, TimeRange, is_stale};
 use query::{QueryError, RawSelection};
 
 use crate::error::ApiError;
+use crate::http::held::held;
 use crate::http::offload::compute;
 use crate::options::options;
 use crate::params::Params;
@@ -48,9 +49,9 @@ async fn answer(state: &ApiState, headers: &HeaderMap, params: &Params) -> Resul
         })?;
         wanted.push(RawSelection { matchers, range });
     }
-    let mut found = FederatedSeries::new();
+    let (mut found, options) = (FederatedSeries::new(), options(params)?);
     if !wanted.is_empty() {
-        found = state.frontend.select("federate", wanted, &options(params)?, found, keep).await?;
+        found = state.frontend.select("federate", wanted, &options, found, keep).await?;
     }
     let external = external_labels(state);
     let text = compute(move || {
@@ -67,7 +68,7 @@ async fn answer(state: &ApiState, headers: &HeaderMap, params: &Params) -> Resul
         }
         exposition.finish()
     });
-    Ok(([(header::CONTENT_TYPE, content_type)], text.await?).into_response())
+    held(([(header::CONTENT_TYPE, content_type)], text.await?).into_response(), &options.memory)
 }
 
 /// The external labels in order; an empty `instance` among them, so that the scraper does not put in its own.
@@ -93,5 +94,6 @@ fn keep(found: &mut FederatedSeries, _: usize, data: &SeriesData) -> Result<u64,
         None => Newest::Float(data.values[last]),
     };
     found.insert((name.to_owned(), data.labels.clone()), (data.stamps[last], newest));
-    Ok((2 * name.len() + data.labels.as_bytes().len() + 128) as u64)
+    // The labels are held twice while the response is encoded.
+    Ok((2 * (name.len() + data.labels.as_bytes().len()) + 128) as u64)
 }

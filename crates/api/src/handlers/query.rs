@@ -17,6 +17,7 @@ use crate::encode::chunked::{ListEncoder, ResultEncoder};
 use crate::encode::{push_labels, push_list, push_string, push_time, push_unsigned, push_value};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json, success};
+use crate::http::held::held;
 use crate::options::{lacks, options, parsed_selectors, selectors};
 use crate::params::{Params, parse_duration_ns};
 use crate::state::SharedState;
@@ -34,7 +35,7 @@ pub(crate) async fn query(State(state): SharedState, params: Params) -> Result<R
     let timer = QueryTimer::start(&state, &params, 0);
     let outcome = state.frontend.instant(text, time_ms, &options).await?;
     timer.succeeded(outcome.stats.samples);
-    Ok(answer(outcome, text, limit, params.get("stats"), &lacks(&options)))
+    held(answer(outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
 }
 
 pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -61,7 +62,7 @@ pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Re
     let timer = QueryTimer::start(&state, &params, end.saturating_sub(start));
     let outcome = state.frontend.range(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
     timer.succeeded(outcome.stats.samples);
-    Ok(answer(outcome, text, limit, params.get("stats"), &lacks(&options)))
+    held(answer(outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
 }
 
 fn answer(outcome: QueryOutcome, text: &str, limit: usize, stats: &str, lacks: &MissingRegions) -> Response {
@@ -117,7 +118,7 @@ fn list_answer<T>(
     limit: usize,
     options: &Options,
     one: impl Fn(&mut String, &T) + Send + Unpin + 'static,
-) -> Response {
+) -> Result<Response, ApiError> {
     let mut warnings = Vec::new();
     let kept = if limit > 0 { limit } else { usize::MAX };
     if all.len() > kept {
@@ -125,10 +126,11 @@ fn list_answer<T>(
     }
     let lacks = lacks(options);
     warnings.extend(lacks.list());
-    with_missing(stream_json(ListEncoder::new(all.take(kept), one, &warnings, &lacks.regions())), &lacks)
+    let response = stream_json(ListEncoder::new(all.take(kept), one, &warnings, &lacks.regions()));
+    held(with_missing(response, &lacks), &options.memory)
 }
 
-fn texts_answer(all: model::StringList, limit: usize, options: &Options) -> Response {
+fn texts_answer(all: model::StringList, limit: usize, options: &Options) -> Result<Response, ApiError> {
     list_answer(0..all.len(), limit, options, move |out, at| push_string(out, &all[*at]))
 }
 
@@ -141,7 +143,7 @@ pub(crate) async fn series(State(state): SharedState, params: Params) -> Result<
     let sets = selectors(&state, &params)?;
     let options = options(&params)?;
     let all = state.frontend.series(sets, range, one_more(limit), &options).await?;
-    Ok(list_answer(all.into_iter(), limit, &options, push_labels))
+    list_answer(all.into_iter(), limit, &options, push_labels)
 }
 
 pub(crate) async fn labels(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -150,7 +152,7 @@ pub(crate) async fn labels(State(state): SharedState, params: Params) -> Result<
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_names(sets, range, one_more(limit), &options).await?;
-    Ok(texts_answer(all, limit, &options))
+    texts_answer(all, limit, &options)
 }
 
 pub(crate) async fn label_values(
@@ -167,7 +169,7 @@ pub(crate) async fn label_values(
     let sets = parsed_selectors(&state, &params, true)?;
     let options = options(&params)?;
     let all = state.frontend.label_values(&name, sets, range, one_more(limit), &options).await?;
-    Ok(texts_answer(all, limit, &options))
+    texts_answer(all, limit, &options)
 }
 
 /// A name as clients escape UTF-8 names in paths: `U__` before it, `__` for `_`, `_<hex>_` for other characters. A
@@ -211,7 +213,7 @@ pub(crate) async fn metadata(State(state): SharedState, params: Params) -> Resul
         }
     }
     let shown = usize::try_from(limit).unwrap_or(usize::MAX);
-    Ok(success_lacking(&lacks(&options), Vec::new(), |out| {
+    let response = success_lacking(&lacks(&options), Vec::new(), |out| {
         out.push('{');
         for (at, (family, entries)) in families.into_iter().take(shown).enumerate() {
             if at > 0 {
@@ -230,7 +232,8 @@ pub(crate) async fn metadata(State(state): SharedState, params: Params) -> Resul
             });
         }
         out.push('}');
-    }))
+    });
+    held(response, &options.memory)
 }
 
 pub(crate) async fn format_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -251,15 +254,16 @@ pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -
     }
     let sets =
         state.frontend.selectors(params.get("query")).map_err(|e| ApiError::bad_data(e.to_string()))?;
+    let memory = query::ResultMemory::default();
     let all = if sets.is_empty() {
         Vec::new()
     } else {
         let asked = for_frontend(&state, &params)?;
         let frontend = asked.unwrap_or(&state.frontend);
-        let options = Options { for_frontend: asked.is_some(), ..options(&params)? };
+        let options = Options { for_frontend: asked.is_some(), memory: memory.clone(), ..options(&params)? };
         frontend.exemplars(sets, TimeRange { after, until }, &options).await?
     };
-    Ok(stream_json(ListEncoder::new(all, push_exemplars, &[], &[])))
+    held(stream_json(ListEncoder::new(all, push_exemplars, &[], &[])), &memory)
 }
 
 fn push_exemplars(out: &mut String, series: &SeriesExemplars) {

@@ -18,6 +18,7 @@ use query::{Frontend, Options, QueryError, RawSelection};
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{Uncompressed, read_limited};
+use crate::http::held::held;
 use crate::http::offload::{ComputedBody, compute};
 use crate::params::{Params, tenant};
 use crate::state::{ApiState, SharedState};
@@ -61,10 +62,11 @@ async fn answer(
     };
     let question = Question::new(request.queries, external);
     let options = Options { for_frontend: own, ..Options::of(tenant) };
-    match request.response {
-        ResponseKind::Samples => samples(state, frontend, &options, question).await,
-        ResponseKind::Chunks => chunks(state, frontend, &options, question).await,
-    }
+    let response = match request.response {
+        ResponseKind::Samples => samples(state, frontend, &options, question).await?,
+        ResponseKind::Chunks => chunks(state, frontend, &options, question).await?,
+    };
+    held(response, &options.memory)
 }
 
 /// The external labels, and the replica label that `queries` select. A Prometheus selects its own external labels, and
@@ -158,7 +160,8 @@ async fn samples(
             return Err(QueryError::Invalid(why));
         }
         let series = remote_read::time_series(data, &external);
-        let kept = series.len() + labels.as_bytes().len();
+        // Twice, because it is copied into the response.
+        let kept = 2 * series.len() + labels.as_bytes().len();
         all[index].push((labels, series));
         Ok(kept as u64)
     };
@@ -166,7 +169,9 @@ async fn samples(
     let packed = compute(move || {
         let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
         let results: Vec<Vec<Vec<u8>>> = sorted(found).into_iter().map(strip).collect();
-        snappy::compress(&remote_read::response(&results))
+        let response = remote_read::response(&results);
+        drop(results);
+        snappy::compress(&response)
     })
     .await?
     .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the response is too large: {error}")))?;

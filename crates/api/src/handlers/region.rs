@@ -17,6 +17,7 @@ pub(crate) use self::handshake::handshake;
 use crate::encode::push_missing;
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{json_text, read_limited, success, success_with};
+use crate::http::held::held;
 use crate::params::{Params, tenant};
 use crate::state::{ApiState, SharedState};
 
@@ -63,18 +64,20 @@ pub(crate) fn for_frontend<'s>(
 
 /// Answers with bytes that are as dense as they get; failures are text.
 pub(crate) async fn region(State(state): SharedState, request: Request) -> Response {
-    let warnings = Warnings::default();
+    let (warnings, memory) = (Warnings::default(), query::ResultMemory::default());
     let answered = async {
         let (parts, body) = request.into_parts();
         let tenant = tenant(&parts, &state)?;
         let frontend = for_frontend(&state, &Params::of_url(&parts.uri)?)?.unwrap_or(&state.own);
         let body = read_limited(body, MAX_REQUEST_BYTES, state.settings.body_timeout).await?;
-        Ok::<_, ApiError>(frontend.region(tenant, &body, &warnings).await?)
+        Ok::<_, ApiError>(frontend.region(tenant, &body, &warnings, memory.clone()).await?)
     };
     match answered.await {
         Ok(bytes) => {
             let warnings = AppendHeaders(warnings.list().into_iter().map(|text| (headers::WARNING, text)));
-            ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response()
+            let response =
+                ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response();
+            held(response, &memory).unwrap_or_else(ApiError::into_text)
         }
         Err(error) => error.into_text(),
     }

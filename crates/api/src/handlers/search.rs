@@ -18,6 +18,7 @@ use model::{MetricMetadata, TimeRange, number};
 
 use crate::encode::{push_list, push_string};
 use crate::error::ApiError;
+use crate::http::held::held;
 use crate::http::offload::compute;
 use crate::options::{options, selectors};
 use crate::params::{Params, go_bool};
@@ -196,7 +197,7 @@ async fn lines(
     });
     let body = Body::from_stream(futures::stream::iter(pieces));
     let response = ([(header::CONTENT_TYPE, "application/x-ndjson; charset=utf-8")], body).into_response();
-    Ok(super::region::with_missing(response, &lacks))
+    held(super::region::with_missing(response, &lacks), &options.memory)
 }
 
 pub(crate) async fn metric_names(State(state): SharedState, params: Params) -> Result<Response, ApiError> {

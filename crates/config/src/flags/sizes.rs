@@ -19,6 +19,9 @@ pub struct SizeFlags {
     /// Memory use above which a storage node's shards accept no new series [default: 80 % of the memory].
     #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = size)]
     pub memory_limit: Option<Bytes>,
+    /// Memory that all queries of the node share, including their unsent results [default: 40 % of the memory].
+    #[arg(long = "query.memory-budget", value_name = "SIZE", value_parser = size)]
+    pub query_budget: Option<Bytes>,
     /// Memory for caching stored samples [default: 1/16 of the memory].
     #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = size)]
     pub sample_cache: Option<Bytes>,
@@ -59,6 +62,9 @@ fn wal_size(text: &str) -> Result<Bytes, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the flags document them")]
 pub struct NodeSizes {
+    /// Of the machine or the cgroup.
+    pub memory: u64,
+    pub query_budget: u64,
     pub series_cache: u64,
     pub memory_limit: u64,
     pub sample_cache: u64,
@@ -80,6 +86,8 @@ impl SizeFlags {
         let size =
             |flag: Option<Bytes>, default: u64| flag.map_or(default.next_multiple_of(MIB), |given| given.0);
         NodeSizes {
+            memory,
+            query_budget: size(self.query_budget, memory / 5 * 2),
             series_cache: size(self.series_cache, memory / 8),
             memory_limit: size(self.memory_limit, memory / 5 * 4),
             sample_cache: size(self.sample_cache, memory / 16),
@@ -94,10 +102,11 @@ impl SizeFlags {
 
 impl NodeSizes {
     /// By the names of their flags.
-    pub fn values(&self) -> [(&'static str, String); 8] {
+    pub fn values(&self) -> [(&'static str, String); 9] {
         [
             ("ingest.series-cache-size", model::size::format(self.series_cache)),
             ("ingest.memory-limit", model::size::format(self.memory_limit)),
+            ("query.memory-budget", model::size::format(self.query_budget)),
             ("storage.cache-size", model::size::format(self.sample_cache)),
             ("storage.index-cache-size", model::size::format(self.index_cache)),
             ("storage.flush-size", model::size::format(self.flush)),

@@ -8,7 +8,7 @@
 //! | list | shards, ascending, by their differences |
 //! | varint | epoch of the shard map |
 //! | varint | read level: 0 linearizable, else 1 + the largest staleness in ms |
-//! | varint, varint | deadline (ms from arrival), memory budget (bytes, 0 = none) |
+//! | varint, varint | deadline (ms from arrival), memory budget (bytes, 0 = none; bit 63: for a rule) |
 //! | signed | lookback, ms |
 //! | 1 | features, a bit each |
 //! | varint, signed, signed | number of the query's steps by which samples are to be counted, and if it is not 0: their start, their distance |
@@ -41,6 +41,10 @@ const MAX_STEPS: u64 = 20_000_000;
 /// The most steps by which samples are counted: more than the API lets a query have.
 const MAX_COUNTED: u64 = 1_000_000;
 
+/// Marks a rule's fragment in its memory budget. Earlier versions reject unknown fields and flags, but they take this for a
+/// large budget and apply their own.
+const RULE_BIT: u64 = 1 << 63;
+
 /// The parts of a query for one place.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fragment {
@@ -56,6 +60,8 @@ pub struct Fragment {
     pub deadline: Duration,
     /// Most memory, bytes; 0 = no limit but the place's own.
     pub memory_bytes: u64,
+    /// The query evaluates a rule.
+    pub is_rule: bool,
     /// Lookback, ms.
     pub lookback_ms: i64,
     /// Features that change results.
@@ -102,7 +108,7 @@ impl Fragment {
             ReadLevel::MaxStaleness(most) => 1 + millis(most),
         });
         to.varint(millis(self.deadline));
-        to.varint(self.memory_bytes);
+        to.varint(self.memory_bytes.min(RULE_BIT - 1) | if self.is_rule { RULE_BIT } else { 0 });
         to.signed(self.lookback_ms);
         let Features { delayed_name_removal, type_and_unit_labels, use_start_timestamps } = self.features;
         to.u8(u8::from(delayed_name_removal)
@@ -177,7 +183,7 @@ impl Fragment {
             most => ReadLevel::MaxStaleness(Duration::from_millis(most - 1)),
         };
         let deadline = Duration::from_millis(from.varint()?);
-        let memory_bytes = from.varint()?;
+        let memory = from.varint()?;
         let lookback_ms = from.signed()?;
         let features = from.u8()?;
         if lookback_ms <= 0 || features > 15 {
@@ -208,7 +214,8 @@ impl Fragment {
             epoch,
             read_level,
             deadline,
-            memory_bytes,
+            memory_bytes: memory & !RULE_BIT,
+            is_rule: memory & RULE_BIT != 0,
             lookback_ms,
             features: Features {
                 delayed_name_removal: features & 1 != 0,
@@ -286,6 +293,7 @@ mod tests {
             read_level: ReadLevel::MaxStaleness(Duration::from_secs(5)),
             deadline: Duration::from_millis(1500),
             memory_bytes: 1 << 30,
+            is_rule: true,
             lookback_ms: 300_000,
             features: Features { type_and_unit_labels: true, ..Features::default() },
             steps: Some(StepGrid::range(0, 600_000, 15_000)),

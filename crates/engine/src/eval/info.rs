@@ -36,7 +36,7 @@ impl Wanted {
 
 /// What selects info series by name: as given; with only negative matchers, all that end in `_info` among the rest;
 /// `target_info` when nothing is said.
-fn name_matchers(given: Vec<Matcher>) -> Result<Vec<Matcher>, EvalError> {
+pub fn info_name_matchers(given: Vec<Matcher>) -> Result<Vec<Matcher>, EvalError> {
     if given.iter().any(|m| matches!(m.op(), MatchOp::Equal | MatchOp::Regex)) {
         return Ok(given);
     }
@@ -56,7 +56,7 @@ fn split_matchers(call: &Call) -> Result<(Vec<Matcher>, Vec<Matcher>), EvalError
     };
     let (named, data): (Vec<Matcher>, Vec<Matcher>) =
         given.iter().cloned().partition(|m| m.name() == METRIC_NAME);
-    Ok((name_matchers(named)?, data))
+    Ok((info_name_matchers(named)?, data))
 }
 
 /// The matchers of all info series that a call of `info` may look at, whatever its targets.

@@ -25,6 +25,7 @@ mod shards;
 mod sorting;
 mod split;
 
+pub use info::info_name_matchers;
 pub(crate) use info::{info_matchers, info_shift};
 pub(crate) use ranges::subquery_grid;
 pub(crate) use remote_results::{RemoteResult, RemoteResults};
@@ -182,9 +183,10 @@ impl<'a> Evaluator<'a> {
         if node.value_type() == ValueType::Scalar {
             return Ok(self.range_scalar(&self.scalar(node)?));
         }
-        let columns = self.finished(node)?;
-        let mut all = Vec::with_capacity(columns.list.len());
-        for column in &columns.list {
+        // A series has twice the size of its column, which is freed as soon as it is converted.
+        let columns = self.finished(node)?.into_result();
+        let mut all = Vec::with_capacity(columns.len());
+        for column in columns {
             let mut series = Series { labels: column.labels.clone(), ..Series::default() };
             if column.histograms.is_empty() {
                 series.floats.reserve_exact(column.floats.len());

@@ -7,6 +7,38 @@ use crate::{Code, Failure};
 
 const NOT_IN_PLACE: u64 = u64::MAX;
 
+/// A query's part of the memory that all queries of a node share.
+pub trait MemoryAccount: std::fmt::Debug + Send + Sync {
+    /// The query is about to use `used` bytes in all. May wait briefly, while other queries free theirs.
+    fn grow_to(&self, used: u64) -> Result<(), Failure>;
+
+    /// It uses only `used` bytes now.
+    fn shrink_to(&self, used: u64);
+
+    /// Fails when it has to yield its memory to others.
+    fn check(&self) -> Result<(), Failure>;
+}
+
+/// What one query may use. 0 is no limit.
+#[derive(Clone, Copy, Debug)]
+pub struct QueryLimits {
+    /// Memory at a time.
+    pub memory_bytes: u64,
+    /// The flag or key that set `memory_bytes`.
+    pub memory_setting: &'static str,
+    /// Samples that it reads.
+    pub samples: u64,
+    /// It evaluates a rule, and so takes precedence over other queries on every node.
+    pub is_rule: bool,
+}
+
+impl QueryLimits {
+    /// Of an ad-hoc query under `--query.max-memory` alone.
+    pub fn of_memory(memory_bytes: u64) -> Self {
+        Self { memory_bytes, memory_setting: "--query.max-memory", samples: 0, is_rule: false }
+    }
+}
+
 /// What bounds one query wherever it runs: cancellation, deadline (set by whoever owns a timer) and memory.
 /// Shared by all parts of a query; cheap to check.
 #[derive(Debug)]
@@ -15,7 +47,8 @@ pub struct QueryBudget {
     timed_out: AtomicBool,
     used_bytes: AtomicU64,
     peak_bytes: AtomicU64,
-    limit_bytes: u64,
+    limits: QueryLimits,
+    account: Option<Arc<dyn MemoryAccount>>,
     samples: AtomicU64,
     received_bytes: AtomicU64,
     /// The work that may still be done in place, or [`NOT_IN_PLACE`].
@@ -26,19 +59,24 @@ pub struct QueryBudget {
 impl QueryBudget {
     /// A budget of `limit_bytes` (0 = no limit).
     pub fn new(limit_bytes: u64) -> Arc<Self> {
-        Self::cooperative(limit_bytes, |_| ())
+        Self::cooperative(QueryLimits::of_memory(limit_bytes), None, |_| ())
     }
 
-    /// The same, whose every check calls `give_way` with the number of series that it follows: there the query's thread may let others
-    /// run.
-    pub fn cooperative(limit_bytes: u64, give_way: fn(usize)) -> Arc<Self> {
+    /// A budget that takes its memory from `account`. Every check calls `give_way` with the number of series that it follows: there
+    /// the query's thread may let others run.
+    pub fn cooperative(
+        limits: QueryLimits,
+        account: Option<Arc<dyn MemoryAccount>>,
+        give_way: fn(usize),
+    ) -> Arc<Self> {
         Arc::new(Self {
             give_way,
             stopped: AtomicBool::new(false),
             timed_out: AtomicBool::new(false),
             used_bytes: AtomicU64::new(0),
             peak_bytes: AtomicU64::new(0),
-            limit_bytes,
+            limits,
+            account,
             samples: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             allowance: AtomicU64::new(NOT_IN_PLACE),
@@ -70,6 +108,8 @@ impl QueryBudget {
     /// The same after work on so many `series` at once.
     pub fn check_after(&self, series: usize) -> Result<(), Failure> {
         if !self.stopped.load(Ordering::Relaxed) {
+            self.account.iter().try_for_each(|account| account.check())?;
+            self.check_samples()?;
             (self.give_way)(series);
             return Ok(());
         }
@@ -77,6 +117,18 @@ impl QueryBudget {
             return Err(Failure::new(Code::Timeout, "query timed out in expression evaluation"));
         }
         Err(Failure::new(Code::Cancelled, "query was canceled in expression evaluation"))
+    }
+
+    /// Fails when the query has read more samples than it may.
+    pub fn check_samples(&self) -> Result<(), Failure> {
+        let limit = self.limits.samples;
+        if limit != 0 && self.samples() > limit {
+            let message = format!(
+                "query processing would load too many samples into memory in query execution: limit {limit} (max_query_samples)"
+            );
+            return Err(Failure::new(Code::TooMany, message));
+        }
+        Ok(())
     }
 
     /// Tries `work` in place: on a thread that others need, where it may neither wait nor [spend](Self::spend) `allowance`. `None`
@@ -122,21 +174,29 @@ impl QueryBudget {
     pub fn charge(&self, bytes: u64) -> Result<(), Failure> {
         let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.peak_bytes.fetch_max(used, Ordering::Relaxed);
-        if self.limit_bytes != 0 && used > self.limit_bytes {
+        let QueryLimits { memory_bytes: limit, memory_setting: setting, .. } = self.limits;
+        if limit != 0 && used > limit {
             return Err(Failure::new(
                 Code::TooMany,
                 format!(
-                    "query processing would load too much data into memory: limit {} bytes (--query.max-memory)",
-                    self.limit_bytes
+                    "query processing would load too much data into memory: limit {limit} bytes ({setting})"
                 ),
             ));
         }
-        Ok(())
+        self.account.iter().try_for_each(|account| account.grow_to(used))
     }
 
     /// Gives `bytes` back.
     pub fn release(&self, bytes: u64) {
         self.used_bytes.fetch_sub(bytes.min(self.used_bytes.load(Ordering::Relaxed)), Ordering::Relaxed);
+        if let Some(account) = &self.account {
+            account.shrink_to(self.used_bytes());
+        }
+    }
+
+    /// The memory in use, bytes.
+    pub fn used_bytes(&self) -> u64 {
+        self.used_bytes.load(Ordering::Relaxed)
     }
 
     /// Counts `samples` as touched, for the query's statistics: done once, by who reads them of a source.
@@ -159,9 +219,9 @@ impl QueryBudget {
         self.received_bytes.load(Ordering::Relaxed)
     }
 
-    /// The memory it may use, bytes; 0 = no limit.
-    pub fn limit_bytes(&self) -> u64 {
-        self.limit_bytes
+    /// What it may use.
+    pub fn limits(&self) -> QueryLimits {
+        self.limits
     }
 
     /// The most memory that was in use at a time, bytes.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{BoxFuture, QueryBudget, Windows};
+use super::{BoxFuture, QueryBudget, QueryLimits, Windows};
 use crate::digest::Digest;
 use crate::{
     Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId, StringList,
@@ -307,4 +307,7 @@ pub trait FragmentRunner: Send + Sync {
     /// are no fragment of a version that this node knows, else as the evaluation fails. Dropping the future stops the
     /// work at its next check.
     fn run(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+
+    /// The budget for reading raw series or labels for another node, within the memory of this node's queries.
+    fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget>;
 }

@@ -49,8 +49,6 @@ pub(crate) struct FanOut<'f> {
     pub(crate) level: ReadLevel,
     pub(crate) deadline: Instant,
     pub(crate) budget: &'f Arc<QueryBudget>,
-    /// Most memory of a query, bytes; 0 = no limit.
-    pub(crate) memory_bytes: u64,
     /// A label that each series gets when it is read, and its value.
     pub(crate) label: Option<(String, String)>,
     /// Collects the missing regions, where a partial response is allowed.
@@ -313,7 +311,8 @@ impl FanOut<'_> {
                 epoch,
                 read_level: self.level,
                 deadline,
-                memory_bytes: self.memory_bytes,
+                memory_bytes: self.budget.limits().memory_bytes,
+                is_rule: self.budget.limits().is_rule,
                 lookback_ms: context.lookback_ms,
                 features: context.features,
                 steps: context.steps.as_deref().map(StepCounts::grid),

@@ -62,6 +62,7 @@ impl LookupRequest {
                     LookupResponse::Metadata(source.metadata(&request.tenant, family.as_deref())?)
                 }
             };
+            request.budget.charge(one.bytes())?;
             told = Some(match told {
                 None => one,
                 Some(told) => told.join(one, limit),
@@ -81,7 +82,23 @@ impl LookupRequest {
     }
 }
 
+/// The memory that label sets take.
+pub(super) fn series_bytes(series: &[Labels]) -> u64 {
+    series.iter().map(|labels| (2 * size_of::<Labels>() + labels.as_bytes().len()) as u64).sum()
+}
+
 impl LookupResponse {
+    /// The memory that it takes, roughly. A digest is small.
+    fn bytes(&self) -> u64 {
+        let metadata = |one: &MetricMetadata| size_of_val(one) + one.family.len() + one.help.len();
+        match self {
+            Self::Series(series) => series_bytes(series),
+            Self::Strings(all) => all.iter().map(|text| (size_of::<&str>() + text.len()) as u64).sum(),
+            Self::Metadata(all) => all.iter().map(metadata).sum::<usize>() as u64,
+            Self::Digest(_) => 0,
+        }
+    }
+
     /// Both answers as one, each thing once, sorted; at most `limit` (0 = all).
     pub(crate) fn join(self, other: Self, limit: usize) -> Self {
         fn joined<T: Ord>(mut all: Vec<T>, mut more: Vec<T>, limit: usize) -> Vec<T> {
@@ -113,12 +130,7 @@ impl LookupResponse {
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, Failure> {
         let json = match self {
-            Self::Series(series) => ResponseJson::Series(
-                series
-                    .iter()
-                    .map(|labels| labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect())
-                    .collect(),
-            ),
+            Self::Series(series) => ResponseJson::Series(series.iter().cloned().map(LabelsJson).collect()),
             Self::Strings(strings) => ResponseJson::Strings(strings.into()),
             Self::Digest(digest) => ResponseJson::Digest(digest.0.clone()),
             Self::Metadata(all) => ResponseJson::Metadata(
@@ -134,12 +146,7 @@ impl LookupResponse {
         let invalid = |e: String| Failure::new(Code::Invalid, format!("corrupt lookup response: {e}"));
         let json: ResponseJson = serde_json::from_slice(bytes).map_err(|e| invalid(e.to_string()))?;
         Ok(match json {
-            ResponseJson::Series(series) => Self::Series(
-                series
-                    .into_iter()
-                    .map(|pairs| Labels::from_pairs(pairs).map_err(|e| invalid(e.to_string())))
-                    .collect::<Result<_, _>>()?,
-            ),
+            ResponseJson::Series(series) => Self::Series(series.into_iter().map(|json| json.0).collect()),
             ResponseJson::Strings(strings) => Self::Strings(strings.iter().collect()),
             ResponseJson::Digest(labels) => Self::Digest(Digest(labels)),
             ResponseJson::Metadata(all) => Self::Metadata(
@@ -156,9 +163,25 @@ impl LookupResponse {
     }
 }
 
+/// A JSON object. Converted one at a time, because a map takes ten times the memory.
+struct LabelsJson(Labels);
+
+impl Serialize for LabelsJson {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter())
+    }
+}
+
+impl<'de> Deserialize<'de> for LabelsJson {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let pairs = BTreeMap::<String, String>::deserialize(deserializer)?;
+        Labels::from_pairs(pairs).map(Self).map_err(serde::de::Error::custom)
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 enum ResponseJson {
-    Series(Vec<BTreeMap<String, String>>),
+    Series(Vec<LabelsJson>),
     Strings(Vec<String>),
     Metadata(Vec<(String, u8, String, String)>),
     Digest(BTreeMap<String, Values>),

@@ -5,15 +5,15 @@
 use std::sync::Arc;
 
 use engine::distribute::Fragment;
-use model::seam::{BoxFuture, FragmentRunner, ReadLevel};
-use model::{Code, Epoch, Failure, ShardId};
+use model::seam::{BoxFuture, FragmentRunner, QueryBudget, QueryLimits, ReadLevel};
+use model::{Code, Epoch, Failure, ShardId, TenantId};
 use tokio::time::Instant;
 
 use super::lookup::{LOOKUP, Lookup};
 use super::snapshot;
 use super::union::Union;
 use crate::federation::region_label::RegionLabelledSource;
-use crate::frontend::Frontend;
+use crate::frontend::{Frontend, Options, selectors_text};
 
 /// Runs fragments for other nodes. Cloning shares it with the frontend that it came from.
 #[derive(Clone)]
@@ -35,45 +35,61 @@ impl Leaf {
     }
 
     async fn fragment(&self, fragment: Fragment) -> Result<Vec<u8>, Failure> {
-        let inner = self.frontend.inner();
         self.check_epoch(fragment.epoch)?;
-        let deadline = Instant::now() + fragment.deadline.min(inner.config.timeout);
-        let own = inner.config.max_memory_bytes;
-        let limit = match fragment.memory_bytes {
-            0 => own,
-            asked if own == 0 => asked,
-            asked => asked.min(own),
-        };
-        let budget = crate::scheduler::threads::budget(limit);
+        let frontend = self.frontend.for_part(fragment.is_rule);
+        let options = Options { timeout: Some(fragment.deadline), ..Options::of(fragment.tenant.clone()) };
+        let limits = frontend.limits(&fragment.tenant).within(fragment.memory_bytes);
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
-        let now_ms = inner.clock.now_ms();
-        let active =
-            inner.active.enter(fragment.tenant.clone(), "fragment", text, now_ms, Arc::clone(&budget));
-        active.mirror();
-        let context = fragment.context(Arc::clone(&budget));
-        let order = fragment.shards.first().map_or(0, |shard| shard.0);
-        let work = async {
-            let place = inner.leaves.place(&fragment.tenant, deadline).await?;
-            let source = self.source(&fragment.shards, fragment.read_level, deadline).await?;
-            let source = RegionLabelledSource::new(Box::new(source), fragment.label);
-            let parts = fragment.parts;
-            let compute = move || Ok(source.run(&parts, &context, order, None)?.encode());
-            inner.leaves.run(place, deadline, &budget, compute).await
-        };
-        crate::frontend::until_stopped(&active, work).await.map_err(Failure::from)
+        let mut call = frontend.admit_within("fragment", text, &options, limits).into_part();
+        call.active.mirror();
+        let (order, fragment) = (fragment.shards.first().map_or(0, |shard| shard.0), Arc::new(fragment));
+        loop {
+            let run = async {
+                let place = frontend.leaves().place(&call.tenant, call.deadline).await?;
+                let source = self.source(&fragment.shards, fragment.read_level, call.deadline).await?;
+                let source = RegionLabelledSource::new(Box::new(source), fragment.label.clone());
+                let context = fragment.context(Arc::clone(&call.budget));
+                let (fragment, account) = (Arc::clone(&fragment), Arc::clone(&call.account));
+                let work = move || {
+                    let partial = source.run(&fragment.parts, &context, order, None)?;
+                    account.reserve(context.budget.used_bytes())?;
+                    Ok(partial.encode())
+                };
+                frontend.leaves().run(place, call.deadline, &call.budget, work).await
+            };
+            let result = call.attempt(run).await;
+            if let Some(result) = call.outcome(result).await {
+                return Ok(result?);
+            }
+        }
     }
 
     async fn lookup(&self, lookup: Lookup) -> Result<Vec<u8>, Failure> {
-        let inner = self.frontend.inner();
         self.check_epoch(lookup.epoch)?;
-        let deadline = Instant::now() + lookup.deadline.min(inner.config.timeout);
-        let budget = crate::scheduler::threads::budget(inner.config.max_memory_bytes);
-        let place = inner.leaves.place(&lookup.tenant, deadline).await.map_err(Failure::from)?;
-        let source = self.source(&lookup.shards, lookup.read_level, deadline).await?;
-        let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
-        let requests = lookup.requests(&budget);
-        let work = move || Ok(lookup.ask.of(&source, &requests, lookup.limit)?.encode()?);
-        inner.leaves.run(place, deadline, &budget, work).await.map_err(Failure::from)
+        let frontend = &self.frontend;
+        let options = Options { timeout: Some(lookup.deadline), ..Options::of(lookup.tenant.clone()) };
+        let (text, limits) = (selectors_text(&lookup.selectors), frontend.limits(&lookup.tenant));
+        let mut call = frontend.admit_within("fragment", text, &options, limits).into_part();
+        loop {
+            let run = async {
+                let place = frontend.leaves().place(&call.tenant, call.deadline).await?;
+                let source = self.source(&lookup.shards, lookup.read_level, call.deadline).await?;
+                let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
+                let (ask, requests, limit) =
+                    (lookup.ask.clone(), lookup.requests(&call.budget), lookup.limit);
+                let (budget, account) = (Arc::clone(&call.budget), Arc::clone(&call.account));
+                let work = move || {
+                    let response = ask.of(&source, &requests, limit)?;
+                    account.reserve(budget.used_bytes())?;
+                    Ok(response.encode()?)
+                };
+                frontend.leaves().run(place, call.deadline, &call.budget, work).await
+            };
+            let result = call.attempt(run).await;
+            if let Some(result) = call.outcome(result).await {
+                return Ok(result?);
+            }
+        }
     }
 
     fn check_epoch(&self, asked: Epoch) -> Result<(), Failure> {
@@ -102,5 +118,9 @@ impl Leaf {
 impl FragmentRunner for Leaf {
     fn run(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(self.answer(fragment))
+    }
+
+    fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+        self.frontend.budget(tenant, limits).0
     }
 }

@@ -12,6 +12,8 @@ use model::seam::{
 };
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 
+use super::lookup::series_bytes;
+
 /// Label sets that take several times as long as it takes to start a thread.
 const WORTH_THREADS: usize = 512;
 
@@ -98,8 +100,13 @@ impl SeriesSource for Union {
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         let answers: Vec<_> = self.shards.iter().map(|shard| (shard, OnceLock::new())).collect();
         let count = AtomicUsize::new(0);
+        let read = |shard: &dyn SeriesSource| {
+            let series = shard.series(request, limit)?;
+            request.budget.charge(series_bytes(&series))?;
+            Ok::<_, Failure>(series)
+        };
         crate::scheduler::threads::each(&answers, |(shard, answer), more_threads| {
-            let Ok(series) = answer.get_or_init(|| shard.series(request, limit)) else { return false };
+            let Ok(series) = answer.get_or_init(|| read(shard.as_ref())) else { return false };
             let so_far = count.fetch_add(series.len(), Ordering::Relaxed) + series.len();
             if so_far >= WORTH_THREADS {
                 more_threads();
@@ -110,6 +117,8 @@ impl SeriesSource for Union {
         for answer in answers.into_iter().filter_map(|(_, answer)| answer.into_inner()) {
             all.append(&mut answer?);
         }
+        // The caller is charged for what it keeps.
+        request.budget.release(series_bytes(&all));
         if self.overlapping {
             all.sort_unstable();
             all.dedup();

@@ -50,9 +50,12 @@ impl RegionTransport for ForeignRegion {
         let store = Arc::new(Store { warnings: Some(warnings.clone()), ..Store::clone(&self.store) });
         let mut frontend = self.frontend.over(Arc::new(Reader { store: Arc::clone(&store) }));
         frontend.store = Some(store);
-        Box::pin(
-            async move { frontend.region(tenant.clone(), &request, warnings).await.map_err(Failure::from) },
-        )
+        Box::pin(async move {
+            frontend
+                .region(tenant.clone(), &request, warnings, Default::default())
+                .await
+                .map_err(Failure::from)
+        })
     }
 }
 

@@ -12,10 +12,12 @@ use super::missing_regions::Warnings;
 use crate::distributed::fan_out::{FanOut, FanOutRequest, Group, joined};
 use crate::distributed::lookup::{LOOKUP, Lookup, LookupRequest, LookupResponse};
 use crate::error::QueryError;
-use crate::frontend::{CallContext, Frontend, Options, until_stopped};
+use crate::frontend::{CallContext, Frontend, Options};
+use crate::memory::ResultMemory;
 
 impl Frontend {
-    /// Answers the encoded `request` of a frontend over several regions for `tenant`, whoever the request names.
+    /// Answers the encoded `request` of a frontend over several regions for `tenant`, whoever the request names. `memory` then
+    /// holds the response.
     ///
     /// # Errors
     /// As a query of its own; a request of another version is refused.
@@ -24,81 +26,97 @@ impl Frontend {
         tenant: TenantId,
         request: &[u8],
         warnings: &Warnings,
+        memory: ResultMemory,
     ) -> Result<Vec<u8>, QueryError> {
+        let options = Options { memory, ..Options::of(tenant) };
         let run = async {
-            match request.split_first() {
-                Some((&LOOKUP, rest)) => self.region_lookup(tenant, Lookup::decode(rest)?, warnings).await,
-                _ => self.region_fragment(tenant, Fragment::decode(request)?, warnings).await,
+            if let Some((&LOOKUP, rest)) = request.split_first() {
+                return self.region_lookup(options, Lookup::decode(rest)?, warnings).await;
             }
+            let fragment = Fragment::decode(request)?;
+            self.for_part(fragment.is_rule).region_fragment(options, fragment, warnings).await
         };
         self.counted("region", run).await
     }
 
     async fn region_fragment(
         &self,
-        tenant: TenantId,
+        options: Options,
         fragment: Fragment,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
-        let options = Options {
-            timeout: Some(fragment.deadline),
-            read_level: fragment.read_level,
-            ..Options::of(tenant.clone())
-        };
+        let options =
+            Options { timeout: Some(fragment.deadline), read_level: fragment.read_level, ..options };
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
         for expr in fragment.parts.iter().filter_map(|part| self.parse(part.text()).ok()) {
-            self.count_reads_of(&tenant, &expr);
+            self.count_reads_of(&options.tenant, &expr);
         }
-        let call = self.admit("region", text, &options);
+        let mut call = self.admit("region", text, &options).into_part();
+        loop {
+            let result = call.attempt(self.merged_partial(&call, &fragment, warnings)).await;
+            if let Some(result) = call.outcome(result).await {
+                return result;
+            }
+        }
+    }
+
+    async fn merged_partial(
+        &self,
+        call: &CallContext,
+        fragment: &Fragment,
+        warnings: &Warnings,
+    ) -> Result<Vec<u8>, QueryError> {
         let mut context = fragment.context(Arc::clone(&call.budget));
-        context.tenant = tenant;
-        let Fragment { parts, label, .. } = fragment;
-        let parts: Arc<[_]> = parts.into();
-        let run = async {
-            let question = FanOutRequest::Parts { parts: Arc::clone(&parts), context: context.clone() };
-            let given = loop {
-                let (groups, fan) = self.everywhere(&call, &label, warnings)?;
-                if let Some(given) = fan.gather(&question, groups, &mut Default::default()).await? {
-                    break given;
-                }
-            };
-            // Not among the places of queries: those of the asking frontend may all wait for this answer.
-            let leaves = &self.inner().leaves;
-            let place = leaves.place(&call.tenant, call.deadline).await?;
-            let budget = Arc::clone(&call.budget);
-            let work = move || {
-                let mut all = joined(&parts, given, &context, &budget)?;
-                all.count_steps(context.steps.as_deref().map(StepCounts::counts).unwrap_or_default());
-                Ok(all.encode())
-            };
-            leaves.run(place, call.deadline, &call.budget, work).await
+        context.tenant = call.tenant.clone();
+        let parts: Arc<[_]> = fragment.parts.as_slice().into();
+        let question = FanOutRequest::Parts { parts: Arc::clone(&parts), context: context.clone() };
+        let given = loop {
+            let (groups, fan) = self.everywhere(call, &fragment.label, warnings)?;
+            if let Some(given) = fan.gather(&question, groups, &mut Default::default()).await? {
+                break given;
+            }
         };
-        until_stopped(&call.active, run).await
+        // Not among the places of queries: those of the asking frontend may all wait for this answer.
+        let place = self.leaves().place(&call.tenant, call.deadline).await?;
+        let account = Arc::clone(&call.account);
+        let work = move || {
+            let mut all = joined(&parts, given, &context, &context.budget)?;
+            all.count_steps(context.steps.as_deref().map(StepCounts::counts).unwrap_or_default());
+            account.reserve(context.budget.used_bytes())?;
+            Ok(all.encode())
+        };
+        self.leaves().run(place, call.deadline, &call.budget, work).await
     }
 
     async fn region_lookup(
         &self,
-        tenant: TenantId,
+        options: Options,
         lookup: Lookup,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
         let Lookup { ask, read_level, deadline, selectors, range, limit, label, .. } = lookup;
-        let options = Options { timeout: Some(deadline), read_level, ..Options::of(tenant) };
-        let call = self.admit("region", crate::frontend::selectors_text(&selectors), &options);
-        let run = async {
-            loop {
-                let (groups, fan) = self.everywhere(&call, &label, warnings)?;
-                let found = fan.lookup(ask.clone(), selectors.clone(), range, limit, groups).await?;
-                match (found, &ask) {
-                    (Some(LookupResponse::Digest(all)), LookupRequest::Digest(known)) => {
-                        return Ok(LookupResponse::Digest(all.changes(known)).encode()?);
+        let options = Options { timeout: Some(deadline), read_level, ..options };
+        let mut call =
+            self.admit("region", crate::frontend::selectors_text(&selectors), &options).into_part();
+        loop {
+            let run = async {
+                loop {
+                    let (groups, fan) = self.everywhere(&call, &label, warnings)?;
+                    let found = fan.lookup(ask.clone(), selectors.clone(), range, limit, groups).await?;
+                    match (found, &ask) {
+                        (Some(LookupResponse::Digest(all)), LookupRequest::Digest(known)) => {
+                            return Ok(LookupResponse::Digest(all.changes(known)).encode()?);
+                        }
+                        (Some(found), _) => return Ok(found.encode()?),
+                        (None, _) => {}
                     }
-                    (Some(found), _) => return Ok(found.encode()?),
-                    (None, _) => {}
                 }
+            };
+            let result = call.attempt(run).await;
+            if let Some(result) = call.outcome(result).await {
+                return result;
             }
-        };
-        until_stopped(&call.active, run).await
+        }
     }
 
     /// All shards by who answers for them, and how they are asked.

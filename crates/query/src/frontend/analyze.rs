@@ -47,7 +47,7 @@ impl Frontend {
         range: Range,
         options: &Options,
     ) -> Result<serde_json::Value, QueryError> {
-        let (root, limit) = (self.parse(text)?, self.config().timeout);
+        let (root, limit) = (self.parse(text)?, self.limits(&options.tenant).timeout);
         let deadline = Instant::now() + options.timeout.map_or(limit, |timeout| timeout.min(limit));
         let options = || Options {
             timeout: Some(deadline.saturating_duration_since(Instant::now()) / 2),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use model::seam::{SelectRequest, SeriesExemplars, SeriesSource};
 use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, TimeRange};
 
-use super::{CallContext, Frontend, Options, selectors_text, until_stopped};
+use super::{CallContext, Frontend, Options, selectors_text};
 use crate::distributed::candidates::SelectorNeeds;
 use crate::distributed::fan_out::{has_left, is_here};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
@@ -68,10 +68,15 @@ impl Frontend {
         options: &Options,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
         let run = async {
-            let call = self.admit("exemplars", selectors_text(&selectors), options);
+            let mut call = self.admit("exemplars", selectors_text(&selectors), options);
             let inner = &self.inner;
             let pool = if options.for_frontend { &inner.leaves } else { &inner.lookups };
-            until_stopped(&call.active, self.run_exemplars(&call, pool, selectors, range)).await
+            loop {
+                let result = call.attempt(self.run_exemplars(&call, pool, selectors.clone(), range)).await;
+                if let Some(result) = call.outcome(result).await {
+                    return result;
+                }
+            }
         };
         self.counted("exemplars", run).await
     }
@@ -120,15 +125,21 @@ impl Frontend {
         if selectors.is_empty() {
             selectors.push(Vec::new());
         }
-        let call = self.admit_unmirrored(kind, selectors_text(&selectors), options);
-        until_stopped(&call.active, self.run_lookup(&call, ask, selectors, range, limit)).await
+        let mut call =
+            self.admit_within(kind, selectors_text(&selectors), options, self.limits(&options.tenant));
+        loop {
+            let result = call.attempt(self.run_lookup(&call, &ask, &selectors, range, limit)).await;
+            if let Some(result) = call.outcome(result).await {
+                return result;
+            }
+        }
     }
 
     async fn run_lookup(
         &self,
         call: &CallContext,
-        ask: LookupRequest,
-        selectors: Vec<Vec<Matcher>>,
+        ask: &LookupRequest,
+        selectors: &[Vec<Matcher>],
         range: TimeRange,
         limit: usize,
     ) -> Result<LookupResponse, QueryError> {
@@ -166,7 +177,7 @@ impl Frontend {
             }
             call.active.mirror();
             let fan = self.fan_out(call, epoch);
-            if let Some(told) = fan.lookup(ask.clone(), selectors.clone(), range, limit, groups).await? {
+            if let Some(told) = fan.lookup(ask.clone(), selectors.to_vec(), range, limit, groups).await? {
                 return Ok(told);
             }
         }
@@ -189,7 +200,12 @@ impl Frontend {
             for matchers in selectors {
                 let request =
                     SelectRequest { tenant: tenant.clone(), matchers, range, budget: Arc::clone(&budget) };
-                all.extend(source.exemplars(&request)?.into_iter().map(|s| (s.labels, s.exemplars)));
+                for SeriesExemplars { labels, exemplars } in source.exemplars(&request)? {
+                    let sizes =
+                        exemplars.iter().map(|one| size_of::<Exemplar>() + one.labels.as_bytes().len());
+                    budget.charge((labels.as_bytes().len() + sizes.sum::<usize>()) as u64)?;
+                    all.insert(labels, exemplars);
+                }
             }
             let series = |(labels, exemplars)| SeriesExemplars { labels, exemplars };
             Ok(all.into_iter().map(series).collect())

@@ -197,6 +197,14 @@ pub(crate) struct ActiveGuard {
 }
 
 impl ActiveGuard {
+    /// The query is restarted with `budget`.
+    pub(crate) fn replace_budget(&mut self, budget: Arc<QueryBudget>) {
+        if let Some(entry) = self.table.entries.lock().get_mut(&self.id) {
+            entry.budget = Arc::clone(&budget);
+        }
+        self.budget = budget;
+    }
+
     /// Notes the query in the file, once: before work that could end the process. Until then it is only listed.
     pub(crate) fn mirror(&self) {
         let Some(file) = &self.table.file else { return };

@@ -9,13 +9,14 @@ use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use model::seam::QueryBudget;
+use model::seam::{QueryBudget, QueryLimits};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::throttle;
+use crate::memory::Account;
 
 /// How long a thread waits for more work: longer than dashboards and rules pause, since a small query takes less than its start.
 const KEEP_ALIVE: Duration = Duration::from_secs(150);
@@ -120,9 +121,14 @@ thread_local! {
     static SERIES_SINCE_LOOK: Cell<usize> = const { Cell::new(0) };
 }
 
-/// A budget of `limit_bytes` (0 = no limit) at whose checks these threads give way.
-pub(crate) fn budget(limit_bytes: u64) -> Arc<QueryBudget> {
-    QueryBudget::cooperative(limit_bytes, give_way)
+/// A budget at whose checks these threads give way.
+pub(crate) fn budget(limits: QueryLimits, account: Arc<Account>) -> Arc<QueryBudget> {
+    QueryBudget::cooperative(limits, Some(account), give_way)
+}
+
+/// Whether the caller is on one of these threads, which may block.
+pub(crate) fn is_computing() -> bool {
+    SLICE_END.get().is_some()
 }
 
 fn give_way(series: usize) {
@@ -269,7 +275,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_threads_for_computing_give_way_when_their_slice_is_over() {
         let left = || {
-            budget(0).check_after(SERIES_PER_LOOK).unwrap();
+            QueryBudget::cooperative(QueryLimits::of_memory(0), None, give_way)
+                .check_after(SERIES_PER_LOOK)
+                .unwrap();
             SLICE_END.get().map(|end| end - Instant::now())
         };
         assert_eq!(left(), None);

@@ -7,8 +7,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::seam::{BoxFuture, FragmentRunner, SeriesSource, ShardBatch, ShardReport, ShardWriteError};
-use model::{Failure, LogIndex, NodeId, ShardId};
+use model::seam::{
+    BoxFuture, FragmentRunner, QueryBudget, QueryLimits, SeriesSource, ShardBatch, ShardReport,
+    ShardWriteError,
+};
+use model::{Failure, LogIndex, NodeId, ShardId, TenantId};
 use openraft::raft::AppendEntriesResponse;
 use parking_lot::RwLock;
 use rpc::{AdmissionKind, Identity, PeerService, ReadRejection, ReadRequirement, SnapshotParts};
@@ -164,6 +167,14 @@ impl PeerService for PeerHandler {
             }
             Ok(handle.shard.reader())
         })
+    }
+
+    fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+        match &*self.fragments.read() {
+            Some(runner) => runner.read_budget(tenant, limits),
+            // The node is starting or stopping.
+            None => QueryBudget::new(limits.memory_bytes),
+        }
     }
 
     fn fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {

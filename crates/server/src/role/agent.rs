@@ -88,7 +88,7 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     tracing::info!(retention = model::time::format_duration(flags.queue_age.0), "retention policy");
     let federation = Arc::new(query::Federation::new(Arc::new(NoStore::Agent)));
     let components = Components { settings, frontend, federation, sink, scraper, registry, complete, clock };
-    standalone::serve(Arc::clone(&agent), flags, opened, components, signals).await?;
+    Box::pin(standalone::serve(Arc::clone(&agent), flags, opened, components, signals)).await?;
     agent.sending.shutdown().await;
     tracing::info!("stopped; unsent samples are sent after the next start");
     Ok(())

@@ -33,6 +33,7 @@ impl Mode for StandaloneFrontend {
         let log = loaded.global.query_log.as_deref();
         self.frontend.set_query_log(log).map_err(|error| format!("global.query_log_file: {error}"))?;
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
+        self.frontend.set_limits(&loaded.isobar.limits);
         self.regions.apply(&loaded.isobar.regions);
         Ok(())
     }

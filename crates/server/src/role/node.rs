@@ -120,6 +120,8 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     // Who asks for a stop from here on gets a clean one.
     let signals = Signals::heed()?;
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
+    let queries = query_config(&flags, enabled);
+    tokio::spawn(queries.memory.clone().watch());
     let limiter = Limiter::start(
         &replication,
         Arc::clone(&loaded.isobar.limits),
@@ -156,7 +158,8 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     })?;
     sending.apply(receivers).await.map_err(anyhow::Error::msg)?;
     let sink = sending.tap(Some(Arc::clone(&ingest) as _), settings.default_tenant.clone());
-    let frontend = Frontend::new(reader, query_config(&flags, enabled), Arc::clone(&clock), &mut registry);
+    let frontend = Frontend::new(reader, queries, Arc::clone(&clock), &mut registry);
+    frontend.set_limits(&loaded.isobar.limits);
     replication.answer_fragments(Arc::new(query::Leaf::new(frontend.clone())));
     // The registry is complete only when everything is built; no scrape begins before.
     let complete: Arc<OnceLock<Arc<Registry>>> = Arc::default();
@@ -504,7 +507,9 @@ fn replication_config(
 }
 
 pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
+    let sizes = flags.sizes.resolve();
     query::Config {
+        memory: query::QueryMemory::new(sizes.query_budget, sizes.memory),
         timeout: Duration::from_millis(flags.query_timeout.0.unsigned_abs()),
         max_concurrency: flags.query_concurrency.max(1),
         max_memory_bytes: flags.query_memory.0,

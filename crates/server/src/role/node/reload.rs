@@ -97,6 +97,7 @@ impl Configuration {
         self.ingest.set_ha(&loaded.isobar.ha);
         self.ingest.set_tenant_limits(&loaded.isobar.limits);
         self.limiter.set_limits(&loaded.isobar.limits);
+        self.frontend.set_limits(&loaded.isobar.limits);
         self.operator.want(loaded.isobar.operator.as_ref());
         self.agreement.update(&loaded, &self.rules);
         self.current.store(Arc::new(loaded));

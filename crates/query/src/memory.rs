@@ -1,0 +1,194 @@
+//! The memory budget that all queries of a node share.
+//!
+//! A query takes memory as it grows, through its [`Account`]. If there is no room, the [`ledger`] selects the queries that yield,
+//! which may be the one that asks. Those stop, free everything, and wait to be restarted (`frontend/call.rs`). A query that holds
+//! memory waits only for queries that are already stopping, so there is no deadlock.
+
+mod account;
+mod ledger;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use model::{LogLimit, TenantId};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::time::Instant;
+
+pub(crate) use self::account::Account;
+pub use self::account::{HeldResult, ResultMemory};
+use self::ledger::{Ledger, Phase};
+
+/// For how long a measurement of the process's memory is used.
+const MEASUREMENT_AGE: Duration = Duration::from_millis(20);
+/// Between two checks of whether the rest of the process needs memory that queries hold.
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// Longer than the allocator takes to return freed memory to the kernel.
+const PEAK_WINDOW: Duration = Duration::from_secs(3);
+
+/// The memory of a node's queries. Cloning shares it.
+#[derive(Clone, Debug)]
+pub struct QueryMemory(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    budget: u64,
+    /// Queries may not take the process above this, bytes.
+    ceiling: u64,
+    resident_bytes: fn() -> Option<u64>,
+    state: Mutex<State>,
+    /// Notified when memory is freed, or a query has to yield.
+    changed: Condvar,
+    next_id: AtomicU64,
+    held: Gauge,
+    capacity: Gauge,
+    yields: Family<[(&'static str, String); 2], Counter>,
+    log: LogLimit,
+}
+
+#[derive(Debug)]
+struct State {
+    ledger: Ledger,
+    measured_at: Option<Instant>,
+    /// The most that was held in the current window and in the one before.
+    peaks: [u64; 2],
+    window_start: Instant,
+}
+
+/// The anonymous resident memory of this process, bytes: the kernel cannot reclaim it.
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    kib.trim_end_matches("kB").trim().parse::<u64>().ok().map(|kib| kib << 10)
+}
+
+/// Without a limit.
+impl Default for QueryMemory {
+    fn default() -> Self {
+        Self::measured_by(1 << 60, u64::MAX, || None)
+    }
+}
+
+impl QueryMemory {
+    /// Queries share `budget` bytes, or less while that would take the process above 90 % of `node_bytes`.
+    pub fn new(budget: u64, node_bytes: u64) -> Self {
+        Self::measured_by(budget, node_bytes / 10 * 9, resident_bytes)
+    }
+
+    fn measured_by(budget: u64, ceiling: u64, resident_bytes: fn() -> Option<u64>) -> Self {
+        let state = State {
+            ledger: Ledger::new(budget),
+            measured_at: None,
+            peaks: [0; 2],
+            window_start: Instant::now(),
+        };
+        Self(Arc::new(Shared {
+            budget,
+            ceiling,
+            resident_bytes,
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+            next_id: AtomicU64::new(0),
+            held: Gauge::default(),
+            capacity: Gauge::default(),
+            yields: Family::default(),
+            log: LogLimit::default(),
+        }))
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        let Shared { held, capacity, yields, .. } = &*self.0;
+        let help = "Memory that queries and their unsent results hold";
+        registry.register("isobar_query_memory_bytes", help, held.clone());
+        let help =
+            "Memory that queries may hold now: --query.memory-budget, or less if the node is short of memory";
+        registry.register("isobar_query_memory_budget_bytes", help, capacity.clone());
+        let help = "Evaluations that were stopped and responses that were aborted to free query memory";
+        registry.register("isobar_query_memory_yields", help, yields.clone());
+        drop(self.0.measured());
+    }
+
+    /// The account of a new query. Rules take precedence over all other queries.
+    pub(crate) fn account(&self, tenant: &TenantId, is_rule: bool) -> Arc<Account> {
+        Account::new(Arc::clone(&self.0), tenant.clone(), is_rule, None)
+    }
+
+    /// An upper estimate of the process's resident memory that is due to queries, bytes. The allocator keeps what one query
+    /// has freed for a moment, while the next may already have taken as much again.
+    pub fn footprint(&self) -> u64 {
+        let mut state = self.0.state.lock();
+        self.0.record_total(&mut state);
+        2 * state.peaks[0].max(state.peaks[1])
+    }
+
+    /// Stops queries when the rest of the process grows into their memory. Never returns.
+    pub async fn watch(self) {
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            self.0.relieve();
+        }
+    }
+}
+
+impl Shared {
+    fn next_id(&self) -> u64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// The state, with the capacity that the rest of the process leaves now.
+    fn measured(&self) -> MutexGuard<'_, State> {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if state.measured_at.is_none_or(|at| now - at >= MEASUREMENT_AGE) {
+            state.measured_at = Some(now);
+            let rest = (self.resident_bytes)().unwrap_or(0).saturating_sub(state.ledger.total());
+            // Some is always left: a node that is short of memory has to be investigated with queries.
+            state.ledger.capacity = self.ceiling.saturating_sub(rest).clamp(self.budget / 8, self.budget);
+            self.capacity.set(state.ledger.capacity.cast_signed());
+        }
+        state
+    }
+
+    fn relieve(&self) {
+        let mut state = self.measured();
+        for id in state.ledger.excess() {
+            self.make_yield(&mut state, id);
+        }
+    }
+
+    /// To be called after each change of what is held.
+    fn record_total(&self, state: &mut State) {
+        let (total, now) = (state.ledger.total(), Instant::now());
+        if now - state.window_start >= PEAK_WINDOW {
+            (state.peaks, state.window_start) = ([0, state.peaks[0]], now);
+        }
+        let before = self.held.set(total.cast_signed()).cast_unsigned();
+        state.peaks[0] = state.peaks[0].max(total).max(before);
+    }
+
+    fn make_yield(&self, state: &mut State, id: u64) {
+        let Some(holder) = state.ledger.holders.get_mut(&id) else { return };
+        let stage = if holder.is_delivering() { "response" } else { "evaluation" };
+        let now = Instant::now();
+        holder.phase = Phase::Yielding { since: now };
+        holder.signal.raise(holder.bytes);
+        self.changed.notify_all();
+
+        let (tenant, bytes) = (holder.tenant.as_str(), holder.bytes);
+        self.yields.get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())]).inc();
+        if let Some(count) = self.log.due(1, now.into_std()) {
+            tracing::warn!(
+                count,
+                tenant,
+                stage,
+                bytes,
+                "queries had to yield their memory (--query.memory-budget)"
+            );
+        }
+    }
+}

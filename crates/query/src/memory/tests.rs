@@ -1,0 +1,137 @@
+use model::Code;
+use model::seam::MemoryAccount as _;
+
+use super::account::STEP;
+use super::ledger::{SLOW_RESPONSE, for_large_queries};
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+fn memory() -> QueryMemory {
+    QueryMemory::measured_by(80 * MIB, u64::MAX, || None)
+}
+
+fn holding(memory: &QueryMemory, tenant: &str, mib: u64) -> Arc<Account> {
+    let account = memory.account(&TenantId::new(tenant).unwrap(), tenant.starts_with("rule"));
+    account.grow_to(mib * MIB).unwrap();
+    account
+}
+
+fn held(memory: &QueryMemory) -> u64 {
+    memory.0.state.lock().ledger.total()
+}
+
+#[test]
+fn a_lone_query_gets_all_but_the_room_for_small_ones() {
+    let memory = memory();
+    let large = holding(&memory, "a", 70);
+    assert_eq!(large.grow_to(71 * MIB).unwrap_err().code, Code::TooMany);
+    let small = [holding(&memory, "a", 2), holding(&memory, "b", 2), holding(&memory, "rule", 2)];
+    assert!(!large.has_yielded());
+    large.shrink_to(MIB);
+    assert_eq!(held(&memory), 7 * MIB);
+    drop((large, small));
+    assert_eq!((held(&memory), memory.footprint()), (0, 2 * 76 * MIB));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_yields_to_a_poorer_tenant_and_only_late_to_its_own() {
+    let memory = memory();
+    let response = holding(&memory, "a", 60);
+    response.keep_result(60 * MIB).unwrap();
+    assert_eq!(holding(&memory, "a", 1).grow_to(20 * MIB).unwrap_err().code, Code::Unavailable);
+    assert!(holding(&memory, "b", 1).grow_to(61 * MIB).is_err() && !response.has_yielded());
+    drop(holding(&memory, "b", 20));
+    assert!(response.has_yielded());
+    drop(response);
+
+    let response = holding(&memory, "a", 60);
+    response.keep_result(60 * MIB).unwrap();
+    tokio::time::advance(SLOW_RESPONSE).await;
+    drop(holding(&memory, "a", 20));
+    assert!(response.has_yielded());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_younger_query_yields_and_restarts_when_there_is_room() {
+    let memory = memory();
+    let (older, younger) = (holding(&memory, "a", 30), holding(&memory, "a", 30));
+    older.grow_to(50 * MIB).unwrap();
+    assert!(younger.has_yielded());
+    let next = younger.successor();
+    drop(younger);
+    assert!(tokio::time::timeout(Duration::from_secs(10), next.restart()).await.is_err());
+    drop(older);
+    next.restart().await;
+    next.grow_to(70 * MIB).unwrap();
+}
+
+#[test]
+fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
+    static RESIDENT: AtomicU64 = AtomicU64::new(0);
+    let memory = QueryMemory::measured_by(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)));
+    let (query, rule) = (holding(&memory, "a", 40), holding(&memory, "rule", 20));
+    for (resident, has_yielded) in [(200, false), (260, true)] {
+        RESIDENT.store(resident * MIB, Ordering::Relaxed);
+        memory.0.state.lock().measured_at = None;
+        memory.0.relieve();
+        assert_eq!(query.has_yielded(), has_yielded);
+    }
+    rule.grow_to(70 * MIB).unwrap();
+}
+
+/// A query of the simulation.
+struct Simulated {
+    account: Arc<Account>,
+    is_rule: bool,
+    size: u64,
+    used: u64,
+    is_waiting: bool,
+}
+
+#[test]
+fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
+    for seed in 1..=50u64 {
+        let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut random = move |below: u64| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) % below
+        };
+        let memory = memory();
+        let mut queries: Vec<Simulated> = (0..24)
+            .map(|at| {
+                // The rules fit together.
+                let (is_rule, tenant) = (at % 8 == 7, TenantId::new(&random(3).to_string()).unwrap());
+                let size = STEP + random(if is_rule { 20 * MIB } else { for_large_queries(80 * MIB) - STEP });
+                Simulated {
+                    account: memory.account(&tenant, is_rule),
+                    is_rule,
+                    size,
+                    used: 0,
+                    is_waiting: false,
+                }
+            })
+            .collect();
+        for _ in 0..200_000 {
+            if queries.is_empty() {
+                break;
+            }
+            let at = random(queries.len() as u64) as usize;
+            let query = &mut queries[at];
+            if query.is_waiting {
+                query.is_waiting = !query.account.try_restart();
+                continue;
+            }
+            query.used = query.size.min(query.used + random(4 * MIB));
+            if query.account.grow_to(query.used).is_ok() && query.used == query.size {
+                queries.swap_remove(at);
+            }
+            for query in queries.iter_mut().filter(|query| query.account.has_yielded()) {
+                assert!(!query.is_rule, "seed {seed}");
+                (query.account, query.used, query.is_waiting) = (query.account.successor(), 0, true);
+            }
+            assert!(held(&memory) <= 80 * MIB, "seed {seed}");
+        }
+        assert_eq!((queries.len(), held(&memory)), (0, 0), "seed {seed}");
+    }
+}
