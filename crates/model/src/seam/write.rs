@@ -327,6 +327,16 @@ pub trait SampleSink: Send + Sync {
     /// Writes the batch. `Ok` means that everything not listed as rejected is durable. An error means unknown: some
     /// of it may be stored; sending the same batch again is harmless.
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>>;
+
+    /// Writes the batch in place of the samples that its series have in the range, with a report for each part. After an error
+    /// the old and the new samples may both be missing.
+    fn replace(
+        &self,
+        _: WriteBatch,
+        _: crate::TimeRange,
+    ) -> BoxFuture<'_, Result<Vec<WriteReport>, Failure>> {
+        Box::pin(std::future::ready(Err(Failure::internal("this sink cannot replace samples"))))
+    }
 }
 
 /// One series of a [`ShardBatch`]: either already known to the shard, or with its full definition.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use model::{MatchOp, Matcher, NodeId, ShardId, TenantId, TimeRange};
+use model::{Labels, MatchOp, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
 use crate::codec::{Reader, Writer};
-use crate::messages::{Deletion, Hello, PeerRecord, Phase, ReplicaRecord};
+use crate::messages::{Deletion, Hello, PeerRecord, Phase, Replacement, ReplicaRecord};
 use crate::meta::members::{Candidate, Member, NodeFacts};
 
 impl Writer {
@@ -69,6 +69,15 @@ impl Writer {
                 self.text(matcher.value());
             }
         }
+    }
+
+    pub(super) fn replacement(&mut self, what: &Replacement) {
+        self.number(what.id);
+        self.text(what.tenant.as_str());
+        self.number(what.range.after.cast_unsigned());
+        self.number(what.range.until.cast_unsigned());
+        self.number(what.series.len() as u64);
+        what.series.iter().for_each(|labels| self.bytes(labels.as_bytes()));
     }
 
     pub(super) fn hello(&mut self, hello: &Hello) {
@@ -185,6 +194,13 @@ impl Reader<'_> {
             selectors.push(matchers);
         }
         Some(Deletion { tenant, selectors, range: TimeRange { after, until } })
+    }
+
+    pub(super) fn replacement(&mut self) -> Option<Replacement> {
+        let (id, tenant) = (self.number()?, TenantId::new(&self.text()?).ok()?);
+        let range = TimeRange { after: self.number()?.cast_signed(), until: self.number()?.cast_signed() };
+        let series = (0..self.number()?).map(|_| Labels::from_canonical(self.bytes()?).ok());
+        Some(Replacement { id, tenant, series: series.collect::<Option<_>>()?, range })
     }
 
     pub(super) fn node(&mut self) -> Option<Option<NodeId>> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use model::seam::Fence;
-use model::{Matcher, NodeId, ShardId, TenantId, TimeRange};
+use model::{Labels, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use storage::Digest;
 
 use crate::data_dir::BootstrapAgreement;
@@ -126,6 +126,10 @@ pub(crate) enum Request {
     Transfer { shard: ShardId, to: NodeId },
     /// Delete samples of a shard, if you lead it.
     Delete { shard: ShardId, what: Deletion },
+    /// Delete samples that are about to be written again, if you lead the shard.
+    BeginReplacement { shard: ShardId, what: Replacement },
+    /// They are written.
+    EndReplacement { shard: ShardId, id: u64 },
     /// Take what scrapers of targets in these buckets write under this epoch alone, if you lead the shard.
     Fence { shard: ShardId, fence: Fence },
     /// These groups, which I lead, are idle: will you let them hibernate?
@@ -156,6 +160,15 @@ pub(crate) enum Request {
 pub(crate) struct Deletion {
     pub(crate) tenant: TenantId,
     pub(crate) selectors: Vec<Vec<Matcher>>,
+    pub(crate) range: TimeRange,
+}
+
+/// Samples that get new values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Replacement {
+    pub(crate) id: u64,
+    pub(crate) tenant: TenantId,
+    pub(crate) series: Vec<Labels>,
     pub(crate) range: TimeRange,
 }
 

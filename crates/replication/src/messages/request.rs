@@ -32,6 +32,8 @@ impl Request {
             | Self::Loads
             | Self::Clock
             | Self::Recovery(_)
+            | Self::BeginReplacement { .. }
+            | Self::EndReplacement { .. }
             | Self::Life => 2,
         }
     }
@@ -87,6 +89,16 @@ impl Request {
                 out.byte(7);
                 out.number(u64::from(shard.0));
                 out.deletion(what);
+            }
+            Self::BeginReplacement { shard, what } => {
+                out.byte(22);
+                out.number(u64::from(shard.0));
+                out.replacement(what);
+            }
+            Self::EndReplacement { shard, id } => {
+                out.byte(23);
+                out.number(u64::from(shard.0));
+                out.number(*id);
             }
             Self::Fence { shard, fence } => {
                 out.byte(16);
@@ -220,6 +232,8 @@ impl Request {
                 15 => Self::Life,
                 17 => Self::Loads,
                 21 => Self::Recovery(input.recovery_request()?),
+                22 => Self::BeginReplacement { shard: input.shard()?, what: input.replacement()? },
+                23 => Self::EndReplacement { shard: input.shard()?, id: input.number()? },
                 16 => {
                     let (shard, epoch) = (input.shard()?, input.number()?);
                     let from = input.number()?.cast_signed();

@@ -49,6 +49,16 @@ fn messages_come_back_and_cut_ones_do_not() {
         Request::Command(vec![1, 2]),
         Request::Status,
         Request::Transfer { shard: ShardId(3), to: NodeId(9) },
+        Request::BeginReplacement {
+            shard: ShardId(3),
+            what: Replacement {
+                id: u64::MAX,
+                tenant: TenantId::anonymous(),
+                series: vec![Labels::empty().with("a", "b")],
+                range: TimeRange { after: -5, until: 7 },
+            },
+        },
+        Request::EndReplacement { shard: ShardId(3), id: 9 },
         Request::Delete {
             shard: ShardId(3),
             what: Deletion {

@@ -71,9 +71,11 @@ async fn answer_member(
             }
         }
         Request::Status => Response::Status(status::own(local).encode()),
-        request @ (Request::Transfer { .. } | Request::Delete { .. } | Request::Fence { .. }) => {
-            carry_out_led(local, &request).await?
-        }
+        request @ (Request::Transfer { .. }
+        | Request::Delete { .. }
+        | Request::Fence { .. }
+        | Request::BeginReplacement { .. }
+        | Request::EndReplacement { .. }) => carry_out_led(local, &request).await?,
         Request::Loads => Response::Loads(placement::loads_here(&local.context).await),
         Request::Compare(replicas) => compare::answer(&local.context, &replicas).await,
         Request::Digests(days) => contents::answer(local, &days),

@@ -56,6 +56,7 @@ pub(crate) mod peer_service;
 pub(crate) mod reconcile;
 mod recover;
 pub(crate) mod recover_online;
+mod replacement;
 mod replicas;
 mod restart;
 mod restore;

@@ -1,4 +1,4 @@
-//! Shard operations other than writes that run on the leader: leadership transfer, deletion and fencing. Any node may
+//! Shard operations other than writes that run on the leader: leadership transfer, deletion, replacement and fencing. Any node may
 //! request them.
 
 use std::time::Duration;
@@ -6,9 +6,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::seam::Fence;
 use model::{Code, Failure, NodeId, ShardId};
+use storage::{Shard, StorageError};
 
 use crate::error::RETRY;
-use crate::messages::{Deletion, Request, Response};
+use crate::messages::{Deletion, Replacement, Request, Response};
 use crate::raft::group::LeadError;
 use crate::shard::LocalShards;
 use crate::shard::route::{AttemptOutcome, no_leader};
@@ -68,38 +69,42 @@ pub(crate) async fn fence(local: &LocalShards, fence: &Fence) -> Result<(), Fail
     join_all(requests.collect::<Vec<_>>()).await.into_iter().collect()
 }
 
-/// Deletes samples of a shard that this node leads.
-async fn delete_led(local: &LocalShards, shard: ShardId, what: &Deletion) -> Result<(), LeadError> {
+/// Commits the entry that `plan` makes at the current time, if this node leads the shard.
+async fn propose_led(
+    local: &LocalShards,
+    shard: ShardId,
+    plan: impl FnOnce(&Shard, i64) -> Result<Vec<u8>, StorageError>,
+) -> Result<Response, LeadError> {
     let ready = local.ready_shards().into_iter().find(|(id, _)| *id == shard);
     let Some((_, handle)) = ready else { return Err(LeadError::NotLeader(None)) };
     let term = handle.group.wait_leading(local.context.config.leader_wait).await?;
-    let Deletion { tenant, selectors, range } = what;
-    let planned = handle.shard.plan_delete(tenant, selectors, *range, local.context.clock.now_ms());
-    let entry = planned.map_err(|error| LeadError::Failed(error.into()))?;
+    let entry =
+        plan(&handle.shard, local.context.clock.now_ms()).map_err(|error| LeadError::Failed(error.into()))?;
     if !entry.is_empty() {
         handle.group.propose(entry.into(), term).await?;
     }
-    Ok(())
-}
-
-/// Has a shard that this node leads refuse what older owners of scrape targets write.
-async fn fence_led(local: &LocalShards, shard: ShardId, fence: &Fence) -> Result<(), LeadError> {
-    let ready = local.ready_shards().into_iter().find(|(id, _)| *id == shard);
-    let Some((_, handle)) = ready else { return Err(LeadError::NotLeader(None)) };
-    let term = handle.group.wait_leading(local.context.config.leader_wait).await?;
-    let entry = handle.shard.plan_fence(fence, local.context.clock.now_ms());
-    if !entry.is_empty() {
-        handle.group.propose(entry.into(), term).await?;
-    }
-    Ok(())
+    Ok(Response::Done)
 }
 
 /// Answers what only the leader of a shard can do.
 pub(crate) async fn carry_out_led(local: &LocalShards, request: &Request) -> Result<Response, Failure> {
     let done = match request {
         Request::Transfer { shard, to } => transfer_led(local, *shard, *to).await,
-        Request::Delete { shard, what } => delete_led(local, *shard, what).await.map(|()| Response::Done),
-        Request::Fence { shard, fence } => fence_led(local, *shard, fence).await.map(|()| Response::Done),
+        Request::Delete { shard, what: Deletion { tenant, selectors, range } } => {
+            propose_led(local, *shard, |shard, now| shard.plan_delete(tenant, selectors, *range, now)).await
+        }
+        Request::BeginReplacement { shard, what: Replacement { id, tenant, series, range } } => {
+            propose_led(local, *shard, |shard, now| {
+                shard.plan_begin_replacement(*id, tenant, series, *range, now)
+            })
+            .await
+        }
+        Request::EndReplacement { shard, id } => {
+            propose_led(local, *shard, |shard, now| Ok(shard.plan_end_replacement(*id, now))).await
+        }
+        Request::Fence { shard, fence } => {
+            propose_led(local, *shard, |shard, now| Ok(shard.plan_fence(fence, now))).await
+        }
         _ => return Err(Failure::internal("unexpected request type for a shard leader")),
     };
     match done {

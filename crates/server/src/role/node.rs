@@ -45,6 +45,7 @@ mod interface;
 mod peer_lists;
 mod reload;
 pub(super) mod retention;
+mod rule_sink;
 mod statistics;
 mod stop;
 mod usage;
@@ -191,7 +192,8 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         rules_unassigned: agreement.rules_unassigned(),
     };
     let tenant = settings.default_tenant.clone();
-    let rules = Rules::new(&flags, roles, &frontend, Arc::clone(&sink), cluster, tenant, &mut registry);
+    let rule_sink = rule_sink::RuleSink { inner: Arc::clone(&sink), replication: Arc::clone(&replication) };
+    let rules = Rules::new(&flags, roles, &frontend, Arc::new(rule_sink), cluster, tenant, &mut registry);
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
 
     let configuration = Arc::new(Configuration {

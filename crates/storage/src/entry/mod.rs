@@ -346,6 +346,17 @@ pub(crate) fn expires_until(bytes: &[u8]) -> Option<i64> {
     }
 }
 
+/// If `bytes` are a deletion, its last ref.
+pub(crate) fn last_deleted_ref(bytes: &[u8]) -> Option<u64> {
+    if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
+        return None;
+    }
+    match decode(bytes) {
+        Ok((_, Entry::Decision(Decision::Delete { refs, .. }))) => refs.last().copied(),
+        _ => None,
+    }
+}
+
 /// Checks version and checksum of `bytes` and reads what precedes the batches.
 pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHead, Entry<'_>), DecodeError> {
     let (Some(&[version, kind]), Some(sum), Some(body)) =

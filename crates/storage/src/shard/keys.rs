@@ -74,10 +74,16 @@ pub(crate) fn day(day: i64, shard: ShardId) -> Vec<u8> {
     key
 }
 
-/// Prefix of the pages of a group of a source.
-pub(crate) fn group(day_: i64, shard: ShardId, source: u32, group: u32) -> Vec<u8> {
+/// Prefix of the pages of a source.
+pub(crate) fn source(day_: i64, shard: ShardId, source: u32) -> Vec<u8> {
     let mut key = day(day_, shard);
     key.extend_from_slice(&source.to_be_bytes());
+    key
+}
+
+/// Prefix of the pages of a group of a source.
+pub(crate) fn group(day_: i64, shard: ShardId, source_: u32, group: u32) -> Vec<u8> {
+    let mut key = source(day_, shard, source_);
     key.extend_from_slice(&group.to_be_bytes());
     key
 }

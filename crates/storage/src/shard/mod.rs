@@ -7,6 +7,7 @@
 //! | `compact` | compaction, day files, retention, eviction, checks for corruption |
 //! | `persist`, `load`, `keys` | head ⇄ records of the database |
 //! | `days`, `day_index` | partitions and their sealed indexes |
+//! | `replacement` | new values for stored samples |
 //! | `transfer` | snapshot export and import |
 
 mod compact;
@@ -18,6 +19,7 @@ mod load;
 mod persist;
 mod read;
 mod repair;
+mod replacement;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -169,6 +171,7 @@ struct State {
     withheld: Option<String>,
     /// Indexes and state hashes of the last entries applied.
     recent: VecDeque<(u64, u64)>,
+    replacements: Arc<replacement::PendingReplacements>,
 }
 
 /// When to ask again for what is withheld: another replica has it.
@@ -348,6 +351,9 @@ impl Shard {
                 });
             }
         };
+        if let Some(last_ref) = crate::entry::last_deleted_ref(entry) {
+            state.replacements.follow(last_ref);
+        }
         state.set_mark(index, mark);
         state.entries += 1;
         state.entry_bytes += entry.len() as u64;
@@ -538,6 +544,7 @@ impl State {
             broken: None,
             withheld: None,
             recent,
+            replacements: Arc::default(),
         }
     }
 

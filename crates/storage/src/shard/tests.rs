@@ -34,6 +34,7 @@ mod pairs;
 mod pieces;
 mod present;
 mod refs;
+mod replacement;
 mod retention;
 mod status;
 mod steps;

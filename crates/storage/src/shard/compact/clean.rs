@@ -37,13 +37,16 @@ impl Shard {
         position.files.abandon();
         let mut days = self.data_days();
         days.retain(|day| known.iter().any(|tombstone| overlaps(tombstone.range, times_of(*day))));
+        // Replacements can come every minute. They must not cost a pass over the whole day, and nobody needs their old values erased.
+        let is_erasing = !known.iter().all(Tombstone::is_replacement);
+        let sources = if is_erasing { None } else { self.sources_of(&known) };
         let mut rewritten: BTreeSet<i64> = BTreeSet::new();
         for day in days {
             let stored = self.days.get(day);
             if let Some(file) = stored.file {
                 self.clean_file(&file, &mut done)?;
             }
-            if stored.has_pages && self.clean_day(day, &known, &mut done)? {
+            if stored.has_pages && self.clean_day(day, sources.as_ref(), &known, &mut done)? && is_erasing {
                 rewritten.insert(day);
                 self.prune_index(day)?;
             }
@@ -77,10 +80,18 @@ impl Shard {
         Ok(())
     }
 
-    /// Cleans the pages of a day; whether any was written anew.
+    /// The sources of the series of `tombstones`, if all of them are in the head.
+    fn sources_of(&self, tombstones: &[Tombstone]) -> Option<BTreeSet<u32>> {
+        let series = &self.state.read().head.series;
+        let refs = tombstones.iter().flat_map(Tombstone::series_refs);
+        refs.map(|reference| Some(series.place(series.by_any_ref(*reference)?).0)).collect()
+    }
+
+    /// Cleans the pages that a day has of `sources`, or of all. Returns whether any was rewritten.
     fn clean_day(
         &self,
         day: i64,
+        sources: Option<&BTreeSet<u32>>,
         known: &[Tombstone],
         done: &mut CleanupStats,
     ) -> Result<bool, StorageError> {
@@ -88,10 +99,16 @@ impl Shard {
         let overlaps = |key: &PageKey| {
             known.iter().any(|t| key.max_time > t.range.after && key.min_time <= t.range.until)
         };
-        scan_prefix(&*self.kv, Family::Pages, &keys::day(day, self.id), |key, _| {
-            found.extend(PageKey::decode(key).filter(overlaps));
-            Ok(())
-        })?;
+        let prefixes = match sources {
+            Some(sources) => sources.iter().map(|source| keys::source(day, self.id, *source)).collect(),
+            None => vec![keys::day(day, self.id)],
+        };
+        for prefix in prefixes {
+            scan_prefix(&*self.kv, Family::Pages, &prefix, |key, _| {
+                found.extend(PageKey::decode(key).filter(overlaps));
+                Ok(())
+            })?;
+        }
         let mut forgotten: Option<EvictedRefs> = None;
         let mut any = false;
         for key in found {

@@ -169,21 +169,32 @@ impl Shard {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<u64>, StorageError> {
+        self.refs_where(tenant, range, |index| {
+            selectors
+                .iter()
+                .try_fold(RoaringBitmap::new(), |found, matchers| Ok(found | index.select(matchers)?))
+        })
+    }
+
+    /// The same for the series that `find` returns for each index.
+    pub(in crate::shard) fn refs_where(
+        &self,
+        tenant: &TenantId,
+        range: TimeRange,
+        find: impl Fn(&dyn SeriesIndex) -> Result<RoaringBitmap, IndexError>,
+    ) -> Result<Vec<u64>, StorageError> {
         let _picking = self.picking.read();
         let damaged = |e: IndexError| self.damaged("label index", e.to_string());
-        let mut refs = Vec::new();
-        let Some((tenant, index)) = self.state.read().head.index_of(tenant) else { return Ok(refs) };
-        for matchers in selectors {
-            let found = index.read().select(matchers).map_err(damaged)?;
+        let Some((tenant, index)) = self.state.read().head.index_of(tenant) else { return Ok(Vec::new()) };
+        let found = find(&*index.read()).map_err(damaged)?;
+        let mut refs: Vec<u64> = {
             let series = &self.state.read().head.series;
-            refs.extend(found.iter().map(|sid| series.reference(sid)));
-        }
+            found.iter().map(|sid| series.reference(sid)).collect()
+        };
         for day in self.indexed_days(range) {
             for sealed in self.day_indexes(day, tenant)? {
-                for matchers in selectors {
-                    let found = sealed.labels().select(matchers).map_err(damaged)?;
-                    refs.extend(sealed.locations(found)?.into_iter().map(|(.., reference)| reference));
-                }
+                let found = find(sealed.labels()).map_err(damaged)?;
+                refs.extend(sealed.locations(found)?.into_iter().map(|(.., reference)| reference));
             }
         }
         refs.sort_unstable();

@@ -224,7 +224,7 @@ impl Shard {
         });
         groups.shrink_to_fit();
         let (memory, all_tombstones, range, stored, (days, files)) = {
-            let state = self.readable()?;
+            let state = self.readable_without_replacement(&refs, request)?;
             let head = &state.head;
             let known = groups.chunk_by(|a, b| a.0.0 == b.0.0).filter_map(|groups| {
                 let source = groups.first()?.0.0;

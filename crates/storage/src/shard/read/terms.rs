@@ -75,7 +75,7 @@ impl Shard {
             let is_head_whole = floors.is_none()
                 && range.after < head.floor.max(i64::MIN + 1)
                 && range.until == i64::MAX
-                && tombstones.is_empty()
+                && tombstones.iter().all(Tombstone::is_replacement)
                 && head.sources.iter().all(|source| source.gone.is_empty());
             Search {
                 shard: self,

@@ -15,6 +15,7 @@ use super::apply_write::apply_write;
 use super::outcome::{ApplyError, ApplyOutcome, ApplyWork, BatchOutcome};
 use crate::entry::{self, Decision, Entry, fold};
 use crate::head::{Head, day_of};
+use crate::shard::replacement::ends_replacement;
 
 /// Applies the entry `bytes` at `index`. After an error the head is in no defined state.
 pub(crate) fn apply(
@@ -57,7 +58,7 @@ pub(crate) fn apply(
         Entry::Decision(decision) => match decision {
             Decision::Delete { mut refs, after, until } => {
                 refs.append(&mut work.expired_refs);
-                if !refs.is_empty() {
+                if !refs.is_empty() && !ends_replacement(&refs) {
                     head.delete(index, refs, TimeRange { after, until });
                 }
             }

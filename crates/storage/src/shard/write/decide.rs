@@ -11,7 +11,11 @@ use crate::retention::SeriesFloors;
 use crate::shard::Shard;
 
 impl Shard {
-    fn decide(&self, now_ms: i64, decision: impl FnOnce(&Head) -> Option<Decision>) -> Vec<u8> {
+    pub(in crate::shard) fn decide(
+        &self,
+        now_ms: i64,
+        decision: impl FnOnce(&Head) -> Option<Decision>,
+    ) -> Vec<u8> {
         let mut planner = self.planner.lock();
         let state = self.state.read();
         match decision(&state.head) {

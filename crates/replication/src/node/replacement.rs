@@ -1,0 +1,33 @@
+//! Brackets a write that replaces stored samples; `storage/src/shard/replacement.rs` describes the entries.
+
+use model::{Failure, Labels, ShardId, TenantId, TimeRange};
+
+use super::Replication;
+use crate::data_dir::random;
+use crate::messages::{Replacement, Request};
+use crate::shard::leader::ask_leader;
+
+impl Replication {
+    /// The shard that stores a series at `timestamp`.
+    pub fn shard_of(&self, tenant: &TenantId, labels: &Labels, timestamp: i64) -> ShardId {
+        self.parts.context.map.load().route(topology::placement_key(tenant, labels), timestamp)
+    }
+
+    /// Deletes the samples of `series` in `range` from `shard`, and then runs `write`. Queries see the old samples or the
+    /// new ones. After a failure both may be missing, so the caller must repeat it.
+    pub async fn replace_samples<T>(
+        &self,
+        shard: ShardId,
+        tenant: &TenantId,
+        series: Vec<Labels>,
+        range: TimeRange,
+        write: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let (local, id) = (&self.parts.local, random());
+        let what = Replacement { id, tenant: tenant.clone(), series, range };
+        ask_leader(local, shard, &Request::BeginReplacement { shard, what }).await?;
+        let written = write.await?;
+        ask_leader(local, shard, &Request::EndReplacement { shard, id }).await?;
+        Ok(written)
+    }
+}
