@@ -24,6 +24,7 @@ pub mod strings;
 pub mod text;
 pub mod time;
 pub mod varint;
+pub mod watermark;
 
 pub use code::{Code, Failure};
 pub use fair::{FairPermit, FairSemaphore};

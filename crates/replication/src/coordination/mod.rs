@@ -380,7 +380,7 @@ impl Coordinator {
     }
 }
 
-fn data_key(key: &[u8]) -> Vec<u8> {
+pub(crate) fn data_key(key: &[u8]) -> Vec<u8> {
     [DATA, key].concat()
 }
 

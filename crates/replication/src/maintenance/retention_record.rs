@@ -1,10 +1,13 @@
 //! Reads and writes the cluster's [`RetentionState`] in the meta state.
 
 use model::Failure;
+use model::watermark::Watermark;
 use storage::{MetaTable, MetaWrite, StorageError};
 
+use super::retention_holds;
 use super::retention_state::RetentionState;
 use crate::context::Context;
+use crate::coordination::data_key;
 use crate::raft::command::Command;
 
 pub(super) const KEY: &[u8] = b"retention";
@@ -12,7 +15,15 @@ pub(super) const KEY: &[u8] = b"retention";
 /// The record in this node's meta state, with its bytes.
 pub(crate) fn stored(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
     let bytes = context.store.meta().get(KEY).ok()??;
-    let state = RetentionState::decode(&bytes)?;
+    let mut state = RetentionState::decode(&bytes)?;
+    let rules = state.rules.tables().flat_map(|table| &table.0);
+    // A watermark that cannot be read lets nothing expire.
+    let read = |key: &str| {
+        let bytes = context.store.meta().get(&data_key(key.as_bytes())).ok()??;
+        Some((key.to_owned(), Watermark::decode(&bytes)?))
+    };
+    state.watermarks =
+        rules.flat_map(|(selector, _)| retention_holds::keys(selector)).filter_map(read).collect();
     Some((bytes, state))
 }
 

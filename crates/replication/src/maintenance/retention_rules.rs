@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 
 use storage::{SelectorTable, SeriesFloors, SeriesSelector};
 
+use super::retention_holds::{self, HeldRule, Watermarks};
+
 /// Times are in ms. A `default` retention of 0 means forever.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RetentionRules {
@@ -82,6 +84,15 @@ impl RetentionRules {
         let floors =
             |rules| with_default(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)));
         SeriesFloors(self.tables().map(|rules| SelectorTable(floors(rules).collect())).collect())
+    }
+
+    /// The tables with the default retention at their end, and with `watermarks` applied.
+    pub(super) fn held(&self, default: i64, watermarks: &Watermarks) -> Vec<Vec<HeldRule>> {
+        if self.tables().all(|rules| rules.0.is_empty()) {
+            return Vec::new();
+        }
+        let complete = self.tables().map(|rules| SelectorTable(with_default(rules, default)));
+        complete.map(|rules| retention_holds::apply(&rules, watermarks)).collect()
     }
 
     /// Its lines in the retention record: `rules WAITED HEX`, the current ones first. There are none without rules.

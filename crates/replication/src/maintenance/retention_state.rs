@@ -14,6 +14,7 @@ use std::str::FromStr;
 use model::time::format_duration;
 use storage::{SelectorTable, SeriesFloors};
 
+use super::retention_holds::{HeldRule, Watermarks};
 use super::retention_rules::RetentionRules;
 use crate::meta::settings::SizeLimit;
 use crate::shard::contents::date;
@@ -60,6 +61,8 @@ pub(crate) struct RetentionState {
     fitted_for: i64,
     /// The series that have another retention.
     pub(crate) rules: RetentionRules,
+    /// Those that the rules wait for. They have records of their own.
+    pub(super) watermarks: Watermarks,
 }
 
 /// A setting that may delete: what holds, and what is asked for instead.
@@ -120,6 +123,7 @@ impl RetentionState {
             is_limit_suspended: false,
             fitted_for: 0,
             rules: RetentionRules::default(),
+            watermarks: Watermarks::new(),
         }
     }
 
@@ -233,15 +237,43 @@ impl RetentionState {
         of_all.into_iter().chain(of_classes).collect::<Vec<_>>().join(", and ")
     }
 
-    /// The floor at `now` of the series with the retention `class`: the beginning of a day, or `i64::MIN`.
+    /// The lowest floor at `now` of the series with the retention `class`: the beginning of a day, or `i64::MIN`.
     pub(super) fn class_floor(&self, now: i64, class: i64) -> i64 {
-        let by_age = if class >= now { i64::MIN } else { day_of(now - class) * DAY_MS };
-        self.class_cuts.range(class..).map(|(_, cut)| *cut).fold(by_age, i64::max)
+        let tables = self.rules.held(self.retention.value, &self.watermarks);
+        let of_rules =
+            tables.iter().flatten().filter(|rule| rule.time == class).map(|rule| self.rule_floor(now, rule));
+        of_rules.min().unwrap_or_else(|| self.after_cuts(class, age_floor(now, class)))
+    }
+
+    /// The state for a forecast: aggregations that are up to date stay so for `days` more.
+    pub(super) fn assuming_progress(&self, days: i64) -> Self {
+        let mut later = self.clone();
+        for watermark in
+            later.watermarks.values_mut().filter(|watermark| watermark.until >= self.now - 2 * DAY_MS)
+        {
+            watermark.until += days * DAY_MS;
+        }
+        later
+    }
+
+    fn rule_floor(&self, now: i64, rule: &HeldRule) -> i64 {
+        self.after_cuts(rule.time, rule.floor(|time| age_floor(now, time)))
+    }
+
+    fn after_cuts(&self, class: i64, floor: i64) -> i64 {
+        self.class_cuts.range(class..).map(|(_, cut)| *cut).fold(floor, i64::max)
     }
 
     /// The floors of series that are in force.
     pub(super) fn series_floors(&self) -> SeriesFloors {
-        self.rules.floors(self.retention.value, |class| self.class_floor(self.now, class))
+        let floors = |rules: Vec<HeldRule>| {
+            SelectorTable(
+                rules.iter().map(|rule| (rule.selector.clone(), self.rule_floor(self.now, rule))).collect(),
+            )
+        };
+        SeriesFloors(
+            self.rules.held(self.retention.value, &self.watermarks).into_iter().map(floors).collect(),
+        )
     }
 
     /// The floor in force, ms: samples before it are refused, and whole days before it go. `i64::MIN` = all are kept.
@@ -295,6 +327,7 @@ impl RetentionState {
             is_limit_suspended,
             fitted_for: _,
             rules,
+            watermarks: _,
         } = self;
         let times = format!("version {VERSION}\nnow {now}\nclocks {clocks}\nwaited {waited}\ncut {cut}\n");
         let mut size = format!(
@@ -337,8 +370,14 @@ impl RetentionState {
             limit: held(text, "limit")?,
             cut: value(text, "cut")?,
             rules: RetentionRules::decode(text)?,
+            watermarks: Watermarks::new(),
         })
     }
+}
+
+/// The beginning of the oldest day that `retention` keeps at `now`, or `i64::MIN`.
+fn age_floor(now: i64, retention: i64) -> i64 {
+    if retention >= now { i64::MIN } else { day_of(now - retention) * DAY_MS }
 }
 
 /// Whether the retention `a` keeps more than `b`; 0 is for ever.

@@ -28,24 +28,24 @@ pub(super) struct SizeCut {
     pub(super) until: i64,
 }
 
+/// The bytes of `day` that have not expired.
+fn unexpired(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
+    first_days.iter().zip(bytes).filter(|(first, _)| day >= **first).map(|(_, bytes)| bytes).sum()
+}
+
 impl DiskUsage {
-    /// The bytes of `day` that have not expired at `now`.
-    fn unexpired(&self, state: &RetentionState, now: i64, day: i64, bytes: &[u64]) -> u64 {
-        let by_class = self.classes.iter().zip(bytes);
-        by_class
-            .filter(|(class, _)| day >= day_of(state.class_floor(now, **class)))
-            .map(|(_, bytes)| bytes)
-            .sum()
+    /// The oldest day that each class has at `now`.
+    fn first_days(&self, state: &RetentionState, now: i64) -> Vec<i64> {
+        self.classes.iter().map(|class| day_of(state.class_floor(now, *class))).collect()
     }
 
     /// The next deletion needed to stay within `limit`. Today and the newest day are always kept.
     pub(super) fn next_cut(&self, state: &RetentionState, limit: u64) -> Option<SizeCut> {
+        let first_days = self.first_days(state, state.now);
         // The size of a class is an estimate. A day that waits for its rewrite counts only afterwards, when its size is known.
         let settled = || {
             let days = self.days.iter();
-            days.filter(|(day, bytes)| {
-                self.unexpired(state, state.now, **day, bytes) == bytes.iter().sum::<u64>()
-            })
+            days.filter(|(day, bytes)| unexpired(&first_days, **day, bytes) == bytes.iter().sum::<u64>())
         };
         let mut used = self.other + settled().flat_map(|(_, bytes)| bytes).sum::<u64>();
         let first_kept = day_of(state.now).min(*self.days.last_key_value()?.0);
@@ -71,10 +71,10 @@ impl DiskUsage {
 
         (1..=FORECAST_DAYS).find(|ahead| {
             // Usage peaks at the end of a day, just before the oldest one expires.
-            let end = (today + ahead) * DAY_MS - 1;
+            let first_days = self.first_days(&state.assuming_progress(*ahead), (today + ahead) * DAY_MS - 1);
             let stored = self.days.range(..today).map(|(day, bytes)| (*day, bytes));
             let days = stored.chain((today..today + ahead).map(|day| (day, daily)));
-            self.other + days.map(|(day, bytes)| self.unexpired(state, end, day, bytes)).sum::<u64>() > limit
+            self.other + days.map(|(day, bytes)| unexpired(&first_days, day, bytes)).sum::<u64>() > limit
         })
     }
 }

@@ -13,6 +13,7 @@ use super::Replication;
 use crate::context::Context;
 use crate::data_dir::random;
 use crate::error::RETRY;
+use crate::maintenance::retention_holds::without_keys;
 use crate::meta::Cluster;
 use crate::meta::restored::backup_owner_key;
 use crate::raft::command::Command;
@@ -84,7 +85,7 @@ impl Replication {
 
         let mut rules = self.parts.context.retention_rules.lock().0.clone();
         rules.push((SeriesSelector::default(), cluster.settings.retention_ms().unwrap_or(0)));
-        SelectorTable(rules.into_iter().map(|(series, time)| (series, floor(time))).collect())
+        SelectorTable(rules.into_iter().map(|(series, time)| (without_keys(&series), floor(time))).collect())
     }
 
     /// Records that a backup is complete now.
