@@ -80,9 +80,10 @@ fn the_metric_that_grew_comes_first_and_its_suggested_rules_are_valid() -> Resul
         json!([data["labels"][0]["name"], data["jobs"][0]["labelValues"]]),
         json!(["request_id", 200])
     );
-    for (at, saved) in [180, 190, 200].into_iter().enumerate() {
+    for (at, saved) in [190, 190, 200].into_iter().enumerate() {
         assert_eq!(data["suggestions"][at]["seriesSaved"], saved);
         let yaml = data["suggestions"][at]["yaml"].as_str().unwrap();
+        assert!(!yaml.contains("keep_input_for"), "no metadata states the type");
         let config = if at == 0 {
             yaml.to_owned()
         } else {
@@ -104,7 +105,7 @@ fn the_metric_that_grew_comes_first_and_its_suggested_rules_are_valid() -> Resul
     assert!(text.contains("\nisobar:\n  stream_aggregation:\n"), "{text}");
 
     assert!(
-        text.starts_with(&format!("200 series on {date}, +190 since")) && text.contains("saves 180 series"),
+        text.starts_with(&format!("200 series on {date}, +190 since")) && text.contains("saves 190 series"),
         "{text}"
     );
     assert!(

@@ -48,6 +48,36 @@ fn relabeling(matchers: &[Matcher], action: &str) -> Option<String> {
     Some(format!("metric_relabel_configs:\n  - source_labels: [{names}]\n    regex: {regex}\n    {action}\n"))
 }
 
+const KNOWN_TYPE: &str = "Saves disk and query time, not memory. Aggregates the history too, and then deletes the original series after a day.";
+const GUESSED_TYPE: &str = "No metadata states the type of this metric, so the output is a guess: use total for a counter or histogram, and \
+    sum_last for a gauge. It saves disk only once you add keep_input_for.";
+
+/// The outputs that suit the type of `metric`, if its metadata states one and only one.
+async fn stated_output(
+    state: &ApiState,
+    request: &CardinalityRequest,
+    metric: &str,
+) -> Result<Option<&'static str>, ApiError> {
+    let options = Options::of(request.tenant.clone());
+    for suffix in ["", "_total", "_bucket", "_sum", "_count"] {
+        let Some(family) = metric.strip_suffix(suffix) else { continue };
+        let metadata = state.own.metadata(Some(family), &options).await?;
+        let Some(first) = metadata.first() else { continue };
+        if metadata.iter().any(|other| other.kind != first.kind) {
+            break;
+        }
+        return Ok(match (first.kind, suffix) {
+            (MetricKind::Counter, "" | "_total")
+            | (MetricKind::Histogram, "" | "_bucket" | "_sum" | "_count")
+            | (MetricKind::Summary, "_sum" | "_count") => Some("total"),
+            // Whether the sum or the mean of a gauge matters is not known.
+            (MetricKind::Gauge, "") => Some("sum_last, avg"),
+            _ => None,
+        });
+    }
+    Ok(None)
+}
+
 /// For a selection of one metric.
 pub(super) async fn suggest(
     state: &ApiState,
@@ -70,23 +100,30 @@ pub(super) async fn suggest(
     // Buckets and quantiles cannot be added up.
     if let Some(label) = request.focus.as_ref().filter(|label| !["le", "quantile"].contains(&label.as_str()))
     {
-        let metadata = state.own.metadata(Some(metric), &Options::of(request.tenant.clone())).await?;
-        let is_counter = match metadata.first().map(|found| found.kind) {
-            Some(MetricKind::Counter | MetricKind::Histogram) => true,
-            Some(MetricKind::Gauge) => false,
-            _ => ["_total", "_bucket", "_sum", "_count"].iter().any(|end| metric.ends_with(end)),
-        };
-        // A total also stores its settled part.
-        let (output, stored) = if is_counter { ("total", 2) } else { ("avg", 1) };
         let (selector, name) = (quoted(&selector_text(&matchers)), quoted(label));
+        let stated = stated_output(state, request, metric).await?;
+        let (output, note) = match stated {
+            Some(output) => (output, KNOWN_TYPE),
+            None if metric.ends_with("_total") || metric.ends_with("_bucket") => ("total", GUESSED_TYPE),
+            None => ("sum_last", GUESSED_TYPE),
+        };
         let mut yaml = format!(
-            "isobar:\n  stream_aggregation:\n    - match: {selector}\n      interval: 1m\n      without: [{name}]\n      outputs: [{output}]\n      keep_input_for: 1d\n"
+            "isobar:\n  stream_aggregation:\n    - match: {selector}\n      interval: 1m\n      without: [{name}]\n      outputs: [{output}]\n"
         );
+        if stated.is_some() {
+            yaml += "      keep_input_for: 1d\n";
+        }
         if state.settings.tenancy {
             yaml += &format!("      tenant: {}\n", quoted(request.tenant.as_str()));
         }
-        let note = "Saves disk and query time, not memory. Deletes the original series after a day, including their history.";
-        add(format!("Aggregate without {label}"), note, Some(yaml), report.focus.series_without * stored);
+        let outputs = output.split(',').count() as u64;
+        let has_quantiles = report.labels.contains_key("quantile");
+        add(
+            format!("Aggregate without {label}"),
+            note,
+            Some(yaml).filter(|_| !has_quantiles),
+            report.focus.series_without * outputs,
+        );
         let note =
             "Only if no scrape has two series that differ in this label alone: their samples would collide.";
         let action = format!("target_label: {name}\n    replacement: ''");
