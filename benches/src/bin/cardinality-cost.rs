@@ -109,7 +109,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Outputs are only written live, so all intervals are a sixtieth of the usual ones.
+    /// To save time, all intervals are a sixtieth of the usual ones.
     fn savings(&mut self, shape: &Shape) -> Result<()> {
         let server = self.start("savings", Some("interval: 1s, settle: 15s, delay: 1s"))?;
         let start_ms = now_ms()?;
@@ -129,8 +129,7 @@ impl Bench {
             }
             latencies.sort();
             self.report(&format!("{name}: query, ms"), latencies[3].as_secs_f64() * 1e3);
-            let selector = encoded(&format!("{{__name__=~'{metric}(:settled)?'}}"));
-            let totals = get(&format!("status/cardinality?selector={selector}"))?;
+            let totals = get(&format!("status/cardinality?selector={}", encoded(metric)))?;
             for field in ["series", "bytes"] {
                 self.report(&format!("{name}: {field}"), totals["data"][field].as_f64().context(field)?);
             }

@@ -210,16 +210,38 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
     }
     if checked.good && !options.syntax_only {
         match loaded.load_rules(parser) {
-            Ok((_, groups)) => groups
-                .iter()
-                .flat_map(ruler::Group::region_warnings)
-                .for_each(|warning| checked.say(&format!("  WARNING: {warning}"))),
+            Ok((_, groups)) => {
+                for warning in rule_warnings(&loaded, groups, parser) {
+                    checked.say(&format!("  WARNING: {warning}"));
+                }
+            }
             // A server does not ignore unknown fields.
             Err(error) if options.ignore_unknown_fields => checked.say(&format!("  WARNING: {error}")),
             Err(error) => checked.fail(&error),
         }
     }
     checked
+}
+
+/// What is suspicious about the rule `groups` of a configuration.
+fn rule_warnings(
+    loaded: &LoadedConfig,
+    mut groups: Vec<ruler::Group>,
+    parser: &ParseOptions,
+) -> Vec<String> {
+    let mut warnings: Vec<String> = groups.iter().flat_map(ruler::Group::region_warnings).collect();
+    // An invalid SLO file has been reported already.
+    drop(loaded.load_slos(&mut groups, parser));
+    let tenant = loaded.isobar.default_tenant.clone().unwrap_or_else(model::TenantId::anonymous);
+    let mut groups: Vec<ruler::Group> = groups.into_iter().map(|group| group.of(tenant.clone())).collect();
+    for entry in &loaded.isobar.aggregations {
+        match entry.group(&tenant) {
+            Ok(group) => groups.push(group),
+            Err(error) => warnings.push(error),
+        }
+    }
+    warnings.extend(ruler::retention_warnings(&groups));
+    warnings
 }
 
 /// Checks a rule file, its expressions and templates.

@@ -1,15 +1,22 @@
 //! `isobar.stream_aggregation`, in the syntax of VictoriaMetrics.
 
+pub(crate) mod retention;
+
 use std::collections::BTreeSet;
 
 use golang::yaml::Kind;
-use model::time::format_duration;
+use model::relabel::{Action, NameScheme};
 use model::{METRIC_NAME, Matcher, TenantId};
 use ruler::{Aggregation, AggregationOutput};
 
+use crate::isobar::RetentionRule;
 use crate::section::Section;
 
-pub(crate) fn aggregations(block: &mut Section<'_>) -> Vec<Aggregation> {
+/// Why outputs need names of their own.
+const SAME_NAME: &str =
+    "the inputs are stored too, so a query of that name would count both inputs and outputs";
+
+pub(crate) fn aggregations(block: &mut Section<'_>, retention: &[RetentionRule]) -> Vec<Aggregation> {
     let mut all: Vec<Aggregation> = Vec::new();
     block.sections("stream_aggregation", "empty or null section in stream_aggregation", |mut item| {
         let new = aggregation(&mut item);
@@ -25,9 +32,21 @@ pub(crate) fn aggregations(block: &mut Section<'_>) -> Vec<Aggregation> {
                 format!("entry {} has the same name, or the same match, interval and labels", at + 1),
             );
         }
+        if let Some(warning) = retention::warning(&new, retention) {
+            item.reader.warning(item.place("keep_input_for"), &warning);
+        }
         all.push(new);
         item.finish()
     });
+
+    let ids: Vec<_> = all.iter().map(|entry| (entry.tenant.clone(), entry.suffix(), entry.id())).collect();
+    for (position, entry) in all.iter_mut().enumerate() {
+        let others = ids.iter().enumerate().filter(|(other, (tenant, suffix, _))| {
+            let may_share_tenant = tenant.as_ref().zip(entry.tenant.as_ref()).is_none_or(|(a, b)| a == b);
+            *other != position && may_share_tenant && *suffix == ids[position].1
+        });
+        entry.siblings = others.map(|(_, (.., id))| id.clone()).collect();
+    }
     all
 }
 
@@ -35,6 +54,7 @@ fn aggregation(item: &mut Section<'_>) -> Aggregation {
     let names = |all: Vec<String>| {
         Vec::from_iter(BTreeSet::from_iter(all).into_iter().filter(|name| name != METRIC_NAME))
     };
+    let (outputs, quantiles) = outputs(item);
     let mut found = Aggregation {
         name: item.text("name").unwrap_or_default(),
         tenant: item
@@ -45,11 +65,17 @@ fn aggregation(item: &mut Section<'_>) -> Aggregation {
         interval_text: item.text("interval").unwrap_or_default(),
         by: Some(item.texts("by")).filter(|all| !all.is_empty()).map(names),
         without: names(item.texts("without")),
-        outputs: outputs(item),
+        drop_input_labels: names(item.texts("drop_input_labels")),
+        input_relabeling: relabeling(item, "input_relabel_configs"),
+        output_relabeling: relabeling(item, "output_relabel_configs"),
+        outputs,
+        quantiles,
         delay: item.duration_or("delay", 30_000),
-        settle: item.duration_or("settle", 15 * 60_000),
+        settle: item.duration_or("settle", 3 * 3_600_000),
         staleness_interval: item.duration_or("staleness_interval", 86_400_000),
+        max_initial_value: item.float("max_initial_value").unwrap_or(1000.0),
         keep_input_for: item.duration_or("keep_input_for", 0),
+        siblings: Vec::new(),
     };
     if found.interval < 1000 {
         item.problem("interval", "an aggregation requires an interval of at least 1s");
@@ -57,12 +83,25 @@ fn aggregation(item: &mut Section<'_>) -> Aggregation {
     if found.by.is_some() && !found.without.is_empty() {
         item.problem("without", "at most one of by and without may be configured");
     }
-    let needed = 2 * (found.settle + found.interval + found.delay);
-    if (1..needed).contains(&found.keep_input_for) {
-        let needed = format_duration(needed);
+    // Samples always count in the interval of their timestamp.
+    item.bool("enable_windows");
+    if item.bool("keep_metric_names") == Some(true) {
+        item.problem("keep_metric_names", format!("keep_metric_names is not supported: {SAME_NAME}"));
+    }
+    if found.restores_input_name() {
+        item.problem(
+            "output_relabel_configs",
+            format!("an output must not get the name of its input: {SAME_NAME}"),
+        );
+    }
+    let mut actions =
+        found.input_relabeling.iter().chain(&found.output_relabeling).map(|rule| rule.config().action);
+    let filter = actions
+        .find(|action| matches!(action, Action::Keep | Action::Drop | Action::KeepEqual | Action::DropEqual));
+    if let Some(action) = filter.filter(|_| found.keep_input_for > 0) {
         item.problem(
             "keep_input_for",
-            format!("keep_input_for must be at least {needed}, twice the sum of settle, interval and delay"),
+            format!("keep_input_for would delete the series that the relabel action {action} leaves without an output; filter them in match"),
         );
     }
     if found.name.is_empty() {
@@ -72,30 +111,57 @@ fn aggregation(item: &mut Section<'_>) -> Aggregation {
     found
 }
 
+fn relabeling(item: &mut Section<'_>, key: &str) -> Vec<model::relabel::Rule> {
+    crate::relabel::rules(item, key, "relabeling rule in an aggregation", NameScheme::Utf8)
+}
+
 fn selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
     let is_list = item.get("match").is_some_and(|node| matches!(node.kind, Kind::List(_)));
-    let texts = if is_list { item.texts("match") } else { Vec::from_iter(item.text("match")) };
+    let mut texts = if is_list { item.texts("match") } else { Vec::from_iter(item.text("match")) };
     if texts.is_empty() {
-        item.problem("match", "an aggregation requires a match");
+        if item.keys(|key| key == "match").is_empty() {
+            texts.push("{}".to_owned());
+        } else {
+            item.problem("match", "match is empty; omit it to aggregate all series");
+        }
     }
-    let parse = |text: String| {
-        let options = promql::ParseOptions::default();
-        // As an expression, a selector must not match everything.
+    let options = promql::ParseOptions::default();
+    let parse = |mut text: String| {
+        // PromQL rejects a selector that matches the empty label set, and every series has a name.
+        if let Some(rest) =
+            text.trim_start().strip_prefix('{').filter(|_| promql::parse(&text, &options).is_err())
+        {
+            let separator = if rest.trim() == "}" { "" } else { ", " };
+            text = format!("{{{METRIC_NAME}!=\"\"{separator}{rest}");
+        }
         let parsed = promql::parse(&text, &options).and_then(|_| promql::parse_selector(&text, &options));
-        Some((
-            text,
-            parsed
-                .map_err(|error| {
-                    item.problem("match", format!("invalid selector in an aggregation: {error}"))
-                })
-                .ok()?,
-        ))
+        let matchers = parsed
+            .map_err(|error| item.problem("match", format!("invalid selector in an aggregation: {error}")));
+        Some((text, matchers.ok()?))
     };
     texts.into_iter().filter_map(parse).collect()
 }
 
-fn outputs(item: &mut Section<'_>) -> Vec<AggregationOutput> {
-    let (names, known) = (item.texts("outputs"), AggregationOutput::ALL.map(|(_, name)| name));
+/// The outputs, and the arguments of `quantiles(…)`.
+fn outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
+    let (mut names, mut quantiles) = (item.texts("outputs"), Vec::new());
+    for name in names.iter_mut().filter(|name| name.starts_with("quantiles")) {
+        let arguments =
+            name.strip_prefix("quantiles(").and_then(|rest| rest.strip_suffix(')')).unwrap_or_default();
+        let phi = |text: &str| text.trim().parse::<f64>().ok().filter(|phi| (0.0..=1.0).contains(phi));
+        match arguments.split(',').map(phi).collect::<Option<Vec<f64>>>() {
+            Some(more) => quantiles.extend(more),
+            None => item.problem(
+                "outputs",
+                format!("{name:?} needs numbers from 0 to 1, as in \"quantiles(0.5, 0.99)\""),
+            ),
+        }
+        "quantiles".clone_into(name);
+    }
+    quantiles.sort_by(f64::total_cmp);
+    quantiles.dedup();
+
+    let known = AggregationOutput::ALL.map(|(_, name)| name);
     if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
         item.problem(
             "outputs",
@@ -104,11 +170,9 @@ fn outputs(item: &mut Section<'_>) -> Vec<AggregationOutput> {
     } else if names.is_empty() {
         item.problem("outputs", "an aggregation requires outputs");
     }
-    AggregationOutput::ALL
-        .into_iter()
-        .filter(|(_, name)| names.iter().any(|given| given == name))
-        .map(|(output, _)| output)
-        .collect()
+    let given =
+        AggregationOutput::ALL.into_iter().filter(|(_, name)| names.iter().any(|given| given == name));
+    (given.map(|(output, _)| output).collect(), quantiles)
 }
 
 #[cfg(test)]
@@ -130,7 +194,14 @@ mod tests {
         for (entries, expected) in [
             (format!("{good}, {good}"), "entry 1 has the same name"),
             (good.replace("total", "stddev"), "unsupported output \"stddev\""),
-            (good.replace("1d", "5m"), "must be at least 33m"),
+            (good.replace("total", "'quantiles(2)'"), "needs numbers from 0 to 1"),
+            (good.replace("match: m", "match: []"), "match is empty"),
+            (good.replace("match: m", "keep_metric_names: true"), "would count both"),
+            (
+                good.replace("match: m", "output_relabel_configs: [{source_labels: [__name__], target_label: __name__, regex: '(.*):.*'}]"),
+                "must not get the name of its input",
+            ),
+            (good.replace("match: m", "input_relabel_configs: [{source_labels: [a], action: drop}]"), "without an output"),
             (good.replace("1m", "1ms"), "at least 1s"),
             (good.replace("match: m", "match: [m, 'sum(m)']"), "invalid selector"),
             (good.replace("match: m", "match: m, by: [a]"), "at most one of by and without"),
@@ -139,5 +210,18 @@ mod tests {
             let error = load(&entries).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn a_selector_may_match_all_series() {
+        let selector = |key: &str| {
+            let entries =
+                load(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}")).unwrap();
+            assert_eq!(entries[0].quantiles, [0.5, 0.9]);
+            entries[0].group(&model::TenantId::anonymous()).unwrap();
+            entries[0].selectors[0].0.clone()
+        };
+        assert_eq!(selector(""), r#"{__name__!=""}"#);
+        assert_eq!(selector(r#"match: '{a!="b"}',"#), r#"{__name__!="", a!="b"}"#);
     }
 }

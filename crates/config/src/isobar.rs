@@ -51,20 +51,9 @@ pub struct Isobar {
 }
 
 impl Isobar {
-    /// All retention rules. Those of `keep_input_for` come first, the longest in front, since a general rule would hide them.
+    /// All retention rules, with those of `keep_input_for`.
     pub fn retention_rules(&self, default_tenant: &TenantId) -> Vec<RetentionRule> {
-        let mut rules = Vec::new();
-        for entry in self.aggregations.iter().filter(|entry| entry.keep_input_for > 0) {
-            let (tenant, time_ms) = (entry.tenant.as_ref().unwrap_or(default_tenant), entry.keep_input_for);
-            rules.extend(entry.inputs().into_iter().map(|matchers| RetentionRule {
-                tenant: Some(tenant.clone()),
-                matchers,
-                time_ms,
-            }));
-        }
-        rules.sort_by_key(|rule| -rule.time_ms);
-        rules.extend_from_slice(&self.retention);
-        rules
+        crate::aggregation::retention::merge(&self.aggregations, &self.retention, default_tenant)
     }
 }
 
@@ -77,6 +66,8 @@ pub struct RetentionRule {
     pub matchers: Vec<Matcher>,
     /// How long samples are kept, ms.
     pub time_ms: i64,
+    /// The watermarks of the aggregations that have to pass a sample before it expires; see [`ruler::Aggregation::watermark_key`].
+    pub waits_for: Vec<String>,
 }
 
 /// Keys of `isobar.cluster` that take a plain value, with their flags.
@@ -123,7 +114,7 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
         found.retention.push(rule);
         item.finish()
     });
-    found.aggregations = crate::aggregation::aggregations(&mut block);
+    found.aggregations = crate::aggregation::aggregations(&mut block, &found.retention);
     found.backup = crate::backup::schedule(&mut block);
     found.ha = ha(&mut block);
     query(&mut block, &mut found);
@@ -153,7 +144,12 @@ fn retention_rule(item: &mut Section<'_>) -> RetentionRule {
         .map_err(|error| item.problem("match", format!("invalid selector in a retention rule: {error}")));
     let tenant =
         tenant.and_then(|name| TenantId::new(&name).map_err(|error| item.problem("tenant", error)).ok());
-    RetentionRule { tenant, matchers: matchers.ok().flatten().unwrap_or_default(), time_ms }
+    RetentionRule {
+        tenant,
+        matchers: matchers.ok().flatten().unwrap_or_default(),
+        time_ms,
+        waits_for: Vec::new(),
+    }
 }
 
 fn ha(block: &mut Section<'_>) -> HaConfig {

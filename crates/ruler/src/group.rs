@@ -1,7 +1,7 @@
 //! A rule group at run time: runs the queries of its rules and keeps their state. `turn` schedules it, and `store` applies
 //! its effects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -75,6 +75,8 @@ pub(crate) struct Shared {
     pub(crate) roster: watch::Sender<Roster>,
     pub(crate) metrics: Metrics,
     pub(crate) around: RwLock<Arc<TemplateEnvironment>>,
+    /// The metrics that each tenant's recording rules write.
+    pub(crate) recorded_names: RwLock<BTreeMap<TenantId, Arc<BTreeSet<String>>>>,
     /// One permit an evaluation.
     pub(crate) places: FairSemaphore,
     /// The same for global groups, which may wait for an unreachable region.
@@ -118,6 +120,7 @@ pub(crate) struct RunningGroup {
     pub(crate) is_here: AtomicBool,
     pub(crate) stop: CancellationToken,
     pub(crate) label: GroupLabel,
+    pub(crate) aggregation: tokio::sync::Mutex<crate::aggregation::Memory>,
 }
 
 /// A slot that is to be evaluated.
@@ -153,6 +156,7 @@ impl RunningGroup {
             is_here: AtomicBool::new(false),
             stop: shared.shutdown.child_token(),
             label,
+            aggregation: tokio::sync::Mutex::default(),
         }
     }
 
@@ -442,6 +446,9 @@ impl RunningGroup {
         metrics.rules.get_or_create(label).set(self.group.rules.len() as i64);
         for family in [&metrics.evaluations, &metrics.failures, &metrics.iterations, &metrics.missed] {
             drop(family.get_or_create(label));
+        }
+        if self.group.aggregation.is_some() {
+            drop(metrics.late_inputs.get_or_create(label));
         }
     }
 

@@ -37,7 +37,7 @@ mod view;
 mod warm_up;
 mod wire;
 
-pub use aggregation::{Aggregation, AggregationOutput};
+pub use aggregation::{Aggregation, AggregationOutput, retention_warnings};
 pub use assignment::Peer;
 pub use check::{CheckReport, check_files, check_text, problems};
 pub use emit::quoted as yaml_text;

@@ -1,6 +1,6 @@
 //! Manages the running groups: applies a configuration atomically and keeps the state of unchanged groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::seam::{Clock, SampleSink};
-use model::{Failure, FairSemaphore};
+use model::{Failure, FairSemaphore, TenantId};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use promql::ParseOptions;
@@ -59,6 +59,15 @@ pub struct Manager {
     has: watch::Sender<Option<Vec<u8>>>,
 }
 
+fn recorded_names(groups: &[Group]) -> BTreeMap<TenantId, Arc<BTreeSet<String>>> {
+    let mut all: BTreeMap<TenantId, Arc<BTreeSet<String>>> = BTreeMap::new();
+    for group in groups.iter().filter(|group| group.aggregation.is_none()) {
+        let names = group.rules.iter().filter(|rule| !rule.is_alerting()).map(|rule| rule.name.clone());
+        Arc::make_mut(all.entry(group.tenant.clone()).or_default()).extend(names);
+    }
+    all
+}
+
 impl Manager {
     /// A manager without rules.
     pub fn new(
@@ -82,6 +91,7 @@ impl Manager {
             roster: watch::channel(Roster::default()).0,
             metrics: Metrics::new(registry),
             around: RwLock::default(),
+            recorded_names: RwLock::default(),
             backfill: tokio::sync::Mutex::default(),
             shutdown: CancellationToken::new(),
         };
@@ -116,6 +126,10 @@ impl Manager {
             return;
         }
         *self.shared.around.write() = Arc::new(around);
+        *self.shared.recorded_names.write() = recorded_names(&groups);
+        for warning in crate::retention_warnings(&groups) {
+            tracing::warn!("{warning}");
+        }
         let mut running = std::mem::take(&mut *self.groups.lock());
         let mut next = BTreeMap::new();
         let deadline = tokio::time::Instant::now() + REPLACE_GRACE;

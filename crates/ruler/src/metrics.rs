@@ -27,6 +27,9 @@ pub(crate) struct Metrics {
     pub(crate) missed: Family<GroupLabel, Counter>,
     pub(crate) late_inputs: Family<GroupLabel, Counter>,
     pub(crate) ignored_inputs: Family<GroupLabel, Counter>,
+    pub(crate) skipped_first_values: Family<GroupLabel, Counter>,
+    pub(crate) revised_outputs: Family<GroupLabel, Counter>,
+    pub(crate) retained_days: Family<GroupLabel, Gauge>,
     pub(crate) interval: Family<GroupLabel, FloatGauge>,
     pub(crate) last_evaluation: Family<GroupLabel, FloatGauge>,
     pub(crate) last_duration: Family<GroupLabel, FloatGauge>,
@@ -48,6 +51,9 @@ impl Metrics {
             missed: Family::default(),
             late_inputs: Family::default(),
             ignored_inputs: Family::default(),
+            skipped_first_values: Family::default(),
+            revised_outputs: Family::default(),
+            retained_days: Family::default(),
             interval: Family::default(),
             last_evaluation: Family::default(),
             last_duration: Family::default(),
@@ -90,6 +96,16 @@ impl Metrics {
                 "Input samples that are not finite or have the wrong type for an aggregation",
                 &metrics.ignored_inputs,
             ),
+            (
+                "isobar_aggregation_skipped_first_values",
+                "First values of counters that an aggregation left out because the counter seems older than its series",
+                &metrics.skipped_first_values,
+            ),
+            (
+                "isobar_aggregation_revised_series",
+                "Output series whose samples were replaced because inputs arrived after their interval",
+                &metrics.revised_outputs,
+            ),
         ];
         for (name, help, family) in counters {
             registry.register(name, help, family.clone());
@@ -110,6 +126,11 @@ impl Metrics {
         for (name, help, family) in gauges {
             registry.register(name, help, family.clone());
         }
+        registry.register(
+            "isobar_aggregation_retained_days",
+            "Days of inputs that are kept beyond keep_input_for because some of them have no stored output",
+            metrics.retained_days.clone(),
+        );
         registry.register("prometheus_rule_group_rules", "The number of rules", metrics.rules.clone());
         registry.register(
             "prometheus_rule_group_last_evaluation_samples",
@@ -143,12 +164,15 @@ impl Metrics {
             &self.missed,
             &self.late_inputs,
             &self.ignored_inputs,
+            &self.skipped_first_values,
+            &self.revised_outputs,
         ] {
             family.remove(label);
         }
         for family in [&self.interval, &self.last_evaluation, &self.last_duration] {
             family.remove(label);
         }
+        self.retained_days.remove(label);
         self.rules.remove(label);
         self.samples.remove(label);
     }

@@ -242,8 +242,7 @@ impl Group {
         });
         let all =
             (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
-        let aggregation =
-            self.aggregation.as_ref().map(|spec| format!("{} {}", spec.settle, spec.staleness_interval));
+        let aggregation = self.aggregation.as_ref().map(|spec| format!("{} {}", spec.settle, spec.id()));
         let partial = if self.scope == RuleScope::Partial { "partial" } else { "" };
         Labels::empty()
             .with("group", &format!("{all:?}{partial}{}", aggregation.unwrap_or_default()))

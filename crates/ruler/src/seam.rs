@@ -67,6 +67,16 @@ pub trait Queries: Send + Sync {
         each: SeriesVisitor,
     ) -> BoxFuture<'a, Result<(), Failure>>;
 
+    /// False if no series that matches one of the selectors has a sample in the range. Reads only indexes.
+    fn may_have_samples<'a>(
+        &'a self,
+        _: &'a TenantId,
+        _: Vec<Vec<Matcher>>,
+        _: TimeRange,
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(std::future::ready(Err(Failure::internal("this source has no indexes"))))
+    }
+
     /// The last float of every series that matches and has one in the range, staleness markers included.
     fn last_samples<'a>(
         &'a self,

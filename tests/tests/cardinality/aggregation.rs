@@ -5,7 +5,7 @@ use model::Histogram;
 use model::histogram::Span;
 use tests::remote_write::Series;
 
-use crate::support::{Api, TIMEOUT, cluster, eventually, node, node_with, now, series};
+use crate::support::{Api, TIMEOUT, cluster, eventually, node, node_with, now, reload, series};
 
 /// The sample `step` of a pod that adds 3 in each: as a counter, a bucket and a native histogram.
 fn sample(pod: u32, step: i64, start: i64) -> Vec<Series> {
@@ -64,27 +64,87 @@ fn a_total_is_exact_with_delays_retries_and_killed_nodes() -> Result<()> {
 }
 
 #[test]
-fn a_settled_total_outlives_its_inputs_and_a_restart() -> Result<()> {
+fn a_total_outlives_its_inputs_and_a_restart() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let config = "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, settle: 1s, by: [job], outputs: [total], keep_input_for: 1d}]}";
+    let config =
+        "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
     for round in 1..=2 {
         let node = node(dir.path(), config, &["--web.enable-admin-api"])?;
         let api = Api::of(&node, "");
         api.expect(204, "POST", "/api/v1/admin/tsdb/delete_series?match[]=m", "")?;
-        // Ahead of the clock, so that a slow write is not too late.
-        assert_eq!(api.write(&series("m", round * 10..round * 10 + 10, 10, now() + 8000))?, "");
+        // Ahead of the clock, because the deletion makes the outputs up to now final.
+        assert_eq!(api.write(&series("m", round * 10..round * 10 + 10, 10, now() + 3000))?, "");
         eventually(|| {
-            let total = api.value("min_over_time(m:1s_by_job_total:settled[6s]) == m:1s_by_job_total")?;
+            let total = api.value("min_over_time(m:1s_by_job_total[3s])")?;
             ensure!(total == f64::from(round * 10), "{total} in round {round}");
-            let old = now() - 3 * 86_400_000;
-            ensure!(
-                api.write(&series("m", 0..1, 1, old))?.contains("too_old"),
-                "the inputs have no retention of their own"
-            );
-            ensure!(api.write(&series("other", 0..1, 1, old))?.is_empty());
             Ok(())
         })?;
         node.kill()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn queries_see_no_gap_while_a_lagging_sender_is_aggregated() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let config =
+        "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
+    let node = node(dir.path(), config, &[])?;
+    let api = Api::of(&node, "");
+    let (mut sent, mut seen) = (0, 0.0);
+    let revisions = || -> Result<u64> {
+        let (_, metrics) = node.get("/metrics")?;
+        let line = metrics.lines().find(|line| line.starts_with("isobar_aggregation_revised_series_total"));
+        Ok(line.and_then(|line| line.rsplit(' ').next()).map_or(Ok(0), str::parse)?)
+    };
+    while revisions()? < 6 {
+        sent += 1;
+        assert_eq!(api.write(&series("m", sent..sent + 1, 1, now() - 600_000))?, "");
+        for _ in 0..10 {
+            let total = api.value("m:1s_by_job_total")?;
+            assert!(total >= seen, "{total} after {seen}");
+            seen = total;
+        }
+        assert!(sent < 20_000, "the outputs are not revised");
+    }
+    eventually(|| {
+        ensure!(api.value("m:1s_by_job_total offset 5m")? == f64::from(sent));
+        Ok(())
+    })
+}
+
+#[test]
+fn inputs_expire_behind_their_aggregated_history_and_other_series_stay() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let rules = "groups: [{name: g, rules: [{record: recorded, expr: 'vector(1) > 1'}]}]";
+    std::fs::write(dir.path().join("rules.yml"), rules)?;
+    let config = r#"
+rule_files: [rules.yml]
+isobar:
+  retention: [{match: 'long', time: 30d}]
+  tenancy: {limits: {max_series: 3}}
+"#;
+    let node = node(dir.path(), config, &[])?;
+    let api = Api::of(&node, "");
+    let (names, time) = (["m", "long", "recorded", "up"], now());
+    for name in names {
+        let one = Series::of(&[("__name__", name), ("job", "shop"), ("pod", "a")]);
+        let one =
+            (0..100).fold(one, |one, hour| one.float(time - (99 - hour) * 3_600_000, (hour + 1) as f64));
+        assert_eq!(api.write(&[one])?, "");
+    }
+
+    api.expect(200, "POST", "/api/v1/cluster/settings?retention-delay=1s", "")?;
+    let entry = "{match: '{job=\"shop\"}', interval: 2s, delay: 1s, without: [pod], outputs: [increase], keep_input_for: 1d}";
+    reload(&node, dir.path(), &format!("{config}  stream_aggregation: [{entry}]\n"))?;
+    let stored = |name: &str| api.value(&format!("count_over_time({name}[10d])"));
+    eventually(|| {
+        ensure!(stored("m")? < 50.0, "the inputs have not expired");
+        Ok(())
+    })?;
+    assert_eq!(api.value("sum_over_time(m:2s_without_pod_increase[10d])")?, 100.0);
+    for name in &names[1..] {
+        assert_eq!(stored(name)?, 100.0, "{name}");
     }
     Ok(())
 }

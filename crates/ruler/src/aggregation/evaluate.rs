@@ -1,206 +1,437 @@
-//! One evaluation of an aggregation, without effects.
+//! One evaluation of an aggregation: appends the new intervals, looks for inputs that have changed, revises their outputs, and
+//! continues the history. The checkpoint is stored so that a successor can continue after a crash at any point.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use model::histogram::ResetHint;
-use model::{Failure, Labels, METRIC_NAME, Matcher, TimeRange};
+use model::time::format_rfc3339;
+use model::{Failure, TenantId, TimeRange};
 
-use super::fold::{InputFold, OutputGroup, Spans};
-use super::lookup::{SeriesReader, off_runtime};
-use super::{Aggregation, AggregationOutput as Output, SETTLED};
-use crate::sample::SampleValue;
+use super::checkpoint::{Bucket, Checkpoint, Tallies, Tally};
+use super::fold::{InputFold, Inputs, Partition};
+use super::outputs::{ForeignSpans, OutputWriter, Purpose, Written};
+use super::store::{Store, Stride};
+use super::sweep::Sweep;
+use super::{Aggregation, HOUR};
 
-/// Inputs are read from so long before they count, which finds the previous sample of nearly all, ms.
-const LOOKBACK: i64 = 5 * 60_000;
-/// After an outage, so much is settled by one read, ms.
-const CATCH_UP: i64 = 3_600_000;
-/// A total whose inputs return within this time continues where it was, ms.
-const RESUMES_WITHIN: i64 = 30 * 86_400_000;
+/// How long a new entry works on its history before it writes the present, and the least that one evaluation may take.
+const TIME_SLICE: Duration = Duration::from_secs(10);
+/// The samples that each sweep reads per ms of the interval, besides its share of those that the present takes.
+const SWEPT_PER_MS: i64 = 10;
+/// The intervals between two cycles over the settled buckets.
+const AUDIT_PAUSE: i64 = 5;
+/// A revision whose outputs were rejected is repeated after this fraction of its range.
+const RANGE_PER_BACKOFF: i64 = 20;
 
-/// How far an aggregation is.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Checkpoint {
-    /// The settled totals include the increases up to this time, and have a sample at it.
-    pub(super) settled_until: i64,
-    /// Ranges that are final, with the input samples that they had.
-    counted: Vec<(TimeRange, u64)>,
+/// What a node remembers between the evaluations of an entry. Losing it costs only time.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    /// The end of the last append that was completed here.
+    appended_until: Option<i64>,
+    append_stride: Stride,
+    history_stride: Stride,
+    foreign_spans: ForeignSpans,
+    unsettled: Sweep,
+    /// The time of the evaluation that began the cycle of `unsettled`, and the evaluations since.
+    cycle: (i64, i64),
+    settled: Sweep,
+    next_audit: i64,
+    /// When to repeat the revision whose outputs were rejected, and the reason.
+    rejected: Option<(i64, String)>,
+    was_catching_up: bool,
 }
 
-impl Checkpoint {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let counted: Vec<_> =
-            self.counted.iter().map(|(range, count)| (range.after, range.until, count)).collect();
-        serde_json::json!([self.settled_until, counted]).to_string().into_bytes()
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let (settled_until, counted): (i64, Vec<(i64, i64, u64)>) = serde_json::from_slice(bytes)
-            .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
-        Ok(Self {
-            settled_until,
-            counted: counted
-                .into_iter()
-                .map(|(after, until, count)| (TimeRange { after, until }, count))
-                .collect(),
-        })
-    }
-}
-
-/// To be stored in this order.
-pub(super) struct Evaluated {
-    /// At the time of the checkpoint.
-    pub(super) settled: Vec<(Labels, SampleValue)>,
-    pub(super) checkpoint: Checkpoint,
-    /// `None` while it catches up.
-    pub(super) outputs: Option<Vec<(Labels, SampleValue)>>,
-    /// Input samples that have appeared in final ranges.
+/// What an evaluation did, also if it failed later.
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    pub(super) written_samples: usize,
+    pub(super) revised_series: usize,
+    /// Input samples that came too late.
     pub(super) late: u64,
     pub(super) ignored: u64,
+    pub(super) skipped_first_values: u64,
+    /// Why some outputs are not stored.
+    pub(super) problem: Option<String>,
+    pub(super) relabeled_names: BTreeSet<String>,
 }
 
-impl Aggregation {
-    fn has_totals(&self) -> bool {
-        self.outputs.iter().any(|output| output.is_total())
+impl Report {
+    fn add(&mut self, written: &mut Written) {
+        self.written_samples += written.samples;
+        self.revised_series += written.replaced_series;
+        self.problem =
+            self.problem.take().or_else(|| written.rejection.clone().or_else(|| written.conflict.clone()));
+        self.relabeled_names.append(&mut written.relabeled_names);
     }
 
-    fn spans(&self, time: i64, checkpoint: Option<&Checkpoint>) -> Spans {
-        let (due, checkpoint) =
-            if self.has_totals() { (time - self.settle, checkpoint) } else { (time, None) };
-        let (after, step) =
-            (checkpoint.map_or(due, |known| known.settled_until), CATCH_UP.max(2 * self.interval));
-        // Not all at once after an outage: senders have yet to deliver their backlog.
-        let until =
-            if due - after > step { after + step } else { due.clamp(after, after + 2 * self.interval) };
-        let end = if due - after > step { until } else { time };
-        Spans {
-            settling: TimeRange { after, until },
-            unsettled: TimeRange { after: until, until: end },
-            window: TimeRange { after: end - self.interval, until: end },
+    fn count_inputs(&mut self, fold: &InputFold) {
+        self.ignored += fold.ignored;
+        self.skipped_first_values += fold.skipped_first_values;
+    }
+}
+
+/// Which entry is evaluated.
+#[derive(Clone, Copy)]
+pub(super) struct Entry<'a> {
+    pub(super) spec: &'a Arc<Aggregation>,
+    pub(super) tenant: &'a TenantId,
+    /// Where earlier versions kept its checkpoint.
+    pub(super) legacy_key: &'a str,
+}
+
+struct Evaluation<'a> {
+    store: &'a dyn Store,
+    spec: &'a Arc<Aggregation>,
+    inputs: Arc<Inputs>,
+    memory: &'a mut Memory,
+    report: &'a mut Report,
+    /// The end of the newest interval.
+    time: i64,
+    key: String,
+    /// The checkpoint in the coordination store.
+    stored: Option<Vec<u8>>,
+    checkpoint: Checkpoint,
+}
+
+/// Evaluates the intervals up to `time`, and returns the checkpoint that it has stored.
+pub(super) async fn evaluate(
+    store: &dyn Store,
+    entry: Entry<'_>,
+    time: i64,
+    memory: &mut Memory,
+    report: &mut Report,
+) -> Result<Checkpoint, Failure> {
+    let Entry { spec, tenant, legacy_key } = entry;
+    let key = spec.checkpoint_key(tenant);
+    let stored = store.get(&key)?;
+    let mut own = stored.as_deref().map(Checkpoint::decode).transpose()?;
+
+    // Another entry may have written its outputs in the meantime, as when an edit is reverted.
+    let mut predecessors = Vec::new();
+    if own.as_ref().is_none_or(|own| own.done < time - spec.interval) {
+        predecessors = spec.predecessors(store, tenant)?;
+        let newest = predecessors.iter().map(|other| other.done).max();
+        predecessors.extend(own.take_if(|own| Some(own.done) < newest));
+    }
+    if own.is_none() && predecessors.is_empty() {
+        predecessors
+            .extend(store.get(legacy_key)?.map(|bytes| spec.legacy_predecessor(&bytes, time)).transpose()?);
+    }
+    let is_new = own.is_none();
+    let checkpoint = own.unwrap_or_else(|| spec.first_checkpoint(&predecessors, time));
+    if checkpoint.done > time + spec.delay {
+        let until = format_rfc3339(checkpoint.done);
+        return Err(Failure::internal(format!(
+            "the inputs are already aggregated until {until}: a clock was ahead"
+        )));
+    }
+    if is_new {
+        *memory = Memory::default();
+    }
+
+    let inputs = Inputs::new(spec, &checkpoint)?;
+    let mut evaluation = Evaluation { store, spec, inputs, memory, report, time, key, stored, checkpoint };
+    evaluation.run(is_new).await?;
+    Ok(evaluation.checkpoint)
+}
+
+impl Evaluation<'_> {
+    async fn run(&mut self, is_new: bool) -> Result<(), Failure> {
+        let slice = TIME_SLICE.max(Duration::from_millis(self.spec.interval.unsigned_abs() * 3 / 4));
+        if is_new {
+            self.save().await?;
+            self.continue_history(TIME_SLICE).await?;
         }
-    }
-
-    /// Evaluates the interval that ends at `time`.
-    pub(super) async fn evaluate(
-        self: &Arc<Self>,
-        reader: SeriesReader<'_>,
-        time: i64,
-        checkpoint: Option<&Checkpoint>,
-    ) -> Result<Evaluated, Failure> {
-        let spans = self.spans(time, checkpoint);
-        let range =
-            TimeRange { after: spans.start() - LOOKBACK.max(self.interval), until: spans.window.until };
-        let mut before = checkpoint.map(|known| known.counted.clone()).unwrap_or_default();
-        before.retain(|(counted, _)| range.after <= counted.after && counted.until <= range.until);
-        let settled_until = spans.settling.until;
-        let finals = [
-            self.has_totals().then_some(TimeRange { after: settled_until - LOOKBACK, until: settled_until }),
-            self.outputs.iter().any(|output| !output.is_total()).then_some(spans.window),
-        ];
-        let counted = before.iter().map(|(range, _)| *range).chain(finals.into_iter().flatten());
-        let mut fold =
-            self.read_inputs(reader, spans, range, counted.map(|range| (range, 0)).collect()).await?;
-        let checkpoint = Checkpoint { settled_until, counted: fold.counted.split_off(before.len()) };
-        let late =
-            before.iter().zip(&fold.counted).map(|((_, then), (_, now))| now.saturating_sub(*then)).sum();
-
-        let (suffix, mut totals, mut outputs) = (self.suffix(), Vec::new(), Vec::new());
-        for (labels, group) in &fold.groups {
-            for output in &self.outputs {
-                let labels = renamed(labels, &format!("{suffix}_{}", output.name()));
-                if output.is_total() {
-                    totals.push((labels, *output, group));
-                } else {
-                    outputs.extend(
-                        group.of_window(*output).map(|value| (labels, value.with_hint(ResetHint::Gauge))),
-                    );
-                }
-            }
+        // A failed revision must not hold up the present, unless the present has nothing to build on.
+        if self.memory.appended_until.is_none()
+            && self.checkpoint.buckets.last().is_some_and(|last| last.is_dirty)
+        {
+            self.revise().await?;
         }
-        let settled = add_totals(reader, &spans, totals, &mut outputs).await?;
-        Ok(Evaluated {
-            settled,
-            checkpoint,
-            outputs: (range.until == time).then_some(outputs),
-            late,
-            ignored: fold.ignored,
-        })
+        let recent_samples = self.append(slice).await?;
+        self.sweep(recent_samples).await?;
+        self.revise().await?;
+        if self.checkpoint.history_until.is_some() {
+            self.continue_history(slice.max(self.store.elapsed() + Duration::from_millis(1))).await?;
+        }
+        self.checkpoint.compact();
+        self.save().await
     }
 
-    async fn read_inputs(
-        self: &Arc<Self>,
-        reader: SeriesReader<'_>,
-        spans: Spans,
+    fn settle_bound(&self) -> i64 {
+        self.time - self.spec.settle
+    }
+
+    async fn save(&mut self) -> Result<(), Failure> {
+        let late = self.checkpoint.take_late(self.settle_bound());
+        let bytes = self.checkpoint.encode();
+        if self.stored.as_ref() != Some(&bytes) {
+            self.store.change(self.key.clone(), self.stored.clone(), bytes.clone()).await?;
+            self.stored = Some(bytes);
+        }
+        self.report.late += late;
+        Ok(())
+    }
+
+    async fn fold(
+        &self,
         range: TimeRange,
-        counted: Vec<(TimeRange, u64)>,
+        partition: Partition,
+        buckets: Vec<TimeRange>,
+    ) -> Result<Option<InputFold>, Failure> {
+        InputFold::read(self.store, (self.spec, &self.inputs), range, partition, Tallies::new(buckets)).await
+    }
+
+    async fn write(&mut self, fold: InputFold, purpose: Purpose<'_>) -> Result<Written, Failure> {
+        let writer =
+            OutputWriter { store: self.store, spec: self.spec, checkpoint: &self.checkpoint, purpose };
+        let mut written = writer.write(fold).await?;
+        self.report.add(&mut written);
+        Ok(written)
+    }
+
+    /// Folds the next part of `range`, as much as `stride` allows, with tallies for its new buckets after those of `known`.
+    async fn fold_next(
+        &self,
+        range: TimeRange,
+        stride: &mut Stride,
+        known: &[TimeRange],
     ) -> Result<InputFold, Failure> {
-        let (spec, selectors) = (Arc::clone(self), self.inputs());
-        let read = reader.fold(
-            selectors.clone(),
-            range,
-            InputFold { counted, ..InputFold::default() },
-            move |fold, at, series| {
-                let matches = |matcher: &Matcher| {
-                    matcher.matches(series.labels.get(matcher.name()).unwrap_or_default())
-                };
-                if !selectors[..at].iter().any(|earlier| earlier.iter().all(matches)) {
-                    fold.add(&spec, &spans, series);
+        loop {
+            let length = stride.length(self.spec.interval).min(range.until - range.after);
+            let part = TimeRange { after: range.after, until: range.after + length };
+            let buckets = [known, &self.spec.bucket_ranges(part, self.time)].concat();
+            match self.fold(part, Partition::ALL, buckets).await.inspect_err(|_| stride.shrink(length))? {
+                Some(fold) => {
+                    let new = fold.tallies.0[known.len()..].iter();
+                    stride.adapt(length, new.map(|(_, tally)| tally.samples).sum());
+                    return Ok(fold);
                 }
-            },
-        );
-        let mut fold = read.await?.finish();
-        if !self.outputs.iter().any(|output| {
-            output.is_total() || matches!(output, Output::Increase | Output::IncreasePrometheus)
-        }) {
-            return Ok(fold);
-        }
-        // Taken for new, a counter that returns after a gap would add its whole value again.
-        let earlier = TimeRange { after: spans.start() - self.staleness_interval, until: range.after };
-        let found =
-            reader.newest(fold.firsts.iter().map(|(labels, _)| labels.clone()).collect(), earlier).await?;
-        let spec = Arc::clone(self);
-        off_runtime(move || {
-            for (labels, sample) in fold.firsts.drain(..) {
-                let previous = found.get(&labels).filter(|(at, _)| sample.0 - at <= spec.staleness_interval);
-                let group = fold.groups.entry(spec.group_of(&labels)).or_default();
-                group.add_increase(&spans, &sample, previous.map(|(_, value)| value));
+                None => stride.shrink(length),
             }
-            fold
-        })
-        .await
+        }
     }
-}
 
-fn renamed(labels: &Labels, suffix: &str) -> Labels {
-    labels.with(METRIC_NAME, &format!("{}{suffix}", labels.metric_name()))
-}
+    /// Writes the intervals since the checkpoint. The read that this takes also covers the recent buckets; returns its size.
+    async fn append(&mut self, slice: Duration) -> Result<i64, Failure> {
+        let mut samples = 0;
+        while self.checkpoint.done < self.time {
+            let range = TimeRange { after: self.checkpoint.done, until: self.time };
+            if samples > 0 && self.store.elapsed() > slice {
+                self.save().await?;
+                let until = format_rfc3339(range.after);
+                return Err(Failure::internal(format!(
+                    "catching up after an outage; the inputs are aggregated until {until}"
+                )));
+            }
 
-/// Adds the values of `totals` to `outputs`, and returns their new settled parts.
-async fn add_totals(
-    reader: SeriesReader<'_>,
-    spans: &Spans,
-    totals: Vec<(Labels, Output, &OutputGroup)>,
-    outputs: &mut Vec<(Labels, SampleValue)>,
-) -> Result<Vec<(Labels, SampleValue)>, Failure> {
-    // Later samples are those of an evaluation that did not reach its checkpoint.
-    let known = spans.settling.after;
-    let names: Vec<Labels> = totals.iter().map(|(labels, ..)| renamed(labels, SETTLED)).collect();
-    let mut bases = reader.newest(names.clone(), TimeRange::closed(known, known)).await?;
-    let idle = names.iter().filter(|labels| !bases.contains_key(*labels)).cloned().collect();
-    bases.extend(reader.newest(idle, TimeRange::closed(known - RESUMES_WITHIN, known)).await?);
-    let published = totals.iter().map(|(labels, ..)| labels.clone()).collect();
-    let mut published = reader.newest(published, TimeRange::closed(known, spans.window.until - 1)).await?;
+            let recent = self.checkpoint.buckets_from(range.after - self.spec.lookback());
+            let known: Vec<TimeRange> = recent.iter().map(|bucket| bucket.range).collect();
+            let mut stride = self.memory.append_stride;
+            let fold = self.fold_next(range, &mut stride, &known).await;
+            self.memory.append_stride = stride;
+            let fold = fold?;
+            samples = fold.tallies.samples().cast_signed() + 1;
+            let (mut old, until, is_unusable) =
+                (fold.tallies.0.clone(), fold.range.until, fold.has_unusable_samples);
+            let new = old.split_off(known.len());
+            self.report.count_inputs(&fold);
 
-    let mut settled = Vec::new();
-    for ((labels, output, group), name) in totals.into_iter().zip(names) {
-        // It starts again if the inputs have changed their type.
-        let base =
-            bases.get(&name).and_then(|(_, base)| base.plus(&group.zero())).unwrap_or_else(|| group.zero());
-        let base = group.settling.added_to(base, output);
-        let total = group.unsettled.added_to(base.clone(), output);
-        // Rounding, or a deletion of inputs, must not look like a counter reset.
-        let floor = published.remove(&labels).map(|(_, last)| last).filter(|last| total.is_below(last));
-        outputs.push((labels, floor.unwrap_or(total).with_hint(ResetHint::Unknown)));
-        settled.extend((spans.settling.until > known).then(|| (name, base.with_hint(ResetHint::Unknown))));
+            // Nodes reload one after the other, so the entry before an edit can run beside it for a while.
+            let is_after_edit = self.checkpoint.earlier.iter().any(|(_, until)| self.time < until + HOUR);
+            let was_interrupted = self.memory.appended_until.take() != Some(range.after);
+            let written =
+                self.write(fold, Purpose::Append { may_replace: was_interrupted || is_after_edit }).await?;
+
+            self.checkpoint.observe(&old);
+            self.checkpoint.insert(new.into_iter().map(|(range, tally)| {
+                let mut bucket = Bucket::new(range, tally);
+                bucket.is_dirty = written.rejection.is_some();
+                bucket.is_incomplete = written.conflict.is_some() || is_unusable;
+                bucket
+            }));
+            self.checkpoint.done = until;
+            self.memory.appended_until = Some(until);
+            if until < self.time {
+                self.save().await?;
+            }
+        }
+        Ok(samples)
     }
-    Ok(settled)
+
+    /// Checks some of the buckets that are older than the recent ones.
+    async fn sweep(&mut self, recent_samples: i64) -> Result<(), Failure> {
+        let (interval, bound) = (self.spec.interval, self.settle_bound());
+        let (memory, checkpoint) = (&mut *self.memory, &mut self.checkpoint);
+        let oldest_recent =
+            checkpoint.buckets_from(self.time - interval - self.spec.lookback()).first().cloned();
+        let recent_from = oldest_recent.as_ref().map_or(self.time, |bucket| bucket.range.after);
+        let border = checkpoint.settled.min(bound);
+
+        memory.unsettled.grant(recent_samples / 2 + SWEPT_PER_MS * interval);
+        // A backlog that has reached the recent buckets began before them.
+        let is_catching_up = oldest_recent.is_some_and(|bucket| bucket.is_dirty);
+        if is_catching_up && !memory.was_catching_up {
+            memory.unsettled.hurry();
+        }
+        memory.was_catching_up = is_catching_up;
+        memory.cycle = if memory.unsettled.is_between_cycles() {
+            (bound, 1)
+        } else {
+            (memory.cycle.0, memory.cycle.1 + 1)
+        };
+        let zone = TimeRange { after: border, until: recent_from };
+        if memory.unsettled.run(self.store, &self.inputs, checkpoint, (zone, interval)).await? {
+            // Only the time that the entry runs counts: after an outage, senders have yet to deliver their backlog.
+            let by_running_time = checkpoint.settled + 2 * interval * memory.cycle.1;
+            let limit = match checkpoint.history_until {
+                Some(_) => checkpoint.settled,
+                None => checkpoint.first_to_revise(bound).unwrap_or(checkpoint.done),
+            };
+            checkpoint.settled = checkpoint.settled.max(by_running_time.min(memory.cycle.0).min(limit));
+        }
+
+        if checkpoint.history_until.is_some() || self.time < memory.next_audit {
+            return Ok(());
+        }
+        if memory.settled.is_between_cycles() {
+            // Samples from before the oldest bucket, as after an import.
+            let oldest = checkpoint.buckets.first().map_or(checkpoint.done, |bucket| bucket.range.after);
+            if let Some(day) =
+                self.store.first_day(self.inputs.own(), TimeRange { after: 0, until: oldest }).await?
+            {
+                let ranges = self
+                    .spec
+                    .bucket_ranges(TimeRange { after: self.spec.align(day - 1), until: oldest }, self.time);
+                checkpoint.insert(ranges.into_iter().map(|range| Bucket::new(range, Tally::default())));
+                checkpoint.unread_until = oldest;
+            }
+        }
+        memory.settled.grant(recent_samples / 4 + SWEPT_PER_MS * interval);
+        let zone = TimeRange { after: i64::MIN, until: border };
+        if memory.settled.run(self.store, &self.inputs, checkpoint, (zone, interval)).await? {
+            memory.next_audit = self.time + AUDIT_PAUSE * interval;
+            checkpoint.unread_until = 0;
+        }
+        Ok(())
+    }
+
+    /// Computes the outputs again from the first bucket whose inputs have changed. A total changes up to the present, and is
+    /// replaced in one piece; a range that is too large is therefore divided by output group, not by time.
+    async fn revise(&mut self) -> Result<(), Failure> {
+        let Some(after) = self.checkpoint.first_to_revise(self.settle_bound()) else { return Ok(()) };
+        if let Some((_, reason)) = self.memory.rejected.as_ref().filter(|(retry_at, _)| self.time < *retry_at)
+        {
+            self.report.problem.get_or_insert_with(|| reason.clone());
+            return Ok(());
+        }
+        let range = TimeRange { after, until: self.checkpoint.done };
+        let buckets: Vec<TimeRange> =
+            self.checkpoint.buckets_from(after).iter().map(|bucket| bucket.range).collect();
+
+        let (mut partitions, mut first_tallies) = (vec![Partition::ALL], None);
+        let (mut rejection, mut is_incomplete) = (None, false);
+        while let Some(partition) = partitions.pop() {
+            let Some(fold) = self.fold(range, partition, buckets.clone()).await? else {
+                partitions.extend(partition.halves());
+                continue;
+            };
+            self.checkpoint.observe(&fold.tallies.0);
+            first_tallies.get_or_insert_with(|| fold.tallies.0.clone());
+            // If this is interrupted after a deletion, the next evaluation must know.
+            self.save().await?;
+            if self.checkpoint.frozen > after {
+                return Ok(());
+            }
+            is_incomplete |= fold.has_unusable_samples;
+            let written = self.write(fold, Purpose::Revise).await?;
+            is_incomplete |= written.conflict.is_some();
+            rejection = rejection.or(written.rejection);
+        }
+
+        let retry_at = self.time + (range.until - range.after) / RANGE_PER_BACKOFF;
+        self.memory.rejected = rejection.map(|reason| (retry_at, reason));
+        if self.memory.rejected.is_none() {
+            let buckets =
+                self.checkpoint.buckets_from(after).iter_mut().zip(first_tallies.unwrap_or_default());
+            for (bucket, _) in buckets.filter(|(bucket, (_, tally))| bucket.tally == *tally) {
+                bucket.is_incomplete |= is_incomplete && bucket.is_dirty;
+                bucket.mark_aggregated();
+            }
+        }
+        Ok(())
+    }
+
+    /// Aggregates the inputs from before the entry existed, oldest first, until the evaluation has taken `slice`.
+    async fn continue_history(&mut self, slice: Duration) -> Result<(), Failure> {
+        let start = self.checkpoint.start;
+        let mut was_empty = self.checkpoint.history_until == Some(0);
+        while let Some(done) = self.checkpoint.history_until.filter(|_| self.store.elapsed() < slice) {
+            let mut after = done;
+            if was_empty {
+                let day = self.store.first_day(self.inputs.own(), TimeRange { after, until: start }).await?;
+                after = day.map_or(start, |day| self.spec.align(day - 1).max(done));
+                let skipped = TimeRange { after: if done == 0 { after } else { done }, until: after };
+                let ranges = self.spec.bucket_ranges(skipped, self.time);
+                self.checkpoint.insert(ranges.into_iter().map(|range| Bucket::new(range, Tally::default())));
+                self.checkpoint.history_until = Some(after);
+            }
+
+            if after < start {
+                let mut stride = self.memory.history_stride;
+                let fold = self.fold_next(TimeRange { after, until: start }, &mut stride, &[]).await;
+                self.memory.history_stride = stride;
+                let fold = fold?;
+                // A total may still continue into the next part.
+                was_empty = fold.groups.is_empty();
+                if !self.write_history(fold).await? {
+                    return Ok(());
+                }
+            }
+
+            if self.checkpoint.history_until == Some(start) {
+                self.checkpoint.history_until = None;
+                self.memory.foreign_spans = ForeignSpans::new();
+                // The totals since then have started without it.
+                self.checkpoint
+                    .buckets_from(start)
+                    .iter_mut()
+                    .take(1)
+                    .for_each(|bucket| bucket.is_dirty = true);
+            }
+            self.checkpoint.compact();
+            self.save().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether storage has accepted all outputs.
+    async fn write_history(&mut self, fold: InputFold) -> Result<bool, Failure> {
+        let (range, tallies, is_unusable) = (fold.range, fold.tallies.0.clone(), fold.has_unusable_samples);
+        self.report.count_inputs(&fold);
+        let mut spans = std::mem::take(&mut self.memory.foreign_spans);
+        let written = self.write(fold, Purpose::History(&mut spans)).await;
+        self.memory.foreign_spans = spans;
+        let written = written?;
+        if written.rejection.is_some() {
+            return Ok(false);
+        }
+
+        let checkpoint = &mut self.checkpoint;
+        if written.kept_foreign {
+            checkpoint.frozen = checkpoint.frozen.max(checkpoint.start);
+        }
+        let inherited_gap_until =
+            if written.kept_foreign { checkpoint.inherited_gap_until } else { i64::MIN };
+        checkpoint.insert(tallies.into_iter().map(|(range, tally)| {
+            let mut bucket = Bucket::new(range, tally);
+            let lacks_inputs = written.left_out_series || range.after < inherited_gap_until;
+            bucket.is_incomplete =
+                tally.samples > 0 && (lacks_inputs || is_unusable || written.conflict.is_some());
+            bucket
+        }));
+        checkpoint.history_until = Some(range.until);
+        Ok(true)
+    }
 }

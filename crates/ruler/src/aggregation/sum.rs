@@ -1,22 +1,43 @@
 //! Arithmetic on values that are floats or native histograms.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use engine::histograms::{combine, divided, is_reset};
+use model::TimeRange;
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
 
 use crate::sample::SampleValue::{self, Float, Histogram};
 
-/// The samples of a series, without staleness markers.
-pub(super) fn samples(series: &SeriesData) -> impl Iterator<Item = (i64, SampleValue)> {
-    let mut histograms = series.histograms.iter().peekable();
-    (0u32..).zip(series.stamps.iter().zip(&series.values)).filter_map(move |(row, (at, value))| {
-        match histograms.next_if(|(of, _)| *of == row) {
-            Some((_, histogram)) => (!histogram.is_stale()).then(|| (*at, Histogram(Arc::clone(histogram)))),
-            None => (!model::is_stale(*value)).then_some((*at, Float(*value))),
-        }
-    })
+/// A timestamp in ms and a value.
+pub(super) type Point = (i64, SampleValue);
+
+/// The value in a row of a series, which may be a staleness marker.
+pub(super) fn value_at(series: &SeriesData, row: usize) -> SampleValue {
+    match series.histograms.binary_search_by_key(&row, |(row, _)| *row as usize) {
+        Ok(position) => Histogram(Arc::clone(&series.histograms[position].1)),
+        Err(_) => Float(series.values[row]),
+    }
+}
+
+/// The finite samples in some rows of a series.
+pub(super) fn finite_samples(
+    series: &SeriesData,
+    rows: Range<usize>,
+) -> impl DoubleEndedIterator<Item = Point> {
+    rows.map(|row| (series.stamps[row], value_at(series, row))).filter(|(_, value)| value.is_finite())
+}
+
+/// The rows of a series in a range.
+pub(super) fn rows_in(series: &SeriesData, range: TimeRange) -> Range<usize> {
+    let up_to = |time: i64| series.stamps.partition_point(|at| *at <= time);
+    up_to(range.after)..up_to(range.until.max(range.after))
+}
+
+/// Whether two sums differ by no more than the order of their terms explains.
+fn is_close(a: f64, b: f64) -> bool {
+    a == b || (a.fract() != 0.0 || b.fract() != 0.0) && (a - b).abs() <= 1e-13 * a.abs()
 }
 
 impl SampleValue {
@@ -47,12 +68,34 @@ impl SampleValue {
         }
     }
 
-    pub(super) fn is_below(&self, other: &Self) -> bool {
+    pub(super) fn is_marker(&self) -> bool {
+        match self {
+            Float(value) => model::is_stale(*value),
+            Histogram(histogram) => histogram.is_stale(),
+        }
+    }
+
+    /// Whether they can be added.
+    pub(super) fn has_type_of(&self, other: &Self) -> bool {
         match (self, other) {
-            (Float(a), Float(b)) => a < b,
-            (Histogram(a), Histogram(b)) => {
-                a.has_custom_buckets() == b.has_custom_buckets() && a.count <= b.count && is_reset(a, b)
-            }
+            (Float(_), Float(_)) => true,
+            (Histogram(a), Histogram(b)) => a.has_custom_buckets() == b.has_custom_buckets(),
+            _ => false,
+        }
+    }
+
+    /// The float, or the number of observations.
+    pub(super) fn magnitude(&self) -> f64 {
+        match self {
+            Float(value) => *value,
+            Histogram(histogram) => histogram.count,
+        }
+    }
+
+    pub(super) fn is_close_to(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Float(a), Float(b)) => is_close(*a, *b),
+            (Histogram(a), Histogram(b)) => is_close(a.count, b.count) && is_close(a.sum, b.sum),
             _ => false,
         }
     }
@@ -73,7 +116,7 @@ impl SampleValue {
 }
 
 /// A sum, and the number of its terms.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ValueSum {
     pub(super) value: Option<SampleValue>,
     pub(super) terms: u64,

@@ -3,7 +3,7 @@
 //!
 //! `crates/ruler` evaluates rules; this module connects it to queries, storage and peers (`coordination`).
 
-mod coordination;
+pub(super) mod coordination;
 mod identity;
 mod queries;
 mod quorum_alert;

@@ -170,6 +170,19 @@ groups:
     annotations:
       summary: Tenant {{ $labels.limited_tenant }} uses {{ $value | humanizePercentage }} of {{ $labels.limit }}{{ with $labels.scope }} for {{ . }}{{ end }}
       runbook_url: docs/operate/runbooks.md#isobartenantnearlimit
+  - alert: IsobarAggregationLateSamples
+    expr: sum without (instance, pod) (increase(isobar_aggregation_late_samples_total[1h])) > 0
+    labels: {severity: ticket}
+    annotations:
+      summary: Samples arrived too late for the aggregation {{ $labels.rule_group }}, so its outputs lack them
+      runbook_url: docs/operate/runbooks.md#isobaraggregationlatesamples
+  - alert: IsobarAggregationKeepsInputs
+    expr: max without (instance, pod) (isobar_aggregation_retained_days) > 0
+    for: 6h
+    labels: {severity: ticket}
+    annotations:
+      summary: The aggregation {{ $labels.rule_group }} keeps {{ $value }} days of inputs beyond keep_input_for
+      runbook_url: docs/operate/runbooks.md#isobaraggregationkeepsinputs
   - alert: IsobarMemoryLimitReached
     expr: avg_over_time(isobar_ingest_memory_limit_exceeded[5m]) > 0.5
     labels: {severity: page}

@@ -136,3 +136,26 @@ tests:
       exp_annotations:
         summary: retention-size has deleted samples that were within their retention
         runbook_url: docs/operate/runbooks.md#isobarsizelimitdeletes
+- interval: 5m
+  input_series:
+  - {series: 'isobar_aggregation_late_samples_total{instance="a:9090", rule_group="g"}', values: 0 0 7x100}
+  - {series: 'isobar_aggregation_retained_days{instance="a:9090", rule_group="g"}', values: 0 0 2x100}
+  alert_rule_test:
+  - eval_time: 5m
+    alertname: IsobarAggregationLateSamples
+  - eval_time: 15m
+    alertname: IsobarAggregationLateSamples
+    exp_alerts:
+    - exp_labels: {rule_group: g, severity: ticket}
+      exp_annotations:
+        summary: Samples arrived too late for the aggregation g, so its outputs lack them
+        runbook_url: docs/operate/runbooks.md#isobaraggregationlatesamples
+  - eval_time: 1h
+    alertname: IsobarAggregationKeepsInputs
+  - eval_time: 7h
+    alertname: IsobarAggregationKeepsInputs
+    exp_alerts:
+    - exp_labels: {rule_group: g, severity: ticket}
+      exp_annotations:
+        summary: The aggregation g keeps 2 days of inputs beyond keep_input_for
+        runbook_url: docs/operate/runbooks.md#isobaraggregationkeepsinputs

@@ -1,4 +1,7 @@
-//! Stream aggregation of the counters of short-lived pods. The total never falls or runs ahead, and ends at the true count.
+//! Stream aggregation of the counters of short-lived pods, with a second sender that lags. The total never falls or runs
+//! ahead, and in the end every interval has its true count.
+
+use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -12,37 +15,53 @@ use crate::production::wait::{now_ms, wait_for};
 use crate::remote_write::Series;
 use crate::tls::User;
 
-const OUTPUT: &str = "jobs_total:6s_without_instance_total";
-/// Pods at a time. Each counts one job per round.
+const TOTAL: &str = "jobs_total:6s_without_instance_total";
+const INCREASE: &str = "jobs_total:6s_without_instance_increase";
+const INTERVAL_MS: i64 = 6_000;
+/// Pods of each sender at a time. Each counts one job per round.
 const PODS: usize = 3;
 const ROUNDS_PER_POD: usize = 20;
+/// How far the timestamps of each sender are behind.
+const LAGS_MS: [i64; 2] = [0, 120_000];
 /// The age of the input that a checkpoint waits for. Newer input would cost an evaluation interval each time.
-const LAG_MS: i64 = 20_000;
+const CHECKPOINT_AGE_MS: i64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Aggregation {
-    sender: Sender,
+    senders: [Sender; 2],
     /// The time of each checkpoint, and the count that the total had reached by then.
     checkpoints: Vec<(i64, usize)>,
 }
 
-fn encode(rounds: &[Round]) -> Result<Request> {
+fn encode(rounds: &[Round], lag_ms: i64) -> Result<Request> {
     let mut batch = Vec::new();
     for round in rounds {
         for pod in 0..PODS {
-            let instance = format!("pod-{pod}-{}", round.number / ROUNDS_PER_POD);
+            let instance = format!("pod-{lag_ms}-{pod}-{}", round.number / ROUNDS_PER_POD);
             let series =
                 Series::of(&[("__name__", "jobs_total"), ("instance", &instance), ("job", "workers")]);
-            batch.push(series.float(round.time_ms, (round.number % ROUNDS_PER_POD + 1) as f64));
+            batch.push(series.float(round.time_ms - lag_ms, (round.number % ROUNDS_PER_POD + 1) as f64));
         }
     }
     Request::remote_write(&batch)
 }
 
 impl Aggregation {
+    /// The jobs that may be stored, by the end of their interval.
+    fn sent_jobs(&self) -> BTreeMap<i64, f64> {
+        let mut jobs = BTreeMap::new();
+        for (sender, lag_ms) in self.senders.iter().zip(LAGS_MS) {
+            for round in sender.sent() {
+                let end = (round.time_ms - lag_ms + INTERVAL_MS - 1) / INTERVAL_MS * INTERVAL_MS;
+                *jobs.entry(end).or_default() += PODS as f64;
+            }
+        }
+        jobs
+    }
+
     fn wait_for_total(&mut self, api: &Api, expected: usize) -> Result<()> {
         wait_for("the total has caught up", || {
-            let total = api.with_user(User::Shop).value(OUTPUT, now_ms())?.unwrap_or_default();
+            let total = api.with_user(User::Shop).value(TOTAL, now_ms())?.unwrap_or_default();
             ensure!(total >= expected as f64, "I27 total: {total} of {expected} jobs are counted");
             Ok(())
         })?;
@@ -59,28 +78,34 @@ impl Workload for Aggregation {
             "interval": "6s",
             "delay": "1s",
             "without": ["instance"],
-            "outputs": ["total"],
+            "outputs": ["total", "increase"],
+            "keep_input_for": "1d",
         }]}}));
         Ok(())
     }
 
     fn start(&mut self, cluster: &Cluster) -> Result<()> {
-        self.sender = Sender::start(cluster, User::Shop, now_ms(), encode);
+        self.senders = LAGS_MS
+            .map(|lag_ms| Sender::start(cluster, User::Shop, now_ms(), move |rounds| encode(rounds, lag_ms)));
         Ok(())
     }
 
     fn advance(&mut self, api: &Api) -> Result<()> {
-        self.sender.wait_for_progress()?;
-        self.wait_for_total(api, self.sender.acknowledged_before(now_ms() - LAG_MS).len() * PODS)
+        let mut jobs = 0;
+        for sender in &mut self.senders {
+            sender.wait_for_progress()?;
+            jobs += sender.acknowledged_before(now_ms() - CHECKPOINT_AGE_MS).len() * PODS;
+        }
+        self.wait_for_total(api, jobs)
     }
 
     fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let totals = api.with_user(User::Shop).samples(&format!("{OUTPUT}[1d]"), now_ms())?;
-        let sent = self.sender.sent();
+        let totals = api.with_user(User::Shop).samples(&format!("{TOTAL}[1d]"), now_ms())?;
+        let sent = self.sent_jobs();
 
         let mut previous = 0.0;
         for (time, total) in totals {
-            let true_count = (sent.partition_point(|round| round.time_ms <= time) * PODS) as f64;
+            let true_count: f64 = sent.range(..=time).map(|(_, jobs)| jobs).sum();
             ensure!(
                 (previous..=true_count).contains(&total),
                 "I27 total: {total} at {time}, after {previous} and with {true_count} jobs"
@@ -88,15 +113,38 @@ impl Workload for Aggregation {
             previous = total;
         }
 
-        for (time, reached) in self.checkpoints.iter().filter(|(time, _)| *time <= as_of_ms) {
+        // A backup or a fault can fall between the deletion and the write of a revision, which the next evaluation repeats.
+        let is_revised = |time: i64| time <= as_of_ms - LAGS_MS[1] - CHECKPOINT_AGE_MS;
+        for (time, reached) in self.checkpoints.iter().filter(|(time, _)| is_revised(*time)) {
             ensure!(previous >= *reached as f64, "I27 total: {previous}, after {reached} at {time}");
         }
         Ok(())
     }
 
     fn finish(&mut self, api: &Api) -> Result<String> {
-        let jobs = self.sender.stop()? * PODS;
+        let jobs = (self.senders[0].stop()? + self.senders[1].stop()?) * PODS;
         self.wait_for_total(api, jobs)?;
-        Ok(format!("aggregation: all {jobs} increments counted"))
+
+        let expected = self.sent_jobs();
+        wait_for("every interval has its true count", || {
+            let read = |name: &str| api.with_user(User::Shop).samples(&format!("{name}[1d]"), now_ms());
+            let increases = BTreeMap::from_iter(read(INCREASE)?);
+            ensure!(increases == expected, "I27 increase: {increases:?} instead of {expected:?}");
+
+            let (totals, mut count) = (BTreeMap::from_iter(read(TOTAL)?), 0.0);
+            for (time, jobs) in &expected {
+                count += jobs;
+                ensure!(
+                    totals.get(time) == Some(&count),
+                    "I27 total: {:?} instead of {count} at {time}",
+                    totals.get(time)
+                );
+            }
+            Ok(())
+        })?;
+        Ok(format!(
+            "aggregation: all {jobs} increments counted in their {} intervals, half of them two minutes late",
+            expected.len()
+        ))
     }
 }

@@ -9,8 +9,11 @@ use config::LoadedConfig;
 use config::flags::ServeFlags;
 use ingest::Ingest;
 use model::seam::Clock;
+use model::watermark::Watermark;
 use model::{TenantId, size, time};
 use replication::{Replication, SelectorTable, SeriesSelector};
+
+use crate::role::rules::coordination::PREFIX;
 
 /// How often ingest is told what is too old.
 const LOOK: Duration = Duration::from_secs(1);
@@ -39,12 +42,13 @@ pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<Strin
 
 /// The retention rules of the file.
 pub(in crate::role) fn rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
-    let rules = loaded.isobar.retention_rules(default_tenant).into_iter();
-    SelectorTable(
-        rules
-            .map(|rule| (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms))
-            .collect(),
-    )
+    let row = |mut rule: config::RetentionRule| {
+        let watermarks =
+            rule.waits_for.iter().filter_map(|key| Watermark::matcher(&format!("{PREFIX}{key}")));
+        rule.matchers.extend(watermarks);
+        (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms)
+    };
+    SelectorTable(loaded.isobar.retention_rules(default_tenant).into_iter().map(row).collect())
 }
 
 /// Logs the retention at startup: the `requested` one, which the cluster may not have applied yet, or else the cluster's.

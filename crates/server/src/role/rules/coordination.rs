@@ -18,7 +18,7 @@ use crate::role::availability::Availability;
 /// The duty of evaluating rules, which all nodes share.
 const RULES: &str = "rules";
 /// Before the keys of rules.
-const PREFIX: &str = "rules/";
+pub(in crate::role) const PREFIX: &str = "rules/";
 /// How long changes are gathered.
 const GATHER: Duration = Duration::from_millis(5);
 /// The most changes in one entry, and the bytes after which no more are added.

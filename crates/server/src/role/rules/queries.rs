@@ -133,6 +133,17 @@ impl ruler::Queries for RuleQueries {
         })
     }
 
+    fn may_have_samples<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            Ok(!self.frontend.series(selectors, range, 1, &Options::of(tenant.clone())).await?.is_empty())
+        })
+    }
+
     fn last_samples<'a>(
         &'a self,
         tenant: &'a TenantId,

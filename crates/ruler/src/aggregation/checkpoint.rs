@@ -1,0 +1,268 @@
+//! The stored state of an aggregation: how far it is, and a summary of the inputs behind its outputs.
+//!
+//! The summary is a list of buckets that grow with their age. Reading a bucket's inputs again shows whether they have changed.
+
+use model::seam::SeriesData;
+use model::{Failure, TimeRange};
+use serde_json::{Value, json};
+
+use super::sum::{rows_in, value_at};
+use super::{Aggregation, DAY};
+
+/// A bucket is at most this fraction of its age long.
+const AGE_PER_LENGTH: i64 = 4;
+/// Buckets stay within a day, which is the unit of retention, until they are this old. Then they stay within this period.
+const LONG_PERIOD: i64 = 32 * DAY;
+
+/// Identifies a set of samples.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Tally {
+    /// Without staleness markers.
+    pub(super) samples: u64,
+    /// Changes with the values too: those of an input that is another aggregation's output can be replaced.
+    checksum: u32,
+}
+
+impl Tally {
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self { samples: self.samples + other.samples, checksum: self.checksum.wrapping_add(other.checksum) }
+    }
+}
+
+/// The tallies of ascending ranges.
+#[derive(Clone, Debug)]
+pub(super) struct Tallies(pub(super) Vec<(TimeRange, Tally)>);
+
+impl Tallies {
+    pub(super) fn new(ranges: impl IntoIterator<Item = TimeRange>) -> Self {
+        Self(ranges.into_iter().map(|range| (range, Tally::default())).collect())
+    }
+
+    /// Adds the samples that `series` has in `within`.
+    pub(super) fn add(&mut self, series: &SeriesData, within: TimeRange) {
+        let mut position = 0;
+        for row in rows_in(series, within) {
+            let time = series.stamps[row];
+            while self.0.get(position).is_some_and(|(range, _)| range.until < time) {
+                position += 1;
+            }
+            let Some((_, tally)) = self.0.get_mut(position).filter(|(range, _)| range.after < time) else {
+                continue;
+            };
+            let value = value_at(series, row);
+            let bits =
+                (value.magnitude().to_bits() ^ time.cast_unsigned()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            *tally =
+                tally.plus(Tally { samples: u64::from(!value.is_marker()), checksum: (bits >> 32) as u32 });
+        }
+    }
+
+    pub(super) fn samples(&self) -> u64 {
+        self.0.iter().map(|(_, tally)| tally.samples).sum()
+    }
+}
+
+/// The inputs of some whole intervals.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Bucket {
+    pub(super) range: TimeRange,
+    /// As they were last read.
+    pub(super) tally: Tally,
+    /// Samples that are neither aggregated nor reported as late.
+    unreported: u64,
+    /// The stored outputs may not be those of these inputs.
+    pub(super) is_dirty: bool,
+    /// Some inputs have no output, and computing the outputs again would not change that.
+    pub(super) is_incomplete: bool,
+}
+
+impl Bucket {
+    pub(super) fn new(range: TimeRange, tally: Tally) -> Self {
+        Self { range, tally, unreported: 0, is_dirty: false, is_incomplete: false }
+    }
+
+    /// Whether its inputs must not expire.
+    pub(super) fn lacks_outputs(&self) -> bool {
+        self.is_dirty || self.is_incomplete
+    }
+
+    pub(super) fn mark_aggregated(&mut self) {
+        (self.is_dirty, self.unreported) = (false, 0);
+    }
+}
+
+/// Times are in ms, and are ends of intervals.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Checkpoint {
+    /// The entry's selectors and [`Aggregation::method`], for an entry that succeeds it.
+    pub(super) selectors: Vec<String>,
+    pub(super) method: String,
+    /// The selectors of the entries that it succeeds, each with the time up to which that one has run.
+    pub(super) earlier: Vec<(String, i64)>,
+    /// The outputs of those entries lack inputs up to this time.
+    pub(super) inherited_gap_until: i64,
+    /// The history ends here.
+    pub(super) start: i64,
+    /// How far the history is aggregated; `None` when it is complete.
+    pub(super) history_until: Option<i64>,
+    /// The end of the last interval that has outputs.
+    pub(super) done: i64,
+    /// Samples up to this time are too late, unless `settle` has been raised.
+    pub(super) settled: i64,
+    /// The outputs up to this time cannot be computed again: some of their inputs are gone or were another entry's.
+    pub(super) frozen: i64,
+    /// The buckets up to this time were added for inputs that have not been read yet.
+    pub(super) unread_until: i64,
+    /// Ascending.
+    pub(super) buckets: Vec<Bucket>,
+}
+
+impl Checkpoint {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let bucket = |bucket: &Bucket| {
+            let (TimeRange { after, until }, Tally { samples, checksum }) = (bucket.range, bucket.tally);
+            let flags = u8::from(bucket.is_dirty) | u8::from(bucket.is_incomplete) << 1;
+            json!([until, until - after, samples, checksum, bucket.unreported, flags])
+        };
+        let record = json!({
+            "selectors": self.selectors,
+            "method": self.method,
+            "earlier": self.earlier,
+            "inherited_gap_until": self.inherited_gap_until,
+            "start": self.start,
+            "history_until": self.history_until,
+            "done": self.done,
+            "settled": self.settled,
+            "frozen": self.frozen,
+            "unread_until": self.unread_until,
+            "buckets": Vec::from_iter(self.buckets.iter().map(bucket)),
+        });
+        record.to_string().into_bytes()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
+        let read = || -> serde_json::Result<Self> {
+            let record: Value = serde_json::from_slice(bytes)?;
+            let field = |name: &str| record[name].clone();
+            let buckets: Vec<(i64, i64, u64, u32, u64, u8)> = serde_json::from_value(field("buckets"))?;
+            let buckets =
+                buckets.into_iter().map(|(until, length, samples, checksum, unreported, flags)| Bucket {
+                    range: TimeRange { after: until - length, until },
+                    tally: Tally { samples, checksum },
+                    unreported,
+                    is_dirty: flags & 1 != 0,
+                    is_incomplete: flags & 2 != 0,
+                });
+            Ok(Self {
+                selectors: serde_json::from_value(field("selectors"))?,
+                method: serde_json::from_value(field("method"))?,
+                earlier: serde_json::from_value(field("earlier"))?,
+                inherited_gap_until: serde_json::from_value(field("inherited_gap_until"))?,
+                start: serde_json::from_value(field("start"))?,
+                history_until: serde_json::from_value(field("history_until"))?,
+                done: serde_json::from_value(field("done"))?,
+                settled: serde_json::from_value(field("settled"))?,
+                frozen: serde_json::from_value(field("frozen"))?,
+                unread_until: serde_json::from_value(field("unread_until"))?,
+                buckets: buckets.collect(),
+            })
+        };
+        read().map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))
+    }
+
+    pub(super) fn insert(&mut self, buckets: impl IntoIterator<Item = Bucket>) {
+        self.buckets.extend(buckets);
+        self.buckets.sort_by_key(|bucket| bucket.range.after);
+    }
+
+    /// The buckets that begin at or after `time`.
+    pub(super) fn buckets_from(&mut self, time: i64) -> &mut [Bucket] {
+        let first = self.buckets.partition_point(|bucket| bucket.range.after < time);
+        &mut self.buckets[first..]
+    }
+
+    /// Takes note of what the inputs of buckets are now.
+    pub(super) fn observe(&mut self, tallies: &[(TimeRange, Tally)]) {
+        for (range, tally) in tallies {
+            let Some(bucket) = self.buckets.iter_mut().find(|bucket| bucket.range == *range) else {
+                continue;
+            };
+            if tally.samples < bucket.tally.samples {
+                // Deleting inputs must not take them out of the outputs.
+                self.frozen = self.frozen.max(range.until);
+                if tally.samples == 0 {
+                    *bucket = Bucket::new(*range, *tally);
+                }
+            } else if *tally != bucket.tally {
+                bucket.unreported += tally.samples - bucket.tally.samples;
+                bucket.is_dirty = true;
+            }
+            bucket.tally = *tally;
+        }
+    }
+
+    /// Whether the outputs of a bucket still follow its inputs. `settle_bound` is the present less `settle`.
+    pub(super) fn is_revisable(&self, bucket: &Bucket, settle_bound: i64) -> bool {
+        let has_base = self.history_until.is_none() || bucket.range.after >= self.start;
+        has_base && bucket.range.after >= self.frozen && bucket.range.until > self.settled.min(settle_bound)
+    }
+
+    /// From where the outputs have to be computed again.
+    pub(super) fn first_to_revise(&self, settle_bound: i64) -> Option<i64> {
+        let first =
+            self.buckets.iter().find(|bucket| bucket.is_dirty && self.is_revisable(bucket, settle_bound));
+        first.map(|bucket| bucket.range.after)
+    }
+
+    /// The samples that have come too late since the last call.
+    pub(super) fn take_late(&mut self, settle_bound: i64) -> u64 {
+        let is_final: Vec<bool> =
+            self.buckets.iter().map(|bucket| !self.is_revisable(bucket, settle_bound)).collect();
+        let buckets = self.buckets.iter_mut().zip(is_final).filter(|(_, is_final)| *is_final);
+        buckets.map(|(bucket, _)| std::mem::take(&mut bucket.unreported)).sum()
+    }
+
+    /// Merges old buckets, and forgets the oldest ones once their inputs are gone.
+    pub(super) fn compact(&mut self) {
+        let (done, borders) = (self.done, [self.start, self.frozen]);
+        self.buckets.dedup_by(|newer, older| {
+            let range = TimeRange { after: older.range.after, until: newer.range.until };
+            let age = done - range.until;
+            let period = if age > LONG_PERIOD { LONG_PERIOD } else { DAY };
+            let is_merged = older.range.until == newer.range.after
+                && !borders.contains(&older.range.until)
+                && (older.is_dirty, older.is_incomplete) == (newer.is_dirty, newer.is_incomplete)
+                && (range.until - range.after) * AGE_PER_LENGTH <= age
+                && range.after.div_euclid(period) == (range.until - 1).div_euclid(period);
+            if is_merged {
+                older.range = range;
+                older.tally = older.tally.plus(newer.tally);
+                older.unreported += newer.unreported;
+            }
+            is_merged
+        });
+
+        if self.history_until.is_none() && self.unread_until == 0 {
+            let is_gone = |bucket: &&Bucket| bucket.tally.samples == 0 && bucket.range.until <= self.settled;
+            let gone = self.buckets.iter().take_while(is_gone).count();
+            self.buckets.drain(..gone);
+        }
+    }
+}
+
+impl Aggregation {
+    /// The ranges of new buckets for `range`, ascending, where the present is `now`.
+    pub(super) fn bucket_ranges(&self, range: TimeRange, now: i64) -> Vec<TimeRange> {
+        let mut ranges = Vec::new();
+        let mut until = range.until;
+        while until > range.after {
+            let by_age = self.align(until - (now - until) / AGE_PER_LENGTH);
+            let midnight = self.align((until - 1).div_euclid(DAY) * DAY);
+            let after = by_age.max(midnight).min(until - self.interval).max(range.after);
+            ranges.push(TimeRange { after, until });
+            until = after;
+        }
+        ranges.reverse();
+        ranges
+    }
+}

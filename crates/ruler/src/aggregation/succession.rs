@@ -1,0 +1,104 @@
+//! The first checkpoint of an entry. An edit makes a new entry, which continues the outputs of the one before it.
+
+use model::{Failure, Matcher, TenantId, TimeRange};
+use promql::ParseOptions;
+
+use super::checkpoint::{Bucket, Checkpoint, Tally};
+use super::store::Store;
+use super::{Aggregation, hash_of, may_overlap, without_outputs};
+
+/// The matchers of a selector in a checkpoint.
+pub(super) fn parse(selector: &str) -> Result<Vec<Matcher>, Failure> {
+    let matchers = promql::parse_selector(selector, &ParseOptions::default());
+    let invalid = |error| Failure::internal(format!("invalid selector in a checkpoint: {error}"));
+    Ok(without_outputs(&matchers.map_err(invalid)?))
+}
+
+impl Aggregation {
+    /// Shared by the checkpoints of all entries whose outputs may have the same names.
+    fn key_prefix(&self, tenant: &TenantId) -> String {
+        format!("aggregations/{}/", hash_of(&format!("{tenant} {}", self.suffix())))
+    }
+
+    pub(super) fn checkpoint_key(&self, tenant: &TenantId) -> String {
+        self.key_prefix(tenant) + &self.id()
+    }
+
+    /// The checkpoints of the entries that are no longer configured and may have written its outputs.
+    pub(super) fn predecessors(
+        &self,
+        store: &dyn Store,
+        tenant: &TenantId,
+    ) -> Result<Vec<Checkpoint>, Failure> {
+        let (id, inputs) = (self.id(), self.inputs());
+        let mut found = Vec::new();
+        for (key, bytes) in store.list(&self.key_prefix(tenant))? {
+            if self.siblings.iter().chain([&id]).any(|configured| key.ends_with(configured)) {
+                continue;
+            }
+            let checkpoint = Checkpoint::decode(&bytes)?;
+            let selectors =
+                checkpoint.selectors.iter().map(|text| parse(text)).collect::<Result<Vec<_>, _>>()?;
+            if selectors.iter().any(|theirs| inputs.iter().any(|own| may_overlap(own, theirs))) {
+                found.push(checkpoint);
+            }
+        }
+        Ok(found)
+    }
+
+    /// What stands for the checkpoint of an earlier version, which has only the time up to which the totals were final.
+    pub(super) fn legacy_predecessor(&self, bytes: &[u8], time: i64) -> Result<Checkpoint, Failure> {
+        let (settled_until, _): (i64, serde_json::Value) = serde_json::from_slice(bytes)
+            .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
+        Ok(Checkpoint {
+            selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
+            method: self.method(),
+            done: time - self.interval,
+            frozen: if self.has_totals() { self.align(settled_until) } else { 0 },
+            ..Checkpoint::default()
+        })
+    }
+
+    /// The checkpoint before the first evaluation, which is at `time`.
+    pub(super) fn first_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
+        let method = self.method();
+        let done = predecessors.iter().map(|other| other.done).fold(time - self.interval, i64::max);
+        // Outputs that were computed in another way stay as they are.
+        let fixed =
+            predecessors.iter().map(|other| if other.method == method { other.frozen } else { other.done });
+        let start = fixed.fold(self.align(time - self.settle), i64::max).min(done);
+
+        let selectors = |other: &Checkpoint| {
+            let own = other.selectors.iter().map(|text| (text.clone(), other.done));
+            Vec::from_iter(own.chain(other.earlier.iter().filter(|(_, until)| *until > start).cloned()))
+        };
+        let mut earlier: Vec<(String, i64)> = predecessors.iter().flat_map(selectors).collect();
+        earlier.sort_by(|a, b| b.cmp(a));
+        earlier.dedup_by(|older, newer| older.0 == newer.0);
+
+        let gaps = predecessors.iter().flat_map(|other| {
+            let buckets =
+                other.buckets.iter().filter(|bucket| bucket.lacks_outputs() && bucket.range.after < start);
+            buckets.map(|bucket| bucket.range.until)
+        });
+        let ranges = self.bucket_ranges(TimeRange { after: start, until: done }, done);
+        let dirty = |range| {
+            let mut bucket = Bucket::new(range, Tally::default());
+            bucket.is_dirty = true;
+            bucket
+        };
+        Checkpoint {
+            selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
+            method,
+            earlier,
+            inherited_gap_until: gaps.max().unwrap_or(0),
+            start,
+            history_until: Some(0),
+            done,
+            settled: start,
+            frozen: if predecessors.is_empty() { 0 } else { start },
+            unread_until: 0,
+            buckets: ranges.into_iter().map(dirty).collect(),
+        }
+    }
+}

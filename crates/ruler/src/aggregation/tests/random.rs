@@ -1,0 +1,192 @@
+//! Compares all outputs with a naive computation, over random arrival orders, delays, resets, outages, crashes, limits and edits.
+
+use super::*;
+use AggregationOutput as Output;
+
+const GROUPS: [&str; 3] = ["a", "b", "c"];
+/// The minutes in which samples are taken; the first ones are history.
+const MINUTES: std::ops::Range<i64> = -300..120;
+
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: i64) -> i64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as i64 % bound
+    }
+}
+
+struct Input {
+    labels: Labels,
+    /// Time, value and arrival time. NaN is a staleness marker.
+    samples: Vec<(i64, f64, i64)>,
+}
+
+fn input(random: &mut Random, number: usize) -> Input {
+    let labels = pod(&number.to_string()).with("job", GROUPS[random.below(3) as usize]);
+    let mut time = START + MINUTES.start * MINUTE + random.below((MINUTES.end - MINUTES.start) * MINUTE);
+    let (step, lag) = ([15_000, 40_000, 130_000][random.below(3) as usize], random.below(4));
+    let (mut value, mut samples) = (0, Vec::new());
+    for _ in 0..=random.below(100) {
+        value = if random.below(15) == 0 { random.below(5) } else { value + random.below(10) };
+        let arrival = match lag {
+            0 => time,
+            1 => time + random.below(2 * HOUR),
+            2 => time + number as i64 * 4 * MINUTE,
+            // A sender that delivers every two hours.
+            _ => time + 2 * HOUR - time % (2 * HOUR),
+        };
+        samples.push((time, if random.below(25) == 0 { f64::NAN } else { value as f64 }, arrival));
+        time += if random.below(30) == 0 { 35 * MINUTE } else { step };
+    }
+    samples.retain(|(time, ..)| *time <= START + MINUTES.end * MINUTE);
+    Input { labels, samples }
+}
+
+/// The value of an output at the end of an interval, straight from its definition.
+fn naive(output: Output, series: &[&Input], end: i64) -> Option<f64> {
+    let is_inside = |time: i64| end - MINUTE < time && time <= end;
+    let (mut samples, mut rates, mut gauges) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut increase, mut series_count) = (0.0, 0);
+    for input in series {
+        let all: Vec<(i64, f64)> =
+            input.samples.iter().map(|sample| (sample.0, sample.1)).filter(|s| s.0 <= end).collect();
+        gauges.extend(
+            all.last().filter(|(time, value)| end - time < 5 * MINUTE && !value.is_nan()).map(|s| s.1),
+        );
+        let real: Vec<(i64, f64)> = all.into_iter().filter(|(_, value)| !value.is_nan()).collect();
+        let (mut own_increase, mut elapsed) = (0.0, 0);
+        for (position, (time, value)) in real.iter().copied().enumerate() {
+            let previous = position.checked_sub(1).map(|position| real[position]);
+            let step = match previous {
+                Some((_, before)) if value >= before => value - before,
+                None if matches!(output, Output::TotalPrometheus | Output::IncreasePrometheus) => 0.0,
+                _ => value,
+            };
+            increase += if output.is_total() || is_inside(time) { step } else { 0.0 };
+            if let Some((before, _)) =
+                previous.filter(|(before, _)| is_inside(time) && time - before <= LINGER)
+            {
+                own_increase += step;
+                elapsed += time - before;
+            }
+            samples.extend(is_inside(time).then_some((time, value)));
+        }
+        series_count += i32::from(real.last().is_some_and(|(time, _)| is_inside(*time)));
+        rates.extend((elapsed > 0).then(|| own_increase / (elapsed as f64 / 1000.0)));
+    }
+
+    let mut values: Vec<f64> = samples.iter().map(|(_, value)| *value).collect();
+    values.sort_by(f64::total_cmp);
+    let sum = |values: &[f64]| values.iter().copied().reduce(|a, b| a + b);
+    let if_any = |value: f64| (!values.is_empty()).then_some(value);
+    match output {
+        Output::Total | Output::TotalPrometheus => Some(increase),
+        Output::Increase | Output::IncreasePrometheus => if_any(increase),
+        Output::RateSum => sum(&rates),
+        Output::RateAvg => sum(&rates).map(|sum| sum / rates.len() as f64),
+        Output::SumSamples => sum(&values),
+        Output::CountSamples => if_any(values.len() as f64),
+        Output::CountSeries => if_any(f64::from(series_count)),
+        Output::Min => values.first().copied(),
+        Output::Max => values.last().copied(),
+        Output::Avg => sum(&values).map(|sum| sum / values.len() as f64),
+        Output::Last => samples.into_iter().max_by(|a, b| a.partial_cmp(b).unwrap()).map(|(_, value)| value),
+        Output::SumLast => sum(&gauges),
+        Output::Quantiles => values.get(values.len() / 2).copied(),
+    }
+}
+
+fn check(
+    world: &World,
+    inputs: &[Input],
+    output: Output,
+    job: &str,
+    last_minute: i64,
+) -> Result<usize, String> {
+    let series: Vec<&Input> = inputs.iter().filter(|input| input.labels.get("job") == Some(job)).collect();
+    let labels =
+        Labels::empty().with(METRIC_NAME, &format!("m:1m_without_pod_{}", output.name())).with("job", job);
+    let labels = if output == Output::Quantiles { labels.with("quantile", "0.5") } else { labels };
+    let stored: BTreeMap<i64, f64> = world.values(&labels).into_iter().collect();
+
+    for end in (MINUTES.start..=last_minute).map(|minute| START + minute * MINUTE) {
+        let is_recent =
+            |(time, value, _): &(i64, f64, i64)| !value.is_nan() && (0..LINGER).contains(&(end - time));
+        let is_required =
+            !output.is_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
+        let (found, expected) = (stored.get(&end).copied(), naive(output, &series, end));
+        let is_right = match (found, expected) {
+            (Some(found), Some(expected)) => (found - expected).abs() < 1e-9,
+            (None, Some(_)) => !is_required,
+            (found, None) => found.is_none(),
+        };
+        if !is_right {
+            return Err(format!(
+                "{labels:?} is {found:?} instead of {expected:?} in minute {}",
+                (end - START) / MINUTE
+            ));
+        }
+    }
+    Ok(stored.len())
+}
+
+#[tokio::test]
+async fn outputs_equal_a_naive_computation() {
+    let (mut compared, mut crashes, mut rejections) = (0, 0, 0);
+    for seed in 1..=10_u64 {
+        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let inputs: Vec<Input> = (0..30).map(|number| input(&mut random, number)).collect();
+        let has_histograms = seed % 5 == 0;
+        let mut outputs = Vec::from(Output::ALL.map(|(output, _)| output));
+        outputs.retain(|output| !(has_histograms && output.needs_floats()));
+        // The second overlaps the first and would match the outputs. An edit switches between them.
+        let specs = [spec(&["m"], &outputs), spec(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs)];
+
+        let mut pending: Vec<_> =
+            inputs.iter().flat_map(|input| input.samples.iter().map(move |s| (&input.labels, *s))).collect();
+        let (mut world, mut version) = (World::default(), 0);
+        let (outage, limited) = (random.below(100), random.below(150));
+        let last_minute = MINUTES.end + 140;
+        for minute in 0..=last_minute {
+            if seed % 2 == 0 && (outage..outage + 110).contains(&minute) {
+                world.memory = Memory::default();
+                continue;
+            }
+            for (labels, (time, value, _)) in
+                pending.extract_if(.., |(_, sample)| sample.2 <= START + minute * MINUTE)
+            {
+                let value = match value {
+                    _ if value.is_nan() => Float(model::stale_nan()),
+                    _ if has_histograms => histogram(value),
+                    _ => Float(value),
+                };
+                world.put(labels, time, value);
+            }
+
+            let has_faults = minute < last_minute - 30;
+            if has_faults && random.below(60) == 0 {
+                (version, world.memory) = (1 - version, Memory::default());
+            }
+            let contents = world.store.0.get_mut();
+            contents.effects_left = (has_faults && random.below(6) == 0).then(|| random.below(30) as u64);
+            contents.rejects = seed % 3 == 0 && (limited..limited + 40).contains(&minute);
+            world.run(&specs[version], minute).await;
+            match world.error.as_deref() {
+                Some("crashed") => (crashes, world.memory) = (crashes + 1, Memory::default()),
+                Some("over the limit") => rejections += 1,
+                Some(other) => {
+                    assert!(other.starts_with("catching up"), "seed {seed}, minute {minute}: {other}")
+                }
+                None => {}
+            }
+        }
+
+        assert_eq!((&world.error, world.late, pending.len()), (&None, 0, 0), "seed {seed}");
+        for (output, job) in outputs.iter().flat_map(|output| GROUPS.map(|job| (*output, job))) {
+            compared += check(&world, &inputs, output, job, last_minute)
+                .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        }
+    }
+    assert!(compared > 50_000 && crashes > 100 && rejections > 10, "{compared} {crashes} {rejections}");
+}
