@@ -66,6 +66,7 @@ enum Request {
 /// A node's part in enforcing the limits.
 pub struct Limiter {
     replication: Weak<Replication>,
+    query_footprint: memory::QueryFootprint,
     clock: Arc<dyn Clock>,
     limits: ArcSwap<LimitTable>,
     memory_limit: u64,
@@ -84,16 +85,18 @@ pub struct Limiter {
 }
 
 impl Limiter {
-    /// Enforces `limits` from now on, and accepts no new series while the process uses more than `memory_limit` bytes. Must be
-    /// called inside a runtime.
+    /// Enforces `limits` from now on, and accepts no new series while the process uses more than `memory_limit` bytes beside
+    /// the `query_footprint`. Must be called inside a runtime.
     pub fn start(
         replication: &Arc<Replication>,
         limits: Arc<LimitTable>,
         memory_limit: u64,
+        query_footprint: impl Fn() -> u64 + Send + Sync + 'static,
         registry: &mut Registry,
     ) -> Arc<Self> {
         let limiter = Arc::new(Self {
             replication: Arc::downgrade(replication),
+            query_footprint: Box::new(query_footprint),
             clock: replication.agreed_clock(),
             limits: ArcSwap::new(limits),
             memory_limit,

@@ -1,5 +1,7 @@
 //! Stops new series before a storage node runs out of memory. A follower cannot reject what its leader has committed, so the
 //! node notifies all leaders.
+//!
+//! The memory of queries does not count: they have their own budget, and yield when samples need it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +14,12 @@ use crate::{RETRY, encode, running};
 
 /// A notice holds for so long unless it is repeated.
 const VALIDITY: Duration = Duration::from_secs(3);
-/// For so long writes with new series are retried, not rejected: a large query or a flush may be about to end.
-const GRACE: Duration = Duration::from_secs(5);
+/// For so long writes with new series are retried, not rejected: a flush or a compaction may be about to end. No longer,
+/// because the other samples of such a write wait too.
+const GRACE: Duration = Duration::from_secs(15);
+
+/// Returns how much of the process's memory is due to queries, bytes.
+pub(super) type QueryFootprint = Box<dyn Fn() -> u64 + Send + Sync>;
 
 /// That a node is above its limit.
 #[derive(Debug)]
@@ -33,7 +39,7 @@ fn used_bytes() -> Option<u64> {
 impl Limiter {
     /// Compares this node's memory with its limit.
     pub(super) fn check_memory(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
-        let used = used_bytes().unwrap_or(0);
+        let used = used_bytes().unwrap_or(0).saturating_sub((self.query_footprint)());
         let is_over = used > self.memory_limit && replication.stores(replication.node());
         let was_over = self.is_over_memory.set(is_over.into()) == 1;
         if !is_over {
@@ -45,8 +51,9 @@ impl Limiter {
         let node =
             replication.name_among_others().map_or("the node".to_owned(), |name| format!("node {name}"));
         let (used, limit) = (used.div_ceil(1 << 20), size::format(self.memory_limit));
-        let description =
-            format!("{node} uses {used}MiB of memory, above its --ingest.memory-limit of {limit}");
+        let description = format!(
+            "{node} uses {used}MiB of memory without queries, above its --ingest.memory-limit of {limit}"
+        );
         if !was_over {
             tracing::warn!("{description}; its shards accept no new series");
         }

@@ -123,10 +123,12 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
     let queries = query_config(&flags, enabled);
     tokio::spawn(queries.memory.clone().watch());
+    let query_memory = queries.memory.clone();
     let limiter = Limiter::start(
         &replication,
         Arc::clone(&loaded.isobar.limits),
         flags.sizes.resolve().memory_limit,
+        move || query_memory.footprint(),
         &mut registry,
     );
     let writer: Arc<dyn ShardWriter> = Arc::clone(&replication) as _;

@@ -285,6 +285,13 @@ groups:
     annotations:
       summary: Notifications to {{ $labels.integration }} are failing
       runbook_url: docs/operate/runbooks.md#isobarnotificationsfail
+  - alert: IsobarTenantNotificationsFail
+    expr: sum by (tenant, integration) (rate(isobar_alerting_tenant_notifications_failed_total[15m])) > 0
+    for: 5m
+    labels: {severity: ticket}
+    annotations:
+      summary: Notifications of tenant {{ $labels.tenant }} to its own {{ $labels.integration }} receiver are failing
+      runbook_url: docs/operate/runbooks.md#isobartenantnotificationsfail
   - alert: IsobarAlertsDropped
     expr: increase(isobar_alerting_dropped_alerts_total{reason!="evicted"}[10m]) > 0
     labels: {severity: page}

@@ -8,6 +8,7 @@ tests:
   - {series: 'isobar_replication_shards_without_leader{instance="a:9090"}', values: '0x5 2 2 0x10'}
   - {series: 'isobar_replication_disk_free_bytes{instance="a:9090"}', values: '1000000-1000x600'}
   - {series: 'alertmanager_notifications_failed_total{job="isobar", instance="a:9090", integration="slack"}', values: '0+1x30'}
+  - {series: 'isobar_alerting_tenant_notifications_failed_total{job="isobar", instance="a:9090", tenant="shop", integration="email"}', values: '0+1x30'}
   - {series: 'prometheus_rule_evaluation_failures_total{job="isobar", instance="a:9090", rule_group="f;g"}', values: '3x7 4x2'}
   - {series: 'prometheus_rule_evaluation_failures_total{job="isobar", instance="b:9090", rule_group="f;g"}', values: '_x9 0+1x20'}
   - {series: 'isobar_peer_certificate_not_after_timestamp_seconds{instance="a:9090"}', values: '0x100'}
@@ -35,6 +36,13 @@ tests:
       exp_annotations:
         summary: Notifications to slack are failing
         runbook_url: docs/operate/runbooks.md#isobarnotificationsfail
+  - eval_time: 10m
+    alertname: IsobarTenantNotificationsFail
+    exp_alerts:
+    - exp_labels: {tenant: shop, integration: email, severity: ticket}
+      exp_annotations:
+        summary: Notifications of tenant shop to its own email receiver are failing
+        runbook_url: docs/operate/runbooks.md#isobartenantnotificationsfail
   - eval_time: 5m
     alertname: IsobarRulesFail
   # The group kept failing on another node, which is still one alert.
