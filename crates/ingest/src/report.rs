@@ -78,7 +78,7 @@ impl WriteOutcome {
                     format!("is too far in the future, the newest accepted is {}", part.batch.max_timestamp)
                 }
                 RejectReason::DuplicateTimestamp if batch.is_delta => {
-                    "differs from the delta already added for that time; give each sender its own service.instance.id".into()
+                    "is one of too many deltas for that series and second; give each sender its own service.instance.id".into()
                 }
                 RejectReason::DuplicateTimestamp => {
                     "has a different value than the one stored at that time".into()

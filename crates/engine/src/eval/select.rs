@@ -191,7 +191,8 @@ impl Evaluator<'_> {
                 (Property::Value, Some((_, histogram))) => column.put_histogram(step, Arc::clone(histogram)),
                 (Property::Time, _) => column.floats[step] = stamps[at] as f64 / 1000.0,
                 (Property::Start, _) => {
-                    column.floats[step] = data.starts.get(at).copied().unwrap_or(0) as f64 / 1000.0;
+                    column.floats[step] =
+                        data.starts.get(at).copied().map_or(0, model::seam::visible_start) as f64 / 1000.0;
                 }
             }
         }
