@@ -62,6 +62,7 @@ pub struct Ingest {
     retries: send::RetryMemory,
     /// Apart from the retries, so that waiting standbys of HA pairs cannot crowd out other writes.
     standbys: send::RetryMemory,
+    held: send::HeldRequests,
     unmerged: unmerged::UnmergedReplicas,
     metrics: Metrics,
 }
@@ -126,6 +127,7 @@ impl Ingest {
             skipped: scrapes::SkippedShards::default(),
             retries: send::RetryMemory::default(),
             standbys: send::RetryMemory::default(),
+            held: send::HeldRequests::default(),
             unmerged: unmerged::UnmergedReplicas::default(),
             rules: ArcSwap::from_pointee(Rules { limits, ..Rules::default() }),
             metrics,

@@ -6,17 +6,21 @@
 //! | unknown refs | resend immediately, with labels |
 //! | wrong owner | route by the newer map as soon as it arrives |
 //! | out of order, for a backfill | resend immediately, exempt from the time window |
-//! | not covered, for the standby of an HA pair | resend after a backoff, for twice as long as other writes |
+//! | not covered, for the standby of an HA pair | resend after a backoff, for twice as long as other writes, if the request may be [`held`] |
 //! | not the leader, a new epoch, or unavailable for at most a second | resend after a backoff |
 //! | anything else | the write fails; retrying it is harmless |
 
+mod held;
+
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::seam::{RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError, WriteBatch};
+use model::seam::{
+    HaReplica, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError, WriteBatch,
+};
 use model::{Code, Failure, ShardId};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -26,6 +30,8 @@ use crate::part::Part;
 use crate::plan::labels_again;
 use crate::report::WriteOutcome;
 use crate::{Ingest, Rules};
+pub(crate) use held::HeldRequests;
+use held::HoldPermit;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_millis(320);
@@ -40,6 +46,11 @@ const LONGEST_WAIT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl Ingest {
+    /// Sets the node's limit of HTTP connections, of which held requests may use a part.
+    pub fn set_max_connections(&self, connections: usize) {
+        self.held.set_max_connections(connections);
+    }
+
     /// Commits all parts. On failure some may be committed; the first failure is told.
     pub(crate) async fn send_all(
         &self,
@@ -50,10 +61,16 @@ impl Ingest {
     ) -> Result<(), Failure> {
         let start = Instant::now();
         let mut by_shard: BTreeMap<ShardId, Vec<Part>> = BTreeMap::new();
-        for part in parts.into_iter().rev() {
+        // A shard cannot see this if its own part has only one replica.
+        let is_relayed = HaReplica::are_several(parts.iter().flat_map(|part| part.batch.replicas.iter()));
+        for mut part in parts.into_iter().rev() {
+            if is_relayed && !part.batch.replicas.is_empty() {
+                Arc::make_mut(&mut part.batch).is_relayed = true;
+            }
             by_shard.entry(part.shard).or_default().push(part);
         }
-        let sending = by_shard.into_values().map(|work| self.send(batch, rules, work, start));
+        let permit = OnceLock::new();
+        let sending = by_shard.into_values().map(|work| self.send_parts(batch, rules, work, start, &permit));
         let mut failure = None;
         for result in join_all(sending).await {
             match result {
@@ -75,8 +92,20 @@ impl Ingest {
         &self,
         batch: &WriteBatch,
         rules: &Rules,
+        work: Vec<Part>,
+        start: Instant,
+    ) -> Result<Vec<(Part, ShardReport)>, Failure> {
+        self.send_parts(batch, rules, work, start, &OnceLock::new()).await
+    }
+
+    /// The same, where all shards of the request share one `permit`. The first that has to be held requests it.
+    async fn send_parts<'a>(
+        &'a self,
+        batch: &'a WriteBatch,
+        rules: &Rules,
         mut work: Vec<Part>,
         start: Instant,
+        permit: &OnceLock<Option<HoldPermit<'a>>>,
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
         let mut timeout = patience(batch, rules);
         let mut committed = Vec::new();
@@ -129,6 +158,12 @@ impl Ingest {
                 }
                 // Longer than a failover takes, and shorter than Prometheus's default `remote_timeout`.
                 Err(ShardWriteError::NotCovered) => {
+                    // The parts of a relay wait only for an entry that is being committed.
+                    if !part.batch.is_relayed
+                        && permit.get_or_init(|| self.held.permit(&batch.tenant)).is_none()
+                    {
+                        return Err(too_many_held());
+                    }
                     timeout = patience(batch, rules) + rules.limits.patience;
                     (
                         "the active replica of the HA pair has not covered these samples yet".to_owned(),
@@ -224,6 +259,14 @@ fn request_bytes(batch: &WriteBatch) -> usize {
     let bytes = batch.spelling.as_ref().map_or(batch.buffer.len(), |spelling| spelling.bytes());
     // Where labels are spelled on demand, the buffer says nothing about the samples.
     bytes.max(batch.samples.len() * 16 + batch.histograms.len() * 128)
+}
+
+fn too_many_held() -> Failure {
+    Failure::unavailable(
+        "the active replica of the HA pair has not covered these samples yet, and too many requests of standbys are \
+         waiting; their limit follows from --web.max-connections",
+        RETRY_AFTER,
+    )
 }
 
 fn out_of_patience(shard: ShardId, patience: Duration, reason: &str) -> Failure {

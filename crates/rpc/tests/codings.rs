@@ -99,6 +99,7 @@ prop_compose! {
             if with_replicas {
                 let replica = model::seam::HaReplica { pair: labels.clone(), name: format!("r{}", key % 2) };
                 batch.replicas.push((key % 3 > 0).then(|| replica.into()));
+                batch.is_relayed |= key % 3 == 1;
             }
             batch.series.push(match known {
                 Some(known) => ShardSeries::Known(SeriesRef(known)),

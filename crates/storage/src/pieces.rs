@@ -224,6 +224,7 @@ impl BatchPieces {
             ignores_window: batch.ignores_window,
             is_delta: batch.is_delta,
             origin: batch.origin,
+            is_relayed: batch.is_relayed,
             ..ShardBatch::default()
         };
         if with_known {

@@ -83,3 +83,21 @@ async fn an_unavailable_shard_gets_its_mark_and_metadata_with_a_later_scrape() {
     assert_eq!(repeated.scrape.map(|mark| mark.timestamp), Some(NOW + 2));
     assert!(!failed.metadata.is_empty() && repeated.metadata == failed.metadata);
 }
+
+#[tokio::test(start_paused = true)]
+async fn every_shard_learns_that_a_request_has_several_replicas() {
+    for (names, is_relayed) in [(["a", "a"], false), (["a", "b"], true)] {
+        let world = World::new(Limits::default());
+        world.ingest.set_ha(&HaConfig { enabled: true, ..HaConfig::default() });
+        let mut request = WriteBatch { is_remote_write: true, ..WriteBatch::new(TenantId::anonymous()) };
+        for host in 0..20 {
+            let (instance, replica) = (format!("host-{host}"), names[usize::from(host == 0)]);
+            let labels = [("__name__", "up"), ("__replica__", replica), ("instance", &instance)];
+            request.push(&Labels::from_pairs(labels).unwrap(), [Sample { timestamp: NOW, value: 1.0 }], []);
+        }
+        world.write(request).await.unwrap();
+        let shards = world.shards.shards.lock();
+        assert!(shards.len() > 1);
+        assert!(shards.values().flat_map(|shard| &shard.writes).all(|part| part.is_relayed == is_relayed));
+    }
+}

@@ -373,6 +373,8 @@ pub struct ShardBatch {
     pub untracked: Vec<bool>,
     /// For each series: the replica of an HA pair that sent it. Empty = none did. Older nodes cannot decode a batch with any.
     pub replicas: Vec<Option<Arc<HaReplica>>>,
+    /// Only with `replicas`: the request had series of several, so it came through a relay. Older nodes ignore it.
+    pub is_relayed: bool,
     /// Floats.
     pub samples: Vec<Sample>,
     /// Start timestamps of `samples`, or empty.

@@ -28,6 +28,9 @@ const IGNORES_WINDOW: u8 = 64;
 /// The last free bit: another flag needs a new version.
 const DELTA: u8 = 128;
 
+/// Beside 1, in the flag of a run that has a replica. Older nodes only compare that flag with 0.
+const RELAYED: u8 = 2;
+
 /// The number of an origin, which is sent beside the bytes of its batch.
 pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
     match origin {
@@ -130,7 +133,7 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     }
     for run in batch.replicas.chunk_by(|a, b| a == b) {
         out.varint(run.len() as u64);
-        out.byte(run[0].is_some().into());
+        out.byte(flag(run[0].is_some(), 1 | flag(batch.is_relayed, RELAYED)));
         if let Some(replica) = &run[0] {
             out.bytes(replica.pair.as_bytes());
             out.bytes(replica.name.as_bytes());
@@ -241,7 +244,9 @@ fn replicas(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), M
         if run > batch.series.len() - batch.replicas.len() {
             return Err(Malformed("a batch has more HA replicas than series"));
         }
-        let replica = match bytes.byte()? {
+        let flags = bytes.byte()?;
+        batch.is_relayed |= flags & RELAYED != 0;
+        let replica = match flags {
             0 => None,
             _ => Some(Arc::new(HaReplica { pair: labels(bytes.bytes()?)?, name: bytes.text()?.to_owned() })),
         };

@@ -139,6 +139,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     };
     let ingest = Ingest::new(writer, replication.shard_map(), limits, Arc::clone(&clock), &mut registry);
     let ingest = Arc::new(ingest);
+    ingest.set_max_connections(flags.max_connections);
     // Before the first write, which would otherwise be stored with its replica label.
     ingest.set_ha(&loaded.isobar.ha);
     ingest.set_tenant_limits(&loaded.isobar.limits);

@@ -123,7 +123,7 @@ impl<'b> PairBatch<'b> {
             batch,
             resolved,
             order,
-            is_relayed: HaReplica::are_several(&batch.replicas),
+            is_relayed: batch.is_relayed || HaReplica::are_several(&batch.replicas),
             series,
             series_of,
             is_dropped: vec![false; batch.samples.len() + batch.histograms.len()],
