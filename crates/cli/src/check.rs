@@ -224,11 +224,7 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
 }
 
 /// What is suspicious about the rule `groups` of a configuration.
-fn rule_warnings(
-    loaded: &LoadedConfig,
-    mut groups: Vec<ruler::Group>,
-    parser: &ParseOptions,
-) -> Vec<String> {
+fn rule_warnings(loaded: &LoadedConfig, mut groups: Vec<ruler::Group>, parser: &ParseOptions) -> Vec<String> {
     let mut warnings: Vec<String> = groups.iter().flat_map(ruler::Group::region_warnings).collect();
     // An invalid SLO file has been reported already.
     drop(loaded.load_slos(&mut groups, parser));

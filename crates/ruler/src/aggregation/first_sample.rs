@@ -36,7 +36,7 @@ pub(super) struct FirstSample {
     labels: Labels,
     group: Labels,
     sample: Point,
-    /// 0 if it is not known.
+    /// Not positive if it is not known.
     start_time: i64,
     next: Option<Point>,
     previous: Option<Point>,
@@ -99,8 +99,7 @@ impl FirstSample {
         if let Some((_, previous)) = &self.previous {
             return Origin::Continued(time, value.increase_since(previous));
         }
-        if value.magnitude() <= max_initial_value || self.start_time != 0 && time - self.start_time <= NEARBY
-        {
+        if value.magnitude() <= max_initial_value || self.start_time > 0 && time - self.start_time <= NEARBY {
             return Origin::Zero(time, value);
         }
         // It counts with the sample that proves it, so that no interval depends on later ones.
