@@ -36,7 +36,8 @@ fn deltas(points: &[(i64, u32)]) -> ShardBatch {
 fn deltas_of(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
     let mut out = deltas(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
     for (at, (start, end, _)) in points.iter().enumerate() {
-        let origin = DeltaOrigin::new(START + start, START + end, worker + 1, worker + 1).pack();
+        let point = (worker + 1) << 20 | *end as u64;
+        let origin = DeltaOrigin::new(START + start, START + end, worker + 1, point).pack();
         (out.samples[at].timestamp, out.starts[at]) = (START + end, origin);
         (out.histograms[at].0, out.histogram_starts[at]) = (START + end, origin);
     }

@@ -127,6 +127,20 @@ fn a_delayed_standby_fills_the_gap_once() {
 }
 
 #[test]
+fn a_new_leader_does_not_fill_a_gap_again() {
+    for flushes in [false, true] {
+        let mut node = steady();
+        assert!(node.scrape("a", 90, 90) && node.scrape("b", 91, 67));
+        if flushes {
+            node.shard.flush().unwrap();
+        }
+        node.elect();
+        assert!(node.scrape("c", 92, 71));
+        assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 90]);
+    }
+}
+
+#[test]
 fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
     let mut node = steady();
     node.elect();

@@ -143,15 +143,10 @@ impl<'a, 'b> PairJudge<'a, 'b> {
             Verdict::Fill if self.batch.order.window.accepts(timestamp, newest) => self.batch.filled += 1,
             Verdict::Fill => self.batch.drop_too_late(offer),
             Verdict::Drop => self.drop_covered(offer, is_active),
-            Verdict::Disputed if scrapes.has_succeeded(offer, self.batch, head) => self.take_over(offer),
-            Verdict::Disputed => {
-                let due = self.batch.series[offer.series].series.before_next_scrape(timestamp);
-                self.batch.drop_sample(offer);
-                self.defer_marker(offer, due, timestamp);
-            }
+            Verdict::Disputed => self.judge_disputed(offer, scrapes),
             Verdict::Undecided => return Err(MustWait),
             Verdict::Uncovered if is_active => self.take_over(offer),
-            Verdict::Uncovered => return self.judge_uncovered(offer),
+            Verdict::Uncovered => return self.judge_uncovered(offer, scrapes),
         }
         Ok(())
     }
@@ -166,21 +161,39 @@ impl<'a, 'b> PairJudge<'a, 'b> {
     }
 
     /// Judges a standby's sample that is newer than its series and not covered.
-    fn judge_uncovered(&mut self, offer: &Offer<'b>) -> Result<(), MustWait> {
+    fn judge_uncovered(
+        &mut self,
+        offer: &Offer<'b>,
+        scrapes: &mut ScrapesAt<'_, 'b>,
+    ) -> Result<(), MustWait> {
         let series = &self.batch.series[offer.series].series;
         let (is_abandoned, can_skip) = (series.is_abandoned(), series.can_skip(offer.timestamp));
+        let is_disputed = offer.value.is_marker() && series.is_scraped_at(offer.timestamp);
         // The active replica has moved on without this series.
         let is_left_behind = offer.timestamp + FAILOVER_MS <= self.pair.watermark;
-        if is_abandoned || !is_left_behind && self.fails_over(offer) {
-            self.take_over(offer);
-            return Ok(());
+        let may_take_over = is_abandoned || !is_left_behind && self.fails_over(offer);
+        let is_relayed = self.pair.is_relayed(self.work.now_ms);
+        if !may_take_over && !is_relayed && !is_left_behind {
+            return Err(MustWait);
         }
-        match self.pair.is_relayed(self.work.now_ms) {
-            true if can_skip => self.drop_covered(offer, false),
-            false if !is_left_behind => return Err(MustWait),
-            _ => self.take_over(offer),
+        if !may_take_over && is_relayed && can_skip {
+            self.drop_covered(offer, false);
+        } else if is_disputed {
+            self.judge_disputed(offer, scrapes);
+        } else {
+            self.take_over(offer);
         }
         Ok(())
+    }
+
+    /// Judges a marker that would end a series which another replica still scrapes.
+    fn judge_disputed(&mut self, marker: &Offer<'b>, scrapes: &mut ScrapesAt<'_, 'b>) {
+        if scrapes.has_succeeded(marker, self.batch, self.work.head) {
+            return self.take_over(marker);
+        }
+        let due = self.batch.series[marker.series].series.before_next_scrape(marker.timestamp);
+        self.batch.drop_sample(marker);
+        self.defer_marker(marker, due, marker.timestamp);
     }
 
     /// Records that the active replica has not covered `offer`; returns whether its sender has become active.

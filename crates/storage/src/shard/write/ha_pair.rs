@@ -19,7 +19,8 @@ const LAG_GRACE_MS: i64 = 300_000;
 /// How long a pair counts as relayed after the last sign of it, ms.
 const RELAY_MEMORY_MS: i64 = 3_600_000;
 /// An active replica that writes this soon after a standby's wait has ended was queued behind that standby, ms.
-const QUEUED_MS: i64 = 2000;
+/// A relay may first wait for its `batch_send_deadline`.
+const QUEUED_MS: i64 = 6000;
 /// Replicas that are listed. Pods of a Deployment get a new name at every start.
 const MAX_REPLICAS: usize = 16;
 

@@ -41,7 +41,7 @@ pub(super) struct SeriesState {
     scrapes: Scrapes,
     /// From here to the newest sample there is no gap, which spares a lookup for nearly every sample of a standby.
     covered_from: i64,
-    /// The replica that filled a gap last, and that sample's timestamp: lookups see only in-order samples.
+    /// The replica that filled a gap last, and that sample's timestamp: lookups see it only once it is applied.
     filler: ReplicaHash,
     filled: i64,
 }
@@ -151,6 +151,11 @@ impl<'b> PairSeries<'b> {
         self.state.scrapes.continue_after(timestamp)
     }
 
+    /// Whether some replica still had the series shortly before `timestamp`. One that lags more has probably failed.
+    pub(super) fn is_scraped_at(&self, timestamp: i64) -> bool {
+        self.continues_after(timestamp - 2 * self.state.min_distance() - FAILOVER_MS)
+    }
+
     /// Whether a standby's uncovered sample can be dropped: the writer's next one is not overdue, and if that never comes, the
     /// standby's next one leaves a gap of less than three intervals.
     pub(super) fn can_skip(&self, timestamp: i64) -> bool {
@@ -220,6 +225,11 @@ impl<'b> PairSeries<'b> {
         if timestamp == self.newest || is_marker && (filler != replica || timestamp > filled + 2 * distance) {
             return Verdict::Drop;
         }
+        // The gap may have been filled under another leader.
+        let nearby = timestamp - distance + 1..=timestamp + distance - 1;
+        if !is_marker && self.place.is_some_and(|place| look_up.has_out_of_order(place, nearby)) {
+            return Verdict::Drop;
+        }
         (self.state.filler, self.state.filled) = (replica, timestamp);
         Verdict::Fill
     }
@@ -233,8 +243,7 @@ impl<'b> PairSeries<'b> {
         if !self.is_live() {
             return None;
         }
-        // A replica that lags more than this has probably failed.
-        let is_scraped = self.continues_after(timestamp - 2 * self.state.min_distance() - FAILOVER_MS);
+        let is_scraped = self.is_scraped_at(timestamp);
         if (is_active || self.is_written_by(replica)) && timestamp > self.newest {
             return is_scraped.then_some(Verdict::Disputed);
         }

@@ -31,6 +31,8 @@ pub(in crate::shard) struct SampleLookup<'a> {
     before: (Option<GroupDay>, i64, Vec<OpenPage>),
     /// By day.
     files: HashMap<i64, FileSeries>,
+    /// By source: slot and timestamp of its out-of-order samples that are not flushed, sorted.
+    unflushed: HashMap<u32, Vec<(u32, i64)>>,
 }
 
 /// How far around a timestamp a day file is decoded for the lookups that follow, ms.
@@ -65,6 +67,7 @@ impl<'a> SampleLookup<'a> {
             pages: Vec::new(),
             before: Default::default(),
             files: HashMap::new(),
+            unflushed: HashMap::new(),
         }
     }
 
@@ -138,6 +141,37 @@ impl<'a> SampleLookup<'a> {
     /// Whether a slot has an in-order sample in `range`.
     pub(in crate::shard) fn has_in_order(&mut self, place: (u32, u32), range: RangeInclusive<i64>) -> bool {
         self.newest_in_order(place, range).is_some()
+    }
+
+    /// Whether a slot has an out-of-order sample in `range`.
+    pub(super) fn has_out_of_order(
+        &mut self,
+        (source, slot): (u32, u32),
+        range: RangeInclusive<i64>,
+    ) -> bool {
+        let (first, last) = (*range.start(), *range.end());
+        let late = self.head.sources[source].late.as_deref();
+        let unflushed = self.unflushed.entry(source).or_insert_with(|| {
+            let samples = late.into_iter().flat_map(|late| late.all());
+            let mut samples: Vec<_> = samples.map(|sample| (sample.slot, sample.timestamp)).collect();
+            samples.sort_unstable();
+            samples
+        });
+        let next = unflushed.get(unflushed.partition_point(|sample| *sample < (slot, first)));
+        if next.is_some_and(|next| *next <= (slot, last)) {
+            return true;
+        }
+        (day_of(first)..=day_of(last)).any(|day| {
+            self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS)).is_some()
+                && self.pages.iter_mut().any(|open| {
+                    open.page.meta().late
+                        && open.page.min_time() <= last
+                        && open.page.max_time() >= first
+                        && open
+                            .series(slot)
+                            .is_some_and(|data| data.stamps.iter().any(|at| range.contains(at)))
+                })
+        })
     }
 
     /// The timestamp of a slot's newest in-order sample in `range`. Out-of-order samples do not count, so that a backfill is
