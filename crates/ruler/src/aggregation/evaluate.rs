@@ -143,20 +143,19 @@ impl Evaluation<'_> {
             self.save().await?;
             self.continue_history(TIME_SLICE).await?;
         }
-        // A failed revision must not hold up the present, unless the present has nothing to build on.
-        if self.memory.appended_until.is_none()
-            && self.checkpoint.buckets.last().is_some_and(|last| last.is_dirty)
-        {
+        // The totals of a new entry have nothing to continue yet.
+        let is_unwritten = self.checkpoint.earlier.is_empty() && self.memory.appended_until.is_none();
+        if is_unwritten && self.checkpoint.buckets.last().is_some_and(|last| last.is_dirty) {
             self.revise().await?;
         }
         let recent_samples = self.append(slice).await?;
-        self.sweep(recent_samples).await?;
-        self.revise().await?;
-        if self.checkpoint.history_until.is_some() {
-            self.continue_history(slice.max(self.store.elapsed() + Duration::from_millis(1))).await?;
-        }
+
+        // A failure in the past must not hold up the present, nor the other steps.
+        let outcomes =
+            [self.sweep(recent_samples).await, self.revise().await, self.continue_history(slice).await];
         self.checkpoint.compact();
-        self.save().await
+        self.save().await?;
+        outcomes.into_iter().collect()
     }
 
     fn settle_bound(&self) -> i64 {
@@ -363,11 +362,12 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    /// Aggregates the inputs from before the entry existed, oldest first, until the evaluation has taken `slice`.
+    /// Aggregates the inputs from before the entry existed, oldest first: one part, and more until the evaluation has
+    /// taken `slice`.
     async fn continue_history(&mut self, slice: Duration) -> Result<(), Failure> {
         let start = self.checkpoint.start;
         let mut was_empty = self.checkpoint.history_until == Some(0);
-        while let Some(done) = self.checkpoint.history_until.filter(|_| self.store.elapsed() < slice) {
+        while let Some(done) = self.checkpoint.history_until {
             let mut after = done;
             if was_empty {
                 let day = self.store.first_day(self.inputs.own(), TimeRange { after, until: start }).await?;
@@ -402,6 +402,9 @@ impl Evaluation<'_> {
             }
             self.checkpoint.compact();
             self.save().await?;
+            if self.store.elapsed() > slice {
+                break;
+            }
         }
         Ok(())
     }

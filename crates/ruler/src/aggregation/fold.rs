@@ -67,9 +67,10 @@ impl Inputs {
         store.fold(wanted, range, into, once).await
     }
 
-    /// Whether the entries that it succeeds did not have this series.
-    fn is_added(&self, labels: &Labels) -> bool {
-        !self.earlier.is_empty() && !self.earlier.iter().any(|(matchers, _)| matches_all(matchers, labels))
+    /// Whether the entries that it succeeds did not have this series after `time`.
+    fn is_added(&self, labels: &Labels, time: i64) -> bool {
+        let mut running = self.earlier.iter().filter(|(_, until)| *until > time).peekable();
+        running.peek().is_some() && !running.any(|(matchers, _)| matches_all(matchers, labels))
     }
 }
 
@@ -272,7 +273,7 @@ impl InputFold {
             OutputGroup { cells, floats, ..OutputGroup::default() }
         });
         group.is_own |= period == TimeRange::ALL;
-        group.has_added_series |= self.inputs.is_added(&series.labels);
+        group.has_added_series |= self.inputs.is_added(&series.labels, part.after);
 
         let counted = intersection(part, period);
         let rows = rows_in(series, counted);

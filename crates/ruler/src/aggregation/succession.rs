@@ -5,7 +5,7 @@ use promql::ParseOptions;
 
 use super::checkpoint::{Bucket, Checkpoint, Tally};
 use super::store::Store;
-use super::{Aggregation, hash_of, may_overlap, without_outputs};
+use super::{Aggregation, DAY, hash_of, may_overlap, without_outputs};
 
 /// The matchers of a selector in a checkpoint.
 pub(super) fn parse(selector: &str) -> Result<Vec<Matcher>, Failure> {
@@ -54,6 +54,7 @@ impl Aggregation {
             selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
             method: self.method(),
             done: time - self.interval,
+            settled: time,
             frozen: if self.has_totals() { self.align(settled_until) } else { 0 },
             ..Checkpoint::default()
         })
@@ -63,10 +64,20 @@ impl Aggregation {
     pub(super) fn first_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
         let method = self.method();
         let done = predecessors.iter().map(|other| other.done).fold(time - self.interval, i64::max);
+        let is_succeeded = |old: &Checkpoint| {
+            let has_run_after = |new: &Checkpoint| {
+                old.selectors.iter().all(|text| new.earlier.iter().any(|(own, _)| own == text))
+            };
+            predecessors.iter().any(|new| new.done > old.done && has_run_after(new))
+        };
+        let latest = || predecessors.iter().filter(|other| !is_succeeded(other));
+
+        // What they have not settled stays open, unless they ended long ago.
+        let bound = self.align(time - self.settle);
+        let open = latest().map(|other| other.settled).fold(bound, i64::min).max(self.align(bound - DAY));
         // Outputs that were computed in another way stay as they are.
-        let fixed =
-            predecessors.iter().map(|other| if other.method == method { other.frozen } else { other.done });
-        let start = fixed.fold(self.align(time - self.settle), i64::max).min(done);
+        let fixed = latest().map(|other| if other.method == method { other.frozen } else { other.done });
+        let start = fixed.fold(open, i64::max).min(done);
 
         let selectors = |other: &Checkpoint| {
             let own = other.selectors.iter().map(|text| (text.clone(), other.done));
@@ -76,10 +87,11 @@ impl Aggregation {
         earlier.sort_by(|a, b| b.cmp(a));
         earlier.dedup_by(|older, newer| older.0 == newer.0);
 
-        let gaps = predecessors.iter().flat_map(|other| {
+        let gaps = latest().flat_map(|other| {
             let buckets =
                 other.buckets.iter().filter(|bucket| bucket.lacks_outputs() && bucket.range.after < start);
-            buckets.map(|bucket| bucket.range.until)
+            let unfinished = (other.history_until.is_some() && other.start < start).then_some(other.start);
+            buckets.map(|bucket| bucket.range.until).chain(unfinished)
         });
         let ranges = self.bucket_ranges(TimeRange { after: start, until: done }, done);
         let dirty = |range| {
