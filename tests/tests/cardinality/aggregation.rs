@@ -124,7 +124,7 @@ isobar:
   retention: [{match: 'long', time: 30d}]
   tenancy: {limits: {max_series: 3}}
 "#;
-    let node = node(dir.path(), config, &[])?;
+    let node = node(dir.path(), config, &["--web.enable-admin-api"])?;
     let api = Api::of(&node, "");
     let (names, time) = (["m", "long", "recorded", "up"], now());
     for name in names {
