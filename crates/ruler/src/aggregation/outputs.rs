@@ -53,7 +53,7 @@ pub(super) struct Written {
 /// One output series in the range of a fold.
 struct Computed {
     labels: Labels,
-    is_total: bool,
+    output: Output,
     has_added_series: bool,
     zero: Option<SampleValue>,
     /// By interval: the value, or the increase of a total.
@@ -115,7 +115,7 @@ impl Aggregation {
             let mut add = |labels: &Labels, values: Vec<Option<SampleValue>>| {
                 all.extend(self.output_labels(labels, *output).map(|labels| Computed {
                     labels,
-                    is_total: output.is_total(),
+                    output: *output,
                     has_added_series: group.has_added_series,
                     zero: group.zero.clone(),
                     values,
@@ -183,7 +183,7 @@ impl Computed {
             differs_from: None,
             replaces_value: false,
         };
-        let hint = if self.is_total { ResetHint::Unknown } else { ResetHint::Gauge };
+        let hint = if self.output.is_total() { ResetHint::Unknown } else { ResetHint::Gauge };
         let mut total = stored.base;
         let mut had_value =
             stored.samples.first().is_some_and(|(time, value)| *time == range.after && !value.is_marker());
@@ -205,7 +205,7 @@ impl Computed {
             let old = in_interval.filter(|(time, _)| *time == end).map(|(_, value)| value);
             let old_value = old.clone().filter(|value| !value.is_marker());
 
-            let new = if self.is_total {
+            let new = if self.output.is_total() {
                 let is_live = self.is_live[position];
                 if let Some(zero) = self.zero.as_ref().filter(|_| is_live) {
                     // It starts again if the inputs have changed their type.
@@ -219,6 +219,9 @@ impl Computed {
                     .clone()
                     .filter(|_| is_live || old_value.is_some() || extends && has_changed)
                     .or(old_value.clone())
+            } else if self.output == Output::SumLast {
+                // A staleness marker that arrives late takes a value away.
+                value
             } else {
                 value.or(old_value.clone())
             };
@@ -238,7 +241,11 @@ impl Computed {
                     difference.replaces_value |= old_value.is_some();
                     difference.samples.push(sample);
                 }
-                (None, Some(marker)) => difference.samples.push((end, marker)),
+                (None, Some(_)) => {
+                    difference.samples.push((end, Float(stale_nan())));
+                    difference.differs_from = difference.differs_from.or(old_value.is_some().then_some(end));
+                    difference.replaces_value |= old_value.is_some();
+                }
                 (None, None) if had_value => {
                     difference.samples.push((end, Float(stale_nan())));
                     // Storage drops a marker inside a series that has continued, so its absence is no reason to write.
@@ -301,7 +308,7 @@ impl OutputWriter<'_> {
             .await?;
 
         let mut bases: HashMap<Labels, SampleValue> = HashMap::new();
-        let totals = || computed.iter().filter(|series| series.is_total);
+        let totals = || computed.iter().filter(|series| series.output.is_total());
         for series in totals() {
             let first = samples.get(&series.labels).and_then(|samples| samples.first());
             let base = first.filter(|(time, value)| *time == range.after && value.is_finite());

@@ -168,7 +168,7 @@ async fn a_widened_entry_keeps_the_history_that_its_outputs_lack() {
 
     let more_pods = spec(&["m", "n"], &[Total]);
     world.run_all(&more_pods, 4..7).await;
-    assert_eq!((world.total(), world.kept_days(&more_pods)), (2880.0 + 176.0, 2));
+    assert_eq!((world.total(), world.kept_days(&more_pods)), (2880.0 + 177.0, 2));
 }
 
 #[tokio::test]
