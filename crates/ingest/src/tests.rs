@@ -512,9 +512,10 @@ async fn a_tenants_own_replica_label_is_removed_and_does_not_count() {
 #[tokio::test(start_paused = true)]
 async fn changed_limits_hold_for_known_series_too() {
     let world = World::new(Limits::default());
-    world.write(targets_batch(1, NOW)).await.unwrap();
+    let sample_at = |timestamp| batch(&[(target("m", "a:80"), &[(timestamp, 1.0)])]);
+    world.write(sample_at(NOW)).await.unwrap();
     limit_label_names(&world, 2);
-    let report = world.write(targets_batch(1, NOW + 1)).await.unwrap();
+    let report = world.write(sample_at(NOW + 1)).await.unwrap();
     assert_eq!(report.rejected.get(&RejectReason::LabelLimit), Some(&1));
 }
 
