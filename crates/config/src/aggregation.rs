@@ -47,6 +47,15 @@ pub(crate) fn aggregations(block: &mut Section<'_>, retention: &[RetentionRule])
         });
         entry.siblings = others.map(|(_, (.., id))| id.clone()).collect();
     }
+
+    let is_upstream = |entry: &Aggregation, other: &Aggregation| {
+        // Entries that read each other must not wait for each other.
+        entry.tenant == other.tenant && entry.reads_output_of(other) && !other.reads_output_of(entry)
+    };
+    for position in 0..all.len() {
+        let upstream = all.iter().filter(|other| is_upstream(&all[position], other));
+        all[position].upstream = upstream.map(|other| (other.suffix(), other.id())).collect();
+    }
     all
 }
 
@@ -76,6 +85,7 @@ fn aggregation(item: &mut Section<'_>) -> Aggregation {
         max_initial_value: item.float("max_initial_value").unwrap_or(1000.0),
         keep_input_for: item.duration_or("keep_input_for", 0),
         siblings: Vec::new(),
+        upstream: Vec::new(),
     };
     if found.interval < 1000 {
         item.problem("interval", "an aggregation requires an interval of at least 1s");

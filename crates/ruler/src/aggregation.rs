@@ -4,10 +4,10 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `evaluate` | chooses the ranges of one evaluation |
+//! | `evaluate`, `history` | chooses the ranges of one evaluation |
 //! | `checkpoint`, `succession` | what is aggregated from which inputs; what a new entry inherits |
 //! | `sweep` | reads older inputs again, to find changes |
-//! | `fold`, `first_sample`, `sum` | inputs → values by interval |
+//! | `fold`, `first_sample`, `renamed`, `sum` | inputs → values by interval |
 //! | `outputs` | values → changes of the stored outputs |
 //! | `expiry` | which inputs `keep_input_for` may delete |
 //! | `store`, `run` | the cluster, as the others see it; its implementation |
@@ -17,7 +17,9 @@ mod evaluate;
 mod expiry;
 mod first_sample;
 mod fold;
+mod history;
 mod outputs;
+mod renamed;
 mod run;
 mod store;
 mod succession;
@@ -144,6 +146,8 @@ pub struct Aggregation {
     pub keep_input_for: i64,
     /// The [ids](Aggregation::id) of the other configured entries with the same suffix. It does not succeed those.
     pub siblings: Vec<String>,
+    /// The suffixes and ids of the entries whose outputs it reads.
+    pub upstream: Vec<(String, String)>,
 }
 
 fn hash_of(text: &str) -> String {
@@ -207,7 +211,7 @@ impl Aggregation {
         )
     }
 
-    /// A hash of all that decides how an input series contributes to an output.
+    /// A hash of its relabeling, which decides to which output an input series belongs.
     fn method(&self) -> String {
         let describe = |rule: &RelabelRule| {
             let config = rule.config();
@@ -216,8 +220,7 @@ impl Aggregation {
         };
         let relabeling = [&self.input_relabeling, &self.output_relabeling]
             .map(|rules| Vec::from_iter(rules.iter().map(describe)));
-        let limits = (self.staleness_interval, self.max_initial_value);
-        hash_of(&serde_json::json!([self.drop_input_labels, relabeling, limits]).to_string())
+        hash_of(&serde_json::json!([self.drop_input_labels, relabeling]).to_string())
     }
 
     /// A hash of all that decides its outputs. It names the stored state, which therefore survives any other edit.
@@ -225,8 +228,16 @@ impl Aggregation {
         let selectors = Vec::from_iter(self.selectors.iter().map(|(text, _)| text));
         let outputs = Vec::from_iter(self.outputs.iter().map(|output| output.name()));
         hash_of(
-            &serde_json::json!([selectors, self.suffix(), self.method(), outputs, self.quantiles])
-                .to_string(),
+            &serde_json::json!([
+                selectors,
+                self.suffix(),
+                self.method(),
+                outputs,
+                self.quantiles,
+                self.staleness_interval,
+                self.max_initial_value
+            ])
+            .to_string(),
         )
     }
 
@@ -253,13 +264,28 @@ impl Aggregation {
         time - time.rem_euclid(self.interval)
     }
 
-    /// The labels of an input that its outputs keep; `None` if relabeling drops it. A sum over the buckets of a histogram
-    /// means nothing, so `by` keeps `le`.
-    fn group_of(&self, labels: &Labels) -> Option<Labels> {
-        let is_kept = |name: &str| match &self.by {
+    /// Whether `by` or `without` keeps a label. A sum over the buckets of a histogram means nothing, so `by` keeps `le`.
+    fn keeps(&self, name: &str) -> bool {
+        match &self.by {
             Some(by) => name == METRIC_NAME || name == "le" || by.iter().any(|kept| kept == name),
             None => self.without.iter().all(|dropped| dropped != name),
+        }
+    }
+
+    /// Whether a selector names an output of `other`.
+    pub fn reads_output_of(&self, other: &Self) -> bool {
+        let is_output = |name: &str| {
+            other
+                .outputs
+                .iter()
+                .any(|output| name.ends_with(&format!("{}_{}", other.suffix(), output.name())))
         };
+        self.selectors.iter().filter_map(|(_, matchers)| exact_name(matchers)).any(is_output)
+    }
+
+    /// The labels of an input that its outputs keep; `None` if relabeling drops it.
+    fn group_of(&self, labels: &Labels) -> Option<Labels> {
+        let is_kept = |name: &str| self.keeps(name);
         if self.drop_input_labels.is_empty() && self.input_relabeling.is_empty() {
             return Some(labels.filtered(is_kept));
         }

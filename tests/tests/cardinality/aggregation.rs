@@ -139,7 +139,7 @@ isobar:
     reload(&node, dir.path(), &format!("{config}  stream_aggregation: [{entry}]\n"))?;
     let stored = |name: &str| api.value(&format!("count_over_time({name}[10d])"));
     eventually(|| {
-        ensure!(stored("m")? < 50.0, "the inputs have not expired");
+        ensure!(stored("m")? < 55.0, "the inputs have not expired");
         Ok(())
     })?;
     assert_eq!(api.value("sum_over_time(m:2s_without_pod_increase[10d])")?, 100.0);
@@ -147,4 +147,34 @@ isobar:
         assert_eq!(stored(name)?, 100.0, "{name}");
     }
     Ok(())
+}
+
+#[test]
+fn a_counter_that_a_limit_kept_out_adds_only_its_later_increase() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let config = |limit: u32| {
+        let entry = "{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}";
+        format!("isobar: {{tenancy: {{limits: {{max_series: {limit}}}}}, stream_aggregation: [{entry}]}}")
+    };
+    let node = node(dir.path(), &config(1), &[])?;
+    let api = Api::of(&node, "");
+    let write = |pod: &str, value: f64| {
+        api.write(&[Series::of(&[("__name__", "m"), ("job", "shop"), ("pod", pod)]).float(now(), value)])
+    };
+    assert_eq!(write("admitted", 5.0)?, "");
+    assert!(write("kept-out", 900.0)?.contains("max_series"));
+
+    reload(&node, dir.path(), &config(10))?;
+    eventually(|| {
+        ensure!(write("kept-out", 901.0)?.is_empty());
+        Ok(())
+    })?;
+    let later =
+        Series::of(&[("__name__", "m"), ("job", "shop"), ("pod", "kept-out")]).float(now() + 1000, 903.0);
+    assert_eq!(api.write(&[later])?, "");
+    eventually(|| {
+        let total = api.value("m:1s_by_job_total")?;
+        ensure!(total == 7.0, "{total}");
+        Ok(())
+    })
 }

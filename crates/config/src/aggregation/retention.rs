@@ -23,7 +23,7 @@ pub(crate) fn merge(
         let tenant = tenant_of(entry);
         for matchers in entry.expiring_inputs() {
             let readers =
-                entries.iter().filter(|reader| tenant_of(reader) == tenant && reader.may_read(&matchers));
+                entries.iter().filter(|reader| tenant_of(reader) == tenant && reader.may_use(&matchers));
             let waits_for = readers.map(|reader| reader.watermark_key(&tenant)).collect();
             inputs.push(RetentionRule {
                 tenant: Some(tenant.clone()),

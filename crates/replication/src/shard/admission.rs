@@ -6,8 +6,8 @@ use model::Failure;
 use model::seam::{BoxFuture, Counts, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use storage::Shard;
 
-use super::LocalShards;
 use super::write::ShardHandle;
+use super::{LocalShards, late_admission};
 
 /// Decides which series may be created or become active again, and which metadata is kept.
 pub trait SeriesAdmission: Send + Sync {
@@ -72,6 +72,11 @@ impl LocalShards {
         let (markers, _) = remove_samples(&mut batch, &lone_markers);
         let positions = rejected.as_ref().map_or(&[][..], |rejected| &rejected.positions);
         let (removed, first_timestamp) = remove_samples(&mut batch, positions);
+        let admitted_late =
+            self.rejected_series.lock().update(&batch, positions, self.context.clock.now_ms());
+        if !admitted_late.is_empty() {
+            late_admission::mark(Arc::make_mut(&mut batch), &admitted_late);
+        }
 
         let mut report = handle.write(batch).await?;
         report.written += markers;

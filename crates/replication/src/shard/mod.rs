@@ -33,6 +33,7 @@ pub(crate) mod compare;
 pub(crate) mod contents;
 pub(crate) mod corruption;
 pub(crate) mod file_repair;
+mod late_admission;
 pub(crate) mod leader;
 pub(crate) mod placement;
 pub(crate) mod placement_report;
@@ -119,6 +120,7 @@ pub(crate) struct LocalShards {
     pub(crate) disk_size: DiskSize,
     pub(crate) unaffected_days: UnaffectedDays,
     pub(crate) admission: std::sync::OnceLock<Arc<dyn admission::SeriesAdmission>>,
+    rejected_series: parking_lot::Mutex<late_admission::RejectedSeriesLog>,
 }
 
 impl LocalShards {
@@ -145,6 +147,7 @@ impl LocalShards {
             disk_size: DiskSize::default(),
             unaffected_days: UnaffectedDays::default(),
             admission: std::sync::OnceLock::new(),
+            rejected_series: parking_lot::Mutex::default(),
         }))
     }
 

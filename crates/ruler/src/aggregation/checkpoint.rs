@@ -113,6 +113,8 @@ pub(super) struct Checkpoint {
     pub(super) frozen: i64,
     /// The buckets up to this time were added for inputs that have not been read yet.
     pub(super) unread_until: i64,
+    /// How far back the first samples of a bucket depend on earlier ones.
+    pub(super) staleness_interval: i64,
     /// Ascending.
     pub(super) buckets: Vec<Bucket>,
 }
@@ -135,6 +137,7 @@ impl Checkpoint {
             "settled": self.settled,
             "frozen": self.frozen,
             "unread_until": self.unread_until,
+            "staleness_interval": self.staleness_interval,
             "buckets": Vec::from_iter(self.buckets.iter().map(bucket)),
         });
         record.to_string().into_bytes()
@@ -164,6 +167,7 @@ impl Checkpoint {
                 settled: serde_json::from_value(field("settled"))?,
                 frozen: serde_json::from_value(field("frozen"))?,
                 unread_until: serde_json::from_value(field("unread_until"))?,
+                staleness_interval: serde_json::from_value(field("staleness_interval"))?,
                 buckets: buckets.collect(),
             })
         };
@@ -189,7 +193,8 @@ impl Checkpoint {
             };
             if tally.samples < bucket.tally.samples {
                 // Deleting inputs must not take them out of the outputs.
-                self.frozen = self.frozen.max(range.until);
+                let dependent = (range.until + self.staleness_interval).min(self.settled);
+                self.frozen = self.frozen.max(range.until).max(dependent);
                 if tally.samples == 0 {
                     *bucket = Bucket::new(*range, *tally);
                 }

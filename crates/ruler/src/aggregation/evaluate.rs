@@ -9,6 +9,7 @@ use model::time::format_rfc3339;
 use model::{Failure, TenantId, TimeRange};
 
 use super::checkpoint::{Bucket, Checkpoint, Tallies, Tally};
+use super::first_sample::KnownSeries;
 use super::fold::{InputFold, Inputs, Partition};
 use super::outputs::{ForeignSpans, OutputWriter, Purpose, Written};
 use super::store::{Store, Stride};
@@ -30,8 +31,8 @@ pub(crate) struct Memory {
     /// The end of the last append that was completed here.
     appended_until: Option<i64>,
     append_stride: Stride,
-    history_stride: Stride,
-    foreign_spans: ForeignSpans,
+    pub(super) history_stride: Stride,
+    pub(super) foreign_spans: ForeignSpans,
     unsettled: Sweep,
     /// The time of the evaluation that began the cycle of `unsettled`, and the evaluations since.
     cycle: (i64, i64),
@@ -40,6 +41,9 @@ pub(crate) struct Memory {
     /// When to repeat the revision whose outputs were rejected, and the reason.
     rejected: Option<(i64, String)>,
     was_catching_up: bool,
+    /// The input series of the last append, and of the last one before inputs were deleted.
+    last_series: Option<KnownSeries>,
+    before_deletion: Option<KnownSeries>,
 }
 
 /// What an evaluation did, also if it failed later.
@@ -65,7 +69,7 @@ impl Report {
         self.relabeled_names.append(&mut written.relabeled_names);
     }
 
-    fn count_inputs(&mut self, fold: &InputFold) {
+    pub(super) fn count_inputs(&mut self, fold: &InputFold) {
         self.ignored += fold.ignored;
         self.skipped_first_values += fold.skipped_first_values;
     }
@@ -80,18 +84,19 @@ pub(super) struct Entry<'a> {
     pub(super) legacy_key: &'a str,
 }
 
-struct Evaluation<'a> {
-    store: &'a dyn Store,
-    spec: &'a Arc<Aggregation>,
-    inputs: Arc<Inputs>,
-    memory: &'a mut Memory,
-    report: &'a mut Report,
+pub(super) struct Evaluation<'a> {
+    pub(super) store: &'a dyn Store,
+    pub(super) spec: &'a Arc<Aggregation>,
+    pub(super) tenant: &'a TenantId,
+    pub(super) inputs: Arc<Inputs>,
+    pub(super) memory: &'a mut Memory,
+    pub(super) report: &'a mut Report,
     /// The end of the newest interval.
-    time: i64,
+    pub(super) time: i64,
     key: String,
     /// The checkpoint in the coordination store.
     stored: Option<Vec<u8>>,
-    checkpoint: Checkpoint,
+    pub(super) checkpoint: Checkpoint,
 }
 
 /// Evaluates the intervals up to `time`, and returns the checkpoint that it has stored.
@@ -131,7 +136,8 @@ pub(super) async fn evaluate(
     }
 
     let inputs = Inputs::new(spec, &checkpoint)?;
-    let mut evaluation = Evaluation { store, spec, inputs, memory, report, time, key, stored, checkpoint };
+    let mut evaluation =
+        Evaluation { store, spec, tenant, inputs, memory, report, time, key, stored, checkpoint };
     evaluation.run(is_new).await?;
     Ok(evaluation.checkpoint)
 }
@@ -140,6 +146,7 @@ impl Evaluation<'_> {
     async fn run(&mut self, is_new: bool) -> Result<(), Failure> {
         let slice = TIME_SLICE.max(Duration::from_millis(self.spec.interval.unsigned_abs() * 3 / 4));
         if is_new {
+            self.yield_to_stored_outputs().await?;
             self.save().await?;
             self.continue_history(TIME_SLICE).await?;
         }
@@ -162,7 +169,7 @@ impl Evaluation<'_> {
         self.time - self.spec.settle
     }
 
-    async fn save(&mut self) -> Result<(), Failure> {
+    pub(super) async fn save(&mut self) -> Result<(), Failure> {
         let late = self.checkpoint.take_late(self.settle_bound());
         let bytes = self.checkpoint.encode();
         if self.stored.as_ref() != Some(&bytes) {
@@ -173,16 +180,18 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    async fn fold(
+    pub(super) async fn fold(
         &self,
         range: TimeRange,
         partition: Partition,
         buckets: Vec<TimeRange>,
     ) -> Result<Option<InputFold>, Failure> {
-        InputFold::read(self.store, (self.spec, &self.inputs), range, partition, Tallies::new(buckets)).await
+        let known = self.memory.last_series.iter().chain(&self.memory.before_deletion).cloned().collect();
+        InputFold::read(self.store, (self.spec, &self.inputs), range, partition, Tallies::new(buckets), known)
+            .await
     }
 
-    async fn write(&mut self, fold: InputFold, purpose: Purpose<'_>) -> Result<Written, Failure> {
+    pub(super) async fn write(&mut self, fold: InputFold, purpose: Purpose<'_>) -> Result<Written, Failure> {
         let writer =
             OutputWriter { store: self.store, spec: self.spec, checkpoint: &self.checkpoint, purpose };
         let mut written = writer.write(fold).await?;
@@ -191,7 +200,7 @@ impl Evaluation<'_> {
     }
 
     /// Folds the next part of `range`, as much as `stride` allows, with tallies for its new buckets after those of `known`.
-    async fn fold_next(
+    pub(super) async fn fold_next(
         &self,
         range: TimeRange,
         stride: &mut Stride,
@@ -230,7 +239,8 @@ impl Evaluation<'_> {
             let mut stride = self.memory.append_stride;
             let fold = self.fold_next(range, &mut stride, &known).await;
             self.memory.append_stride = stride;
-            let fold = fold?;
+            let mut fold = fold?;
+            let series = Arc::new(std::mem::take(&mut fold.series));
             samples = fold.tallies.samples().cast_signed() + 1;
             let (mut old, until, is_unusable) =
                 (fold.tallies.0.clone(), fold.range.until, fold.has_unusable_samples);
@@ -243,7 +253,12 @@ impl Evaluation<'_> {
             let written =
                 self.write(fold, Purpose::Append { may_replace: was_interrupted || is_after_edit }).await?;
 
+            let frozen = self.checkpoint.frozen;
             self.checkpoint.observe(&old);
+            let previous = self.memory.last_series.replace((until, series));
+            if self.checkpoint.frozen > frozen {
+                self.memory.before_deletion = previous;
+            }
             self.checkpoint.insert(new.into_iter().map(|(range, tally)| {
                 let mut bucket = Bucket::new(range, tally);
                 bucket.is_dirty = written.rejection.is_some();
@@ -360,81 +375,5 @@ impl Evaluation<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Aggregates the inputs from before the entry existed, oldest first: one part, and more until the evaluation has
-    /// taken `slice`.
-    async fn continue_history(&mut self, slice: Duration) -> Result<(), Failure> {
-        let start = self.checkpoint.start;
-        let mut was_empty = self.checkpoint.history_until == Some(0);
-        while let Some(done) = self.checkpoint.history_until {
-            let mut after = done;
-            if was_empty {
-                let day = self.store.first_day(self.inputs.own(), TimeRange { after, until: start }).await?;
-                after = day.map_or(start, |day| self.spec.align(day - 1).max(done));
-                let skipped = TimeRange { after: if done == 0 { after } else { done }, until: after };
-                let ranges = self.spec.bucket_ranges(skipped, self.time);
-                self.checkpoint.insert(ranges.into_iter().map(|range| Bucket::new(range, Tally::default())));
-                self.checkpoint.history_until = Some(after);
-            }
-
-            if after < start {
-                let mut stride = self.memory.history_stride;
-                let fold = self.fold_next(TimeRange { after, until: start }, &mut stride, &[]).await;
-                self.memory.history_stride = stride;
-                let fold = fold?;
-                // A total may still continue into the next part.
-                was_empty = fold.groups.is_empty();
-                if !self.write_history(fold).await? {
-                    return Ok(());
-                }
-            }
-
-            if self.checkpoint.history_until == Some(start) {
-                self.checkpoint.history_until = None;
-                self.memory.foreign_spans = ForeignSpans::new();
-                // The totals since then have started without it.
-                self.checkpoint
-                    .buckets_from(start)
-                    .iter_mut()
-                    .take(1)
-                    .for_each(|bucket| bucket.is_dirty = true);
-            }
-            self.checkpoint.compact();
-            self.save().await?;
-            if self.store.elapsed() > slice {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether storage has accepted all outputs.
-    async fn write_history(&mut self, fold: InputFold) -> Result<bool, Failure> {
-        let (range, tallies, is_unusable) = (fold.range, fold.tallies.0.clone(), fold.has_unusable_samples);
-        self.report.count_inputs(&fold);
-        let mut spans = std::mem::take(&mut self.memory.foreign_spans);
-        let written = self.write(fold, Purpose::History(&mut spans)).await;
-        self.memory.foreign_spans = spans;
-        let written = written?;
-        if written.rejection.is_some() {
-            return Ok(false);
-        }
-
-        let checkpoint = &mut self.checkpoint;
-        if written.kept_foreign {
-            checkpoint.frozen = checkpoint.frozen.max(checkpoint.start);
-        }
-        let inherited_gap_until =
-            if written.kept_foreign { checkpoint.inherited_gap_until } else { i64::MIN };
-        checkpoint.insert(tallies.into_iter().map(|(range, tally)| {
-            let mut bucket = Bucket::new(range, tally);
-            let lacks_inputs = written.left_out_series || range.after < inherited_gap_until;
-            bucket.is_incomplete =
-                tally.samples > 0 && (lacks_inputs || is_unusable || written.conflict.is_some());
-            bucket
-        }));
-        checkpoint.history_until = Some(range.until);
-        Ok(true)
     }
 }

@@ -28,9 +28,9 @@ impl Aggregation {
         self.selectors.iter().filter_map(narrowed).collect()
     }
 
-    /// Whether it may read a series that `matchers` select.
-    pub fn may_read(&self, matchers: &[Matcher]) -> bool {
-        self.inputs().iter().any(|own| may_overlap(own, matchers))
+    /// Whether it may read or, under a name from relabeling, write a series that `matchers` select.
+    pub fn may_use(&self, matchers: &[Matcher]) -> bool {
+        !self.output_relabeling.is_empty() || self.inputs().iter().any(|own| may_overlap(own, matchers))
     }
 
     /// The key of its [`Watermark`] among those of rules in the coordination store.
@@ -61,8 +61,9 @@ impl Aggregation {
             };
             watermark.protected_names.extend(recorded.iter().filter(may_expire).cloned());
         }
-        // A revision reads back from the settled buckets.
-        let until = checkpoint.first_gap().unwrap_or(i64::MAX).min(checkpoint.settled - self.lookback());
+        // The next sample of a counter needs its previous one.
+        let until = checkpoint.first_gap().unwrap_or(i64::MAX).min(checkpoint.settled)
+            - self.lookback().max(self.staleness_interval);
         watermark.until = until.div_euclid(DAY) * DAY;
 
         let bytes = watermark.encode();

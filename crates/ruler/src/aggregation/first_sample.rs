@@ -3,23 +3,28 @@
 //! A series can be new to Isobar and its counter old: its labels have changed, a limit has kept it out, or its target ran before
 //! it was first scraped. The first value therefore counts from zero only if it is small, or if there is evidence.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 
-use model::seam::SeriesData;
-use model::{Failure, Labels, METRIC_NAME, TimeRange};
+use model::seam::{DELTA_RECEIPTS, SeriesData};
+use model::{Failure, Labels, TimeRange};
 
+use super::renamed::{RenamedSeries, target_of};
 use super::store::{Store, off_runtime, selectors_for};
 use super::sum::{Point, finite_samples};
 use super::{Aggregation, MINUTE};
 use crate::sample::SampleValue;
 
 /// The largest distance at which another sample or a start timestamp is evidence, ms.
-const NEARBY: i64 = 5 * MINUTE;
+pub(super) const NEARBY: i64 = 5 * MINUTE;
 /// A counter is new if its rate explains its first value within this time, or within `SCRAPES` of its scrape intervals.
 const YOUNG: i64 = 2 * MINUTE;
 const SCRAPES: i64 = 4;
-/// The sets of label names per metric for which series under other labels are looked for.
-const MAX_SHAPES: usize = 32;
+/// The start timestamp with which a shard's leader marks a series that a limit had rejected.
+const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
+
+/// The label hashes of series that were stored at a time. A first sample after it shows that the earlier ones were deleted.
+pub(super) type KnownSeries = (i64, Arc<HashSet<u64>>);
 
 /// What a first sample contributes, and at which time.
 pub(super) enum Origin {
@@ -33,23 +38,29 @@ pub(super) enum Origin {
 
 /// A sample without a predecessor in the range that was read.
 pub(super) struct FirstSample {
-    labels: Labels,
+    pub(super) labels: Labels,
     group: Labels,
     sample: Point,
     /// Not positive if it is not known.
     start_time: i64,
     next: Option<Point>,
     previous: Option<Point>,
+    /// Whether Isobar has seen the series before, without keeping a sample.
+    is_old: bool,
 }
 
 impl FirstSample {
-    pub(super) fn new(series: &SeriesData, sample: &Point, group: &Labels) -> Self {
+    pub(super) fn new(series: &SeriesData, sample: &Point, group: &Labels, known: &[KnownSeries]) -> Self {
         let row = series.stamps.partition_point(|time| *time < sample.0);
+        let start_time = series.starts.get(row).copied().unwrap_or(0);
+        let hash = series.labels.hash128() as u64;
         Self {
+            is_old: start_time == ADMITTED_LATE
+                || known.iter().any(|(time, all)| *time < sample.0 && all.contains(&hash)),
             labels: series.labels.clone(),
             group: group.clone(),
             sample: sample.clone(),
-            start_time: series.starts.get(row).copied().unwrap_or(0),
+            start_time,
             next: finite_samples(series, row + 1..series.stamps.len()).next(),
             previous: None,
         }
@@ -73,24 +84,22 @@ impl FirstSample {
                 let is_recent = |(time, _): &&Point| first.sample.0 - time <= staleness_interval;
                 first.previous = found.get(&first.labels).filter(is_recent).cloned();
                 if first.may_be_renamed() {
-                    targets.insert(
-                        first.labels.filtered(|name| [METRIC_NAME, "job", "instance"].contains(&name)),
-                    );
+                    targets.insert(target_of(&first.labels));
                     oldest = oldest.min(first.sample.0);
                 }
             }
             (RenamedSeries::new(firsts), selectors_for(&mut Vec::from_iter(targets)), oldest)
         })
         .await?;
-        let nearby = TimeRange { after: oldest - NEARBY, ..read };
+        let nearby = TimeRange { after: oldest - 3 * NEARBY, ..read };
         let renamed =
             store.fold(selectors, nearby, renamed, |renamed, _, series| renamed.offer(series)).await?;
 
         let origin = move |first: Self| (first.group.clone(), first.origin(max_initial_value));
-        off_runtime(move || renamed.firsts.into_iter().map(origin).collect()).await
+        off_runtime(move || renamed.finish().into_iter().map(origin).collect()).await
     }
 
-    fn may_be_renamed(&self) -> bool {
+    pub(super) fn may_be_renamed(&self) -> bool {
         self.previous.is_none() && self.sample.1.magnitude() > 0.0
     }
 
@@ -98,6 +107,9 @@ impl FirstSample {
         let (time, value) = self.sample;
         if let Some((_, previous)) = &self.previous {
             return Origin::Continued(time, value.increase_since(previous));
+        }
+        if self.is_old {
+            return Origin::Unknown(time);
         }
         if value.magnitude() <= max_initial_value || self.start_time > 0 && time - self.start_time <= NEARBY {
             return Origin::Zero(time, value);
@@ -111,83 +123,28 @@ impl FirstSample {
         proof.map_or(Origin::Unknown(time), |(next_time, _)| Origin::Zero(next_time, value))
     }
 
-    /// Takes a sample of `other`, whose labels differ from its own in `difference`, if that can be the same counter.
-    fn continue_from(&mut self, other: &SeriesData, difference: &[String]) {
+    /// The last sample of `other`, if that series came regularly and this sample takes the place of its next one.
+    pub(super) fn last_sample_of(&self, other: &SeriesData) -> Option<Point> {
         let (time, value) = &self.sample;
         let row = other.stamps.partition_point(|at| at < time);
-        // While nodes reload one after the other, the replicas of an HA pair arrive with and without their label.
-        let may_coexist =
-            difference.iter().all(|name| name.contains("replica")) && other.stamps.get(row) != Some(time);
-        if !may_coexist && finite_samples(other, row..other.stamps.len()).next().is_some() {
-            return;
-        }
-        let key = |(at, value): &Point| (*at, value.magnitude());
-        let last = finite_samples(other, 0..row).next_back().filter(|(at, last)| {
-            time - at <= NEARBY && last.has_type_of(value) && last.magnitude() <= value.magnitude()
-        });
-        if last.as_ref().map(key) > self.previous.as_ref().map(key) {
-            self.previous = last;
-        }
-    }
-}
+        let mut before = finite_samples(other, 0..row).rev();
+        let (last, second, third) = (before.next()?, before.next()?.0, before.next()?.0);
+        let (interval, earlier_interval) = (last.0 - second, second - third);
 
-/// Sorted label names.
-type Shape = Vec<String>;
-
-fn shape_of(labels: &Labels) -> Shape {
-    labels.iter().map(|(name, _)| name.to_owned()).collect()
-}
-
-/// Finds the series that new ones continue with labels added or removed.
-struct RenamedSeries {
-    firsts: Vec<FirstSample>,
-    /// By metric and shape, the positions of the first samples without a predecessor of their own.
-    candidates: HashMap<String, Vec<(Shape, Vec<usize>)>>,
-    /// The positions of a metric and shape, by those of their labels that another shape has too.
-    by_common_labels: HashMap<(String, Shape, Shape), HashMap<Labels, Vec<usize>>>,
-}
-
-impl RenamedSeries {
-    fn new(firsts: Vec<FirstSample>) -> Self {
-        let mut candidates: HashMap<String, Vec<(Shape, Vec<usize>)>> = HashMap::new();
-        for (position, first) in firsts.iter().enumerate().filter(|(_, first)| first.may_be_renamed()) {
-            let shapes = candidates.entry(first.labels.metric_name().to_owned()).or_default();
-            let shape = shape_of(&first.labels);
-            if let Some((_, positions)) = shapes.iter_mut().find(|(known, _)| *known == shape) {
-                positions.push(position);
-            } else if shapes.len() < MAX_SHAPES {
-                shapes.push((shape, vec![position]));
-            }
-        }
-        Self { firsts, candidates, by_common_labels: HashMap::new() }
+        let is_regular =
+            interval <= NEARBY.min(3 * earlier_interval) && earlier_interval <= NEARBY.min(3 * interval);
+        let next = finite_samples(other, row..other.stamps.len()).next();
+        let has_ended = (interval / 2..=NEARBY).contains(&(time - last.0))
+            && next.is_none_or(|(at, _)| at - time > interval / 2);
+        let can_follow = last.1.has_type_of(value) && last.1.magnitude() <= value.magnitude();
+        (is_regular && has_ended && can_follow).then_some(last)
     }
 
-    fn offer(&mut self, series: &SeriesData) {
-        let metric = series.labels.metric_name();
-        let other_shapes = self.candidates.get(metric).into_iter().flatten();
-        for (shape, positions) in other_shapes.filter(|(shape, _)| shape.len() != series.labels.len()) {
-            let theirs = shape_of(&series.labels);
-            let (fewer, more) = if theirs.len() < shape.len() { (&theirs, shape) } else { (shape, &theirs) };
-            let difference: Shape = more.iter().filter(|name| !fewer.contains(name)).cloned().collect();
-            if fewer.len() + difference.len() != more.len() {
-                continue;
-            }
-
-            let common = |labels: &Labels| labels.filtered(|name| fewer.iter().any(|kept| kept == name));
-            let key = (metric.to_owned(), shape.clone(), fewer.clone());
-            let index = self.by_common_labels.entry(key).or_insert_with(|| {
-                let mut index: HashMap<Labels, Vec<usize>> = HashMap::new();
-                for position in positions {
-                    index.entry(common(&self.firsts[*position].labels)).or_default().push(*position);
-                }
-                index
-            });
-            // More than the replicas of a pair are a counter that was split by a new label, not copies of it.
-            for position in
-                index.get(&common(&series.labels)).filter(|same| same.len() <= 3).into_iter().flatten()
-            {
-                self.firsts[*position].continue_from(series, &difference);
-            }
+    /// Continues the newest of the samples that it is given.
+    pub(super) fn continue_from(&mut self, last: Point) {
+        let key = |(time, value): &Point| (*time, value.magnitude());
+        if Some(key(&last)) > self.previous.as_ref().map(key) {
+            self.previous = Some(last);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Folds the input series of a range into values by output group and interval.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use model::seam::SeriesData;
 use model::{Failure, Labels, Matcher, TimeRange};
 
 use super::checkpoint::{Checkpoint, Tallies};
-use super::first_sample::{FirstSample, Origin};
+use super::first_sample::{FirstSample, KnownSeries, Origin};
 use super::store::{Store, off_runtime};
 use super::sum::{Point, ValueSum, finite_samples, rows_in, value_at};
 use super::{Aggregation, AggregationOutput as Output, HOUR, MINUTE, matches_all, succession};
@@ -69,8 +69,7 @@ impl Inputs {
 
     /// Whether the entries that it succeeds did not have this series after `time`.
     fn is_added(&self, labels: &Labels, time: i64) -> bool {
-        let mut running = self.earlier.iter().filter(|(_, until)| *until > time).peekable();
-        running.peek().is_some() && !running.any(|(matchers, _)| matches_all(matchers, labels))
+        !self.earlier.iter().any(|(matchers, until)| *until > time && matches_all(matchers, labels))
     }
 }
 
@@ -192,6 +191,9 @@ pub(super) struct InputFold {
     pub(super) range: TimeRange,
     pub(super) groups: HashMap<Labels, OutputGroup>,
     pub(super) tallies: Tallies,
+    /// The label hashes of the series that were read.
+    pub(super) series: HashSet<u64>,
+    known: Vec<KnownSeries>,
     firsts: Vec<FirstSample>,
     cells: usize,
     /// Samples that are not finite or have the wrong type for some output.
@@ -211,6 +213,7 @@ impl InputFold {
         range: TimeRange,
         partition: Partition,
         tallies: Tallies,
+        known: Vec<KnownSeries>,
     ) -> Result<Option<Self>, Failure> {
         let mut fold = Self {
             spec: Arc::clone(spec),
@@ -219,6 +222,8 @@ impl InputFold {
             range,
             groups: HashMap::new(),
             tallies,
+            series: HashSet::new(),
+            known,
             firsts: Vec::new(),
             cells: 0,
             ignored: 0,
@@ -286,7 +291,8 @@ impl InputFold {
             previous.is_none_or(|(at, _)| time - at > spec.staleness_interval)
         };
         let counts_increases = spec.outputs.iter().any(|output| output.counts_increases());
-        let first_sample = |sample: &Point| FirstSample::new(series, sample, &labels);
+        let first_sample = |sample: &Point| FirstSample::new(series, sample, &labels, &self.known);
+        self.series.extend(counts_increases.then(|| series.labels.hash128() as u64));
         if counts_increases && !rows.is_empty() {
             // Its value may count with the next sample.
             let first = previous.as_ref().filter(|(time, _)| is_new(before.next().as_ref(), *time));
@@ -382,13 +388,12 @@ impl InputFold {
 
 /// The value that a query would return for a series at each end of an interval in `range`.
 fn gauge_values(series: &SeriesData, range: TimeRange, interval: i64) -> impl Iterator<Item = Point> {
-    let lookback = GAUGE_LOOKBACK.max(interval);
-    rows_in(series, TimeRange { after: range.after - lookback, ..range }).flat_map(move |row| {
+    rows_in(series, TimeRange { after: range.after - GAUGE_LOOKBACK, ..range }).flat_map(move |row| {
         let (time, value) = (series.stamps[row], value_at(series, row));
         let next = series.stamps.get(row + 1).copied().unwrap_or(i64::MAX);
         let first_end = (time.max(range.after + 1) + interval - 1).div_euclid(interval) * interval;
         let limit =
-            if value.is_finite() { next.min(time + lookback).min(range.until + 1) } else { first_end };
+            if value.is_finite() { next.min(time + GAUGE_LOOKBACK).min(range.until + 1) } else { first_end };
         (first_end..limit).step_by(interval as usize).map(move |end| (end, value.clone()))
     })
 }

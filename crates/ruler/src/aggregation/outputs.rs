@@ -72,6 +72,8 @@ struct Difference {
     /// The first time at which another value or a staleness marker is stored.
     differs_from: Option<i64>,
     replaces_value: bool,
+    /// Whether another writer's samples that it keeps lack some of its inputs.
+    lacks_inputs: bool,
 }
 
 fn stored_samples(series: &SeriesData) -> Option<Vec<Point>> {
@@ -136,10 +138,12 @@ impl Aggregation {
 
     /// The output series of a fold, without those that cannot be stored.
     fn all_computed_series(&self, fold: InputFold, written: &mut Written) -> Vec<Computed> {
+        let input_names: HashSet<String> =
+            fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
         let mut all: Vec<Computed> =
             groups.flat_map(|(labels, group)| self.computed_series(fold.range, &labels, group)).collect();
-        if self.output_relabeling.is_empty() {
+        if self.output_relabeling.is_empty() && self.quantiles.is_empty() {
             return all;
         }
 
@@ -149,18 +153,37 @@ impl Aggregation {
         let inputs = self.inputs();
         all.retain(|Computed { labels, .. }| {
             let problem = if repeated.contains(labels) {
-                "gives several outputs the labels"
-            } else if inputs.iter().any(|matchers| matches_all(matchers, labels)) {
-                "makes an input of the output"
+                "several outputs have the labels"
+            } else if input_names.contains(labels.metric_name())
+                || inputs.iter().any(|matchers| matches_all(matchers, labels))
+            {
+                "a query would count both the inputs and the relabeled output"
             } else {
                 written.relabeled_names.insert(labels.metric_name().to_owned());
                 return true;
             };
-            written.conflict.get_or_insert_with(|| format!("output_relabel_configs {problem} {labels:?}"));
+            written.conflict.get_or_insert_with(|| format!("{problem} {labels:?}"));
             false
         });
         all
     }
+}
+
+/// Whether any output of `fold` has a stored sample in `range`.
+pub(super) async fn has_stored(
+    store: &dyn Store,
+    spec: &Arc<Aggregation>,
+    fold: InputFold,
+    range: TimeRange,
+) -> Result<bool, Failure> {
+    let spec = Arc::clone(spec);
+    let labels = move || {
+        spec.all_computed_series(fold, &mut Written::default())
+            .into_iter()
+            .map(|series| series.labels)
+            .collect()
+    };
+    Ok(!store.read(off_runtime(labels).await?, range, span).await?.is_empty())
 }
 
 /// What is stored of an output series.
@@ -182,6 +205,7 @@ impl Computed {
             missing: Vec::new(),
             differs_from: None,
             replaces_value: false,
+            lacks_inputs: false,
         };
         let hint = if self.output.is_total() { ResetHint::Unknown } else { ResetHint::Gauge };
         let mut total = stored.base;
@@ -193,11 +217,14 @@ impl Computed {
             let end = range.after + (position as i64 + 1) * interval;
             let in_interval = std::iter::from_fn(|| rest.next_if(|(time, _)| *time <= end)).last();
             if stored.foreign.is_some_and(|span| span.after < end && end - interval < span.until) {
-                total = in_interval
-                    .as_ref()
-                    .map(|(_, value)| value.clone())
-                    .filter(SampleValue::is_finite)
-                    .or(total);
+                let theirs =
+                    in_interval.as_ref().map(|(_, value)| value.clone()).filter(SampleValue::is_finite);
+                let base = total.as_ref().filter(|_| self.output.is_total());
+                let own = value.map(|value| base.and_then(|base| base.plus(&value)).unwrap_or(value));
+                let differs =
+                    own.is_some_and(|own| theirs.as_ref().is_none_or(|theirs| !own.is_close_to(theirs)));
+                difference.lacks_inputs |= differs && self.has_added_series;
+                total = theirs.or(total);
                 had_value = false;
                 difference.samples.extend(in_interval);
                 continue;
@@ -284,12 +311,8 @@ impl OutputWriter<'_> {
         while !all.is_empty() {
             let computed = all.split_off(all.len().saturating_sub(per_write));
             let stored = self.read_stored(&computed, range).await?;
-            for (series, stored) in computed.iter().zip(&stored) {
-                let is_foreign =
-                    stored.foreign.is_some_and(|span| span.after < range.until && range.after < span.until);
-                written.kept_foreign |= is_foreign;
-                written.left_out_series |= is_foreign && series.has_added_series;
-            }
+            let mut spans = stored.iter().filter_map(|stored| stored.foreign);
+            written.kept_foreign |= spans.any(|span| span.after < range.until && range.after < span.until);
 
             let (grid, extends) = ((range, self.spec.interval), matches!(self.purpose, Purpose::Revise));
             let compare = move |(series, stored): (Computed, Stored)| series.compare(stored, grid, extends);
@@ -363,6 +386,7 @@ impl OutputWriter<'_> {
     ) -> Result<(), Failure> {
         let (mut changed, mut added) = (Vec::new(), Vec::new());
         for difference in differences {
+            written.left_out_series |= difference.lacks_inputs;
             if difference.replaces_value && matches!(self.purpose, Purpose::Append { may_replace: false }) {
                 let labels = difference.labels;
                 written.conflict.get_or_insert_with(|| {

@@ -14,10 +14,30 @@ pub(super) fn parse(selector: &str) -> Result<Vec<Matcher>, Failure> {
     Ok(without_outputs(&matchers.map_err(invalid)?))
 }
 
+fn key_prefix(tenant: &TenantId, suffix: &str) -> String {
+    format!("aggregations/{}/", hash_of(&format!("{tenant} {suffix}")))
+}
+
 impl Aggregation {
+    /// Whether the entries whose outputs it reads have written their history.
+    pub(super) fn has_input_history(&self, store: &dyn Store, tenant: &TenantId) -> Result<bool, Failure> {
+        for (suffix, id) in &self.upstream {
+            let stored = store.get(&(key_prefix(tenant, suffix) + id))?;
+            if stored
+                .as_deref()
+                .map(Checkpoint::decode)
+                .transpose()?
+                .is_none_or(|other| other.history_until.is_some())
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Shared by the checkpoints of all entries whose outputs may have the same names.
     fn key_prefix(&self, tenant: &TenantId) -> String {
-        format!("aggregations/{}/", hash_of(&format!("{tenant} {}", self.suffix())))
+        key_prefix(tenant, &self.suffix())
     }
 
     pub(super) fn checkpoint_key(&self, tenant: &TenantId) -> String {
@@ -31,6 +51,9 @@ impl Aggregation {
         tenant: &TenantId,
     ) -> Result<Vec<Checkpoint>, Failure> {
         let (id, inputs) = (self.id(), self.inputs());
+        let kept = |matchers: &[Matcher]| {
+            Vec::from_iter(matchers.iter().filter(|matcher| self.keeps(matcher.name())).cloned())
+        };
         let mut found = Vec::new();
         for (key, bytes) in store.list(&self.key_prefix(tenant))? {
             if self.siblings.iter().chain([&id]).any(|configured| key.ends_with(configured)) {
@@ -39,7 +62,8 @@ impl Aggregation {
             let checkpoint = Checkpoint::decode(&bytes)?;
             let selectors =
                 checkpoint.selectors.iter().map(|text| parse(text)).collect::<Result<Vec<_>, _>>()?;
-            if selectors.iter().any(|theirs| inputs.iter().any(|own| may_overlap(own, theirs))) {
+            if selectors.iter().any(|theirs| inputs.iter().any(|own| may_overlap(&kept(own), &kept(theirs))))
+            {
                 found.push(checkpoint);
             }
         }
@@ -110,6 +134,7 @@ impl Aggregation {
             settled: start,
             frozen: if predecessors.is_empty() { 0 } else { start },
             unread_until: 0,
+            staleness_interval: self.staleness_interval,
             buckets: ranges.into_iter().map(dirty).collect(),
         }
     }

@@ -48,25 +48,62 @@ async fn outputs_of_floats_and_histograms() {
 
 #[tokio::test]
 async fn a_first_value_counts_only_if_the_counter_is_new() {
-    let old_labels = pod("a").with("replica", "0");
-    for (earlier, first, second, expected, skipped) in [
-        (None, 900.0, 901.0, 901.0, 0),
-        (None, 1e6, 1e6 + 15.0, 15.0, 1),
-        (None, 5e4, 1e5, 1e5, 0),
-        (Some(880.0), 900.0, 901.0, 21.0, 0),
-        (Some(1e6), 1e6 + 15.0, 1e6 + 30.0, 30.0, 0),
+    let new = pod("a").with("instance", "i").with("zone", "eu");
+    let (replica, renamed) = (new.with("replica", "0"), new.with("zone", "old"));
+    let other_id = new.with("zone", "third");
+    for (ended, old_samples, first, second, rise, skipped) in [
+        (vec![], 0, 900.0, 901.0, 901.0, 0),
+        (vec![], 0, 1e6, 1e6 + 15.0, 15.0, 1),
+        (vec![], 0, 5e4, 1e5, 1e5, 0),
+        (vec![&replica], 3, 900.0, 901.0, 21.0, 0),
+        (vec![&renamed], 3, 900.0, 901.0, 21.0, 0),
+        // A sender that pushes now and then, and a label that tells series apart.
+        (vec![&replica], 1, 900.0, 901.0, 901.0, 0),
+        (vec![&renamed, &other_id], 3, 900.0, 901.0, 901.0, 0),
     ] {
-        let (spec, mut world) = (spec(&["m"], &[Total]), World::default());
-        world.run_all(&spec, 0..1).await;
-        if let Some(value) = earlier {
-            world.put(&old_labels, START + 5_000, Float(value));
+        let spec = with(&spec(&["m"], &[Total]), |spec| spec.by = Some(Vec::new()));
+        let mut world = World::default();
+        for (labels, age) in ended.iter().flat_map(|labels| (0..old_samples).map(move |age| (labels, age))) {
+            world.put(labels, START + 55_000 - age * 15_000, Float(880.0));
         }
         world.run_all(&spec, 1..2).await;
-        world.skipped = 0;
-        world.put(&pod("a"), START + 70_000, Float(first));
-        world.put(&pod("a"), START + 85_000, Float(second));
+        let before = world.total().max(0.0);
+        world.put(&new, START + 70_000, Float(first));
+        world.put(&new, START + 85_000, Float(second));
         world.run_all(&spec, 2..3).await;
-        assert_eq!((world.total(), world.skipped), (expected, skipped), "{earlier:?} {first}");
+        assert_eq!((world.total() - before, world.skipped), (rise, skipped), "{ended:?} {first}");
+    }
+}
+
+#[tokio::test]
+async fn a_counter_that_continues_after_its_deletion_is_not_new() {
+    let (spec, mut world) = (spec(&["m"], &[Total]), World::default());
+    world.count(&pod("a"), -99..1);
+    world.run_all(&spec, 0..1).await;
+    world.store.0.get_mut().series.remove(&pod("a"));
+    world.run_all(&spec, 1..2).await;
+    world.put(&pod("a"), START + 90_000, Float(100.0));
+    world.count(&pod("a"), 3..5);
+    world.count(&pod("new"), 3..4);
+    world.run_all(&spec, 2..5).await;
+    assert_eq!(world.total(), 103.0);
+}
+
+#[tokio::test]
+async fn an_entry_with_other_inputs_for_the_same_output_lowers_nothing_and_keeps_its_history() {
+    for is_edit in [true, false] {
+        let (blue, mut world) = (spec(&["m{pod='blue'}"], &[Total]), World::default());
+        world.count(&pod("blue"), -3 * DAY_MINUTES + 1..1);
+        world.count(&pod("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
+        world.put(&pod("green"), START - 5000, Float(9.0));
+        world.put(&pod("green"), START - 2 * DAY + 30_000, Float(50.0));
+        world.run_all(&blue, 0..5).await;
+
+        let green = with(&spec(&["m{pod='green'}"], &[Total]), |spec| {
+            spec.siblings.extend((!is_edit).then(|| blue.id()))
+        });
+        world.run_all(&green, 5..10).await;
+        assert!(world.total() >= 4320.0 && world.kept_days(&green) >= 2, "{is_edit}");
     }
 }
 

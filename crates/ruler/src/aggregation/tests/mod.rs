@@ -219,10 +219,10 @@ impl World {
         values.last().copied().unwrap_or(-1.0)
     }
 
-    /// The days before the present one whose inputs must stay.
+    /// The days before yesterday whose inputs must stay. Those of yesterday are within the staleness interval.
     fn kept_days(&self, spec: &Aggregation) -> i64 {
         let bytes = self.store.get(&spec.watermark_key(&TenantId::anonymous())).unwrap().unwrap();
-        (START - Watermark::decode(&bytes).unwrap().until) / DAY
+        (START - Watermark::decode(&bytes).unwrap().until) / DAY - 1
     }
 }
 

@@ -1,0 +1,65 @@
+//! Marks the first samples of series that a limit has kept out, so that aggregations do not take their counters for new.
+
+use std::collections::HashSet;
+
+use model::seam::{DELTA_RECEIPTS, ShardBatch, ShardSeries};
+
+/// The start timestamp of such a sample. It is unknown to users, like the receipts of deltas below it.
+const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
+/// A generation ends with so many series, about 5 MB, or after so many ms. A series that is still sent is rejected again.
+const GENERATION_SIZE: usize = 400_000;
+const GENERATION_MS: i64 = 3_600_000;
+
+/// The series that this node has rejected recently, in two generations.
+#[derive(Debug, Default)]
+pub(crate) struct RejectedSeriesLog {
+    generations: [HashSet<u64>; 2],
+    started_ms: i64,
+}
+
+fn key(batch: &ShardBatch, position: usize) -> Option<u64> {
+    match batch.series.get(position)? {
+        // The placement key covers the tenant.
+        ShardSeries::New { labels, key } => Some(labels.hash128() as u64 ^ key),
+        ShardSeries::Known(_) => None,
+    }
+}
+
+impl RejectedSeriesLog {
+    /// Records the `rejected` positions of `batch`, and returns the others that were rejected before.
+    pub(super) fn update(&mut self, batch: &ShardBatch, rejected: &[usize], now_ms: i64) -> Vec<usize> {
+        if self.generations[0].len() >= GENERATION_SIZE || now_ms - self.started_ms > GENERATION_MS {
+            self.generations[1] = std::mem::take(&mut self.generations[0]);
+            self.started_ms = now_ms;
+        }
+        if batch.is_delta || rejected.is_empty() && self.generations.iter().all(HashSet::is_empty) {
+            return Vec::new();
+        }
+
+        // Entries stay, because the write may fail and be repeated.
+        let was_rejected = |position: &usize| {
+            let is_known = |key: u64| self.generations.iter().any(|keys| keys.contains(&key));
+            rejected.binary_search(position).is_err() && key(batch, *position).is_some_and(is_known)
+        };
+        let admitted = (0..batch.series.len()).filter(was_rejected).collect();
+        self.generations[0].extend(rejected.iter().filter_map(|position| key(batch, *position)));
+        admitted
+    }
+}
+
+/// Marks the samples of the series at `positions` that have no start timestamp.
+pub(super) fn mark(batch: &mut ShardBatch, positions: &[usize]) {
+    batch.starts.resize(batch.samples.len(), 0);
+    batch.histogram_starts.resize(batch.histograms.len(), 0);
+    for position in positions {
+        let from = position.checked_sub(1).map_or((0, 0), |previous| batch.ends[previous]);
+        let until = batch.ends[*position];
+        let floats = &mut batch.starts[from.0 as usize..until.0 as usize];
+        let histograms = &mut batch.histogram_starts[from.1 as usize..until.1 as usize];
+        floats
+            .iter_mut()
+            .chain(histograms)
+            .filter(|start| **start == 0)
+            .for_each(|start| *start = ADMITTED_LATE);
+    }
+}
