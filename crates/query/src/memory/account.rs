@@ -174,10 +174,9 @@ impl Account {
     /// The account of the next attempt of a query that has yielded. It is queued for [`Account::restart`].
     pub(crate) fn successor(&self) -> Arc<Self> {
         let next = Self::new(Arc::clone(&self.shared), self.tenant.clone(), self.is_rule, Some(self.arrival));
-        // It only restarts if it can get clearly further than before.
-        let needs = self.signal.reached.load(Ordering::Relaxed) / 4 * 5;
-        next.signal.reached.store(needs, Ordering::Relaxed);
-        next.holder(&mut self.shared.state.lock()).phase = Phase::Waiting { needs };
+        let reached = self.signal.reached.load(Ordering::Relaxed);
+        next.signal.reached.store(reached, Ordering::Relaxed);
+        next.holder(&mut self.shared.state.lock()).phase = Phase::Waiting { reached, since: Instant::now() };
         next
     }
 

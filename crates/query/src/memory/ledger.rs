@@ -20,12 +20,16 @@ use super::account::YieldSignal;
 pub(super) const SLOW_RESPONSE: Duration = Duration::from_secs(60);
 /// How long a query that yields may take to free its memory before it is no longer waited for.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// For so long a query waits for more than it had reached, so that it does not restart only to yield again. No longer, because
+/// it may have been almost done.
+const MARGIN_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It has yielded, and restarts when it can get so many bytes.
+    /// It has yielded at so many bytes, and restarts when it can get them.
     Waiting {
-        needs: u64,
+        reached: u64,
+        since: Instant,
     },
     Running,
     /// It runs again. Only one of a tenant does at a time, or they would displace each other once more.
@@ -174,21 +178,26 @@ impl Ledger {
         stopped.max().filter(|_| self.total() + more > self.capacity)
     }
 
-    /// Whether it is the turn of the waiting query `id`, and it can get what it needs. Small queries come first.
+    /// Whether the waiting query `id` can get what it needs, and no other of its tenant comes first: small ones, then old ones.
     pub(super) fn may_restart(&self, id: u64, now: Instant) -> bool {
-        let Some(own @ Holder { phase: Phase::Waiting { needs }, .. }) = self.holders.get(&id) else {
+        let Some(own @ Holder { phase: Phase::Waiting { reached, .. }, .. }) = self.holders.get(&id) else {
             return false;
         };
-        let order = |needs: u64, holder: &Holder| (self.is_large(needs), holder.arrival);
-        let is_ahead = |other: &Holder| match other.phase {
-            Phase::Restarted => true,
-            Phase::Waiting { needs: of_other } => order(of_other, other) < order(*needs, own),
-            _ => false,
+        let group = || self.holders.iter().filter(|(_, other)| other.group() == own.group());
+        let order = |reached: u64, holder: &Holder| (self.is_large(reached), holder.arrival);
+        let is_ahead = |other: &Holder| matches!(other.phase, Phase::Waiting { reached: theirs, .. } if order(theirs, other) < order(*reached, own));
+        group().all(|(_, other)| other.phase != Phase::Restarted)
+            && self.has_room_to_restart(id, now)
+            && !group().any(|(id, other)| is_ahead(other) && self.has_room_to_restart(*id, now))
+    }
+
+    fn has_room_to_restart(&self, id: u64, now: Instant) -> bool {
+        let Some(Phase::Waiting { reached, since }) = self.holders.get(&id).map(|holder| holder.phase) else {
+            return false;
         };
-        // What it needs is an estimate, which must not keep it from trying with all that there is.
-        let bytes = (*needs).min(for_large_queries(self.capacity));
-        !self.holders.values().any(|other| other.group() == own.group() && is_ahead(other))
-            && self.awaited_until(bytes).is_none()
-            && self.victims(id, bytes, now).is_some()
+        let wanted = if now - since < MARGIN_WAIT { reached + reached / 4 } else { reached };
+        // Memory that it has just freed may still lower the capacity.
+        let bytes = wanted.min(for_large_queries(self.capacity));
+        self.awaited_until(bytes).is_none() && self.victims(id, bytes, now).is_some()
     }
 }

@@ -66,6 +66,23 @@ async fn the_younger_query_yields_and_restarts_when_there_is_room() {
     next.grow_to(70 * MIB).unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_query_that_fits_waits_neither_for_a_margin_nor_behind_one_that_does_not() {
+    let memory = memory();
+    let response = holding(&memory, "a", 30);
+    response.keep_result(30 * MIB).unwrap();
+    let too_large = holding(&memory, "a", 1);
+    too_large.grow_to(50 * MIB).unwrap_err();
+    let almost_done = holding(&memory, "a", 39);
+    drop(holding(&memory, "rule", 20));
+    assert!(almost_done.has_yielded());
+
+    let [too_large, almost_done] = [too_large, almost_done].map(|account| account.successor());
+    assert!(tokio::time::timeout(SLOW_RESPONSE / 2, almost_done.restart()).await.is_ok());
+    drop(almost_done);
+    assert!(!too_large.try_restart() && !response.has_yielded());
+}
+
 #[test]
 fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
     static RESIDENT: AtomicU64 = AtomicU64::new(0);
@@ -89,8 +106,8 @@ struct Simulated {
     is_waiting: bool,
 }
 
-#[test]
-fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
+#[tokio::test(start_paused = true)]
+async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
     for seed in 1..=50u64 {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut random = move |below: u64| {
@@ -119,6 +136,7 @@ fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
             let at = random(queries.len() as u64) as usize;
             let query = &mut queries[at];
             if query.is_waiting {
+                tokio::time::advance(Duration::from_millis(1)).await;
                 query.is_waiting = !query.account.try_restart();
                 continue;
             }
