@@ -163,3 +163,23 @@ fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn equal_deltas_of_one_request_are_all_counted_and_its_retry_is_not() -> Result<()> {
+    let temporary = tempfile::tempdir()?;
+    let node = Node::start(temporary.path(), &["--config.file=/dev/null"])?;
+    let begin = (node.value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
+    for round in [0, 0, 1, 1, 0] {
+        let start = begin + round * 10_000_000_000;
+        let point = |value: i64| json!({"startTimeUnixNano": start, "timeUnixNano": start + 10_000_000_000, "asInt": value});
+        let points = [1, 2, 1, 3, 2, 1].map(point);
+        let sum = json!({"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": points});
+        let scopes = json!([{"metrics": [{"name": "jobs", "sum": sum}]}]);
+        let body = json!({"resourceMetrics": [{"scopeMetrics": scopes}]}).to_string();
+        let headers = [("Content-Type", "application/json")];
+        let response = node.client().request("POST", "/v1/metrics", &headers, body.as_bytes())?;
+        assert_eq!(response, (200, b"{}".to_vec()));
+    }
+    assert_eq!(node.value("jobs_total", None)?, Some(20.0));
+    Ok(())
+}

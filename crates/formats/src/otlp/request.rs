@@ -1,7 +1,7 @@
 //! Walks a request by offset: resources, scopes, metrics, points. A message is read twice where one of its fields is
 //! needed before those that stand in front of it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use model::histogram::ResetHint;
@@ -57,6 +57,7 @@ pub(super) fn translate(
         times: None,
         resource_hash: 0,
         scope_hash: 0,
+        equal_deltas: HashMap::new(),
     };
     let mut wire = Wire::new(body, "request");
     while !wire.is_done() {
@@ -95,6 +96,8 @@ struct Walk<'a> {
     /// become no labels.
     resource_hash: u64,
     scope_hash: u64,
+    /// How often each delta has occurred, by a hash of its sender, metric and data point.
+    equal_deltas: HashMap<u64, u64>,
 }
 
 /// What the points of a metric have in common.
@@ -328,7 +331,11 @@ impl<'a> Walk<'a> {
         let outcome = self.store(point, metric);
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
 
-        let sender = self.scope_hash;
+        // Equal points of one request, as after a collector has removed an attribute, are not retries of each other.
+        let name = xxh3_64_with_seed(metric.sent_name.as_bytes(), self.scope_hash);
+        let earlier = self.equal_deltas.entry(hash_of(wire, name)).or_default();
+        let sender = self.scope_hash.wrapping_add(*earlier);
+        *earlier += 1;
         let origin = DeltaOrigin::new(point.start(), point.timestamp(), sender, hash_of(wire, sender)).pack();
         self.out.deltas.starts[before.0..].fill(origin);
         self.out.deltas.histogram_starts[before.1..].fill(origin);

@@ -108,7 +108,7 @@ impl FirstSample {
         if let Some((_, previous)) = &self.previous {
             return Origin::Continued(time, value.increase_since(previous));
         }
-        if self.is_old {
+        if self.is_old && value.magnitude() > 0.0 {
             return Origin::Unknown(time);
         }
         if value.magnitude() <= max_initial_value || self.start_time > 0 && time - self.start_time <= NEARBY {
