@@ -141,3 +141,18 @@ fn what_is_not_stored_uses_up_nothing_and_leaves_no_metadata() -> Result<()> {
     assert_eq!(families_after_export(&Api::of(&node, "b"))?, 3);
     Ok(())
 }
+
+#[test]
+fn a_lagging_sender_loses_nothing_to_a_flood_after_a_restart() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    for _ in 0..2 {
+        let node = node(dir.path(), "isobar: {tenancy: {limits: {max_series: 10}}}", &[])?;
+        let api = Api::of(&node, "");
+        if api.value("count(count_over_time(m[1h]))")? > 0.0 {
+            api.write(&series("flood", 0..10, 1, now()))?;
+        }
+        assert_eq!(api.write(&series("m", 0..10, 1, now() - 1_800_000))?, "");
+        node.stop()?;
+    }
+    Ok(())
+}

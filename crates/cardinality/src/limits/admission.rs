@@ -45,6 +45,7 @@ impl Limiter {
         if is_limited {
             let led = self.led_shard(shard.id());
             resolved.note_origins(&led.known);
+            resolved.note_empty_scrape(&led.known);
             let returning = resolved.returning_series(&led.known, term, self.clock.now_ms() - ACTIVE_MS);
             // Returning series come first: unlike new ones, they have a history that dashboards and alerts rely on.
             let wanted = returning

@@ -1,6 +1,9 @@
 //! Finds the series of a batch that need room: those that it would create, and inactive ones that it would bring back.
 
+use std::collections::BTreeSet;
+
 use hashbrown::HashSet;
+use model::limits::ACTIVE_MS;
 use model::seam::{ShardBatch, ShardSeries, WriteOrigin};
 use model::{Labels, METRIC_NAME, SCRAPE_REPORT_NAMES, TenantId, is_stale};
 use parking_lot::Mutex;
@@ -45,6 +48,8 @@ pub(super) struct KnownSeries {
     /// The series that it did not count.
     pub(super) inactive: RoaringTreemap,
     pub(super) origins: SeriesOrigins,
+    /// The times of recent scrapes that brought the shard at most a report, as failed ones do.
+    pub(super) empty_scrapes: BTreeSet<i64>,
     /// Tenants whose rules have filled their reserve. Existing series that they write to keep counting against the limits.
     pub(super) full_reserves: HashSet<TenantId>,
 }
@@ -85,8 +90,8 @@ impl<'a> ResolvedBatch<'a> {
         self.refs.iter().enumerate().filter_map(|(position, reference)| Some((position, (*reference)?)))
     }
 
-    /// For each sample of a series that is accepted from `oldest` on, whether it is a staleness marker.
-    fn accepted_samples(&self, position: usize, oldest: i64) -> impl Iterator<Item = bool> {
+    /// For each sample of a series that is accepted from `oldest` on, its timestamp and whether it is a staleness marker.
+    fn accepted_samples(&self, position: usize, oldest: i64) -> impl Iterator<Item = (i64, bool)> {
         let ShardBatch { ends, samples, histograms, min_timestamp, max_timestamp, .. } = self.batch;
         let from = position.checked_sub(1).and_then(|before| ends.get(before)).copied().unwrap_or_default();
         let until = ends.get(position).copied().unwrap_or(from);
@@ -96,7 +101,7 @@ impl<'a> ResolvedBatch<'a> {
         floats
             .map(|sample| (sample.timestamp, is_stale(sample.value)))
             .chain(histograms.map(|(timestamp, histogram)| (*timestamp, histogram.is_stale())))
-            .filter_map(move |(timestamp, is_marker)| times.contains(&timestamp).then_some(is_marker))
+            .filter(move |(timestamp, _)| times.contains(timestamp))
     }
 
     /// The series that would be created: those with samples, and those with nothing but staleness markers.
@@ -108,7 +113,10 @@ impl<'a> ResolvedBatch<'a> {
         let floor_of = self.shard.retention_floors(self.tenant);
         for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate() {
             let (ShardSeries::New { labels, key }, None) = (series, reference) else { continue };
-            let Some(only_markers) = self.accepted_samples(position, floor_of(labels)).reduce(|a, b| a && b)
+            let Some(only_markers) = self
+                .accepted_samples(position, floor_of(labels))
+                .map(|(_, is_marker)| is_marker)
+                .reduce(|a, b| a && b)
             else {
                 continue;
             };
@@ -119,6 +127,12 @@ impl<'a> ResolvedBatch<'a> {
             list.push(Candidate { position, labels: labels.clone(), key: *key, origin, returning: None });
         }
         (with_samples, with_markers)
+    }
+
+    pub(super) fn note_empty_scrape(&self, known: &Mutex<KnownSeries>) {
+        if let Some(mark) = self.batch.scrape.filter(|_| self.refs.len() <= SCRAPE_REPORT_NAMES.len()) {
+            known.lock().empty_scrapes.insert(mark.timestamp);
+        }
     }
 
     /// Learns the origins of existing series: they may predate this leader or the tenant's limits.
@@ -154,7 +168,15 @@ impl<'a> ResolvedBatch<'a> {
         let inactive = self.shard.inactive_series(self.tenant, &refs, since);
         let candidate = |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
             let (labels, last_ms) = series?;
-            self.accepted_samples(position, last_ms.saturating_add(1)).find(|is_marker| !is_marker)?;
+            let (next_ms, _) = self
+                .accepted_samples(position, last_ms.saturating_add(1))
+                .find(|(_, is_marker)| !is_marker)?;
+            // The backlog of an outage or of a lagging sender shows that the series never paused.
+            let has_ended =
+                || self.shard.inactive_series(self.tenant, &[reference], i64::MIN).pop().flatten().is_some();
+            if next_ms.saturating_sub(last_ms) <= ACTIVE_MS && !has_ended() {
+                return None;
+            }
             let key =
                 labels.filtered(|name| ![METRIC_NAME, "le", "quantile"].contains(&name)).hash128() as u64;
             let returning = Some(Returning { reference, last_ms });

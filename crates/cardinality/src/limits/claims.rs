@@ -6,7 +6,7 @@ use model::{Labels, TenantLimits};
 use serde::{Deserialize, Serialize};
 
 use super::candidates::Candidate;
-use super::reserves::{Reserve, ReserveScope};
+use super::reserves::{Reserve, ReserveScope, share_of};
 
 /// What one limit counts of a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -121,8 +121,7 @@ pub(super) fn scopes_of(
     reserve: Option<Reserve>,
 ) -> Vec<(Scope, u64)> {
     if let Some(reserve) = reserve {
-        let scopes =
-            ReserveScope::all(reserve, labels.metric_name()).map(|scope| (scope.limit(limits), scope));
+        let scopes = ReserveScope::all(reserve, &share_of(labels)).map(|scope| (scope.limit(limits), scope));
         let limited = scopes.into_iter().filter(|(limit, _)| *limit > 0);
         return limited.map(|(limit, scope)| (Scope::Reserve(scope), limit)).collect();
     }
@@ -244,6 +243,19 @@ mod tests {
             verdicts_of(&limits, &series),
             ["", "", "reserved_series", "", "", "reserved_series", "", "", ""]
         );
+    }
+
+    #[test]
+    fn a_runaway_alerting_rule_leaves_room_for_the_state_of_others() {
+        let limits = TenantLimits { max_series: 1, reserved_series: 4, ..TenantLimits::default() };
+        let state = |(key, (name, alert)): (u64, (&str, &str))| {
+            let series = candidate(&(name, &key.to_string(), key));
+            Candidate { origin: WriteOrigin::Rule, labels: series.labels.with("alertname", alert), ..series }
+        };
+        let pair = |alert| [("ALERTS", alert), ("ALERTS_FOR_STATE", alert)];
+        let series =
+            Vec::from_iter((0..).zip([pair("Noisy"), pair("Noisy"), pair("Down")].concat()).map(state));
+        assert_eq!(verdicts_of(&limits, &series), ["", "", "reserved_series", "reserved_series", "", ""]);
     }
 
     #[test]

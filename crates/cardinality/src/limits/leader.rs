@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::{HashMap, HashSet};
+use model::limits::ACTIVE_MS;
 use model::{Failure, LimitTable, NodeId, ShardId, TenantId};
 use parking_lot::Mutex;
 use roaring::RoaringTreemap;
@@ -64,9 +65,13 @@ impl ShardAccount {
         // In this order, the origin of every series below `next_ref` is known.
         let next_ref = shard.next_ref();
         tenants.iter().for_each(|(tenant, usage)| usage.note_origins(shard, tenant, known));
-        let origins = known.lock().origins.clone();
+        let (origins, empty_scrapes) = {
+            let mut known = known.lock();
+            known.empty_scrapes = known.empty_scrapes.split_off(&(now_ms - ACTIVE_MS));
+            (known.origins.clone(), known.empty_scrapes.clone())
+        };
         let (missing, inactive) = (origins.clone(), RoaringTreemap::new());
-        let mut recount = Recount { shard, now_ms, now, next_ref, origins, missing, inactive };
+        let mut recount = Recount { shard, now_ms, now, next_ref, origins, empty_scrapes, missing, inactive };
         let mut full_reserves = HashSet::new();
         let rules =
             Scope::Reserve(ReserveScope { reserve: Reserve::Rules, metric: String::new(), is_daily: false });

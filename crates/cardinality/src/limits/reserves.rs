@@ -14,6 +14,17 @@ const BYTES_PER_SERIES: u64 = 128 << 10;
 /// It never has fewer.
 const MIN_ALLOWANCE: u64 = 20_000;
 
+/// The label that names the rule of an alert's state.
+pub(super) const ALERT_NAME: &str = "alertname";
+
+/// What has at most a share of a reserve: a metric, or the state of one alerting rule.
+pub(super) fn share_of(labels: &Labels) -> String {
+    match labels.get(ALERT_NAME).filter(|_| ALERT_STATE_NAMES.contains(&labels.metric_name())) {
+        Some(alert) => format!("ALERTS/{alert}"),
+        None => labels.metric_name().to_owned(),
+    }
+}
+
 /// Each is separate, so that a runaway of one kind takes no room from another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Reserve {
@@ -54,7 +65,7 @@ impl Reserve {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ReserveScope {
     pub(super) reserve: Reserve,
-    /// Empty for the whole reserve.
+    /// See [`share_of`]; empty for the whole reserve.
     pub(super) metric: String,
     /// It counts the series created today instead of the active ones.
     pub(super) is_daily: bool,
@@ -114,7 +125,7 @@ impl PressureAllowance {
         let bounds = [
             ((reserve, None, None), size),
             ((reserve, Some(tenant.clone()), None), size / 2),
-            ((reserve, Some(tenant.clone()), Some(labels.metric_name().to_owned())), size / 4),
+            ((reserve, Some(tenant.clone()), Some(share_of(labels))), size / 4),
         ];
         if bounds.iter().any(|(key, limit)| self.counts.get(key).is_some_and(|count| count >= limit)) {
             return false;

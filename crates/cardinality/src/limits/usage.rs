@@ -1,5 +1,6 @@
 //! The series of one tenant in a shard, as its leader counts them between two recounts.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hashbrown::HashMap;
@@ -14,7 +15,7 @@ use storage::head::DAY_MS;
 use super::candidates::{KnownSeries, Returning};
 use super::claims::{Claims, Scope, scopes_of};
 use super::origins::SeriesOrigins;
-use super::reserves::Reserve;
+use super::reserves::{ALERT_NAME, Reserve};
 
 /// An admitted series that is not stored after so long never will be: its samples were invalid, or its write failed.
 const IN_FLIGHT: Duration = Duration::from_secs(30);
@@ -39,6 +40,8 @@ pub(super) struct Recount<'a> {
     /// Series from this ref on are created meanwhile.
     pub(super) next_ref: u64,
     pub(super) origins: SeriesOrigins,
+    /// See [`KnownSeries::empty_scrapes`].
+    pub(super) empty_scrapes: BTreeSet<i64>,
     /// The origins of the series that have not been found in memory so far.
     pub(super) missing: SeriesOrigins,
     /// The series that were found and not counted.
@@ -71,19 +74,27 @@ impl TenantUsage {
     pub(super) fn recount(&mut self, recount: &mut Recount<'_>, tenant: &TenantId, limits: &TenantLimits) {
         let in_sets =
             limits.limits_per_label_set.iter().flat_map(|(set, _)| set.iter().map(|(name, _)| name));
-        let names: Vec<String> = in_sets.chain([METRIC_NAME]).map(str::to_owned).collect();
+        let names: Vec<String> = in_sets.chain([METRIC_NAME, ALERT_NAME]).map(str::to_owned).collect();
         let mut kinds: HashMap<(Labels, WriteOrigin), u64> = HashMap::new();
-        let Recount { shard, now_ms, next_ref, origins, missing, inactive, .. } = &mut *recount;
-        shard.visit_activity(tenant, (*now_ms - ACTIVE_MS, *next_ref), &names, &mut |reference, labels| {
-            let origin = origins.of(reference);
-            if origin != WriteOrigin::External {
-                missing.set(reference, WriteOrigin::External);
-            }
-            match labels {
-                Some(labels) => *kinds.entry((labels, origin)).or_default() += 1,
-                None => drop(inactive.insert(reference)),
-            }
-        });
+        let Recount { shard, now_ms, next_ref, origins, empty_scrapes, missing, inactive, .. } =
+            &mut *recount;
+        let has_failed = |time: i64| empty_scrapes.contains(&time);
+        shard.visit_activity(
+            tenant,
+            (*now_ms - ACTIVE_MS, *next_ref),
+            &names,
+            &has_failed,
+            &mut |reference, labels| {
+                let origin = origins.of(reference);
+                if origin != WriteOrigin::External {
+                    missing.set(reference, WriteOrigin::External);
+                }
+                match labels {
+                    Some(labels) => *kinds.entry((labels, origin)).or_default() += 1,
+                    None => drop(inactive.insert(reference)),
+                }
+            },
+        );
         self.retain_uncounted(recount, tenant);
         for (labels, admitted) in &self.admitted {
             *kinds.entry((labels.clone(), admitted.origin)).or_default() += 1;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hashbrown::HashSet;
+use hashbrown::HashMap;
 use model::{Labels, MetricMetadata, STALE_NAN_BITS, TenantId};
 
 use crate::head::Head;
@@ -42,6 +42,7 @@ struct SourceSeries {
     active: Vec<(u64, u32, bool)>,
     /// Those that its latest staleness markers ended.
     ended_last: SeriesList,
+    ended_at: i64,
     inactive: Vec<u64>,
 }
 
@@ -67,7 +68,7 @@ impl SourceSeries {
                 Activity::Ended | Activity::Idle => found.inactive.push(reference),
             }
         }
-        found
+        Self { ended_at, ..found }
     }
 }
 
@@ -121,12 +122,14 @@ impl Shard {
 
     /// Gives `each` the ref of every series below `next_ref`, and its labels with these `names` if it is active: written after
     /// `since` (ms), and not ended. If `names` include the metric name, the series that a failed scrape ended are active too
-    /// while their target is down, since they are about to return. Blocks.
+    /// while their target is down, since they are about to return. Series with other target labels than their `up`, as with
+    /// `honor_labels`, are active if `was_failed_scrape` holds for the time of their markers. Blocks.
     pub fn visit_activity(
         &self,
         tenant: &TenantId,
         (since, next_ref): (i64, u64),
         names: &[String],
+        was_failed_scrape: &dyn Fn(i64) -> bool,
         each: &mut dyn FnMut(u64, Option<Labels>),
     ) {
         let _picking = self.picking.read();
@@ -137,24 +140,31 @@ impl Shard {
             (index, sources.map(|(id, _)| id).collect::<Vec<_>>())
         };
         // A large target has several sources with the same key, and `up` in one of them.
-        let (mut down, mut ended) = (HashSet::new(), Vec::new());
+        let (mut is_down, mut ended) = (HashMap::new(), Vec::new());
         for id in sources {
-            let SourceSeries { key, active, ended_last, inactive } =
+            let SourceSeries { key, active, ended_last, ended_at, inactive } =
                 SourceSeries::of(&self.state.read().head, id, since, next_ref);
             inactive.into_iter().for_each(|reference| each(reference, None));
-            ended.extend((!ended_last.is_empty()).then_some((key, ended_last)));
             let index = index.read();
             let mut labels_of = index.label_reader(Some(names));
             for (reference, sid, is_zero) in active {
                 let labels = labels_of(sid);
-                if is_zero && labels.metric_name() == "up" {
-                    down.insert(key);
+                if labels.metric_name() == "up" {
+                    *is_down.entry(key).or_default() |= is_zero;
                 }
                 each(reference, Some(labels));
             }
+            if was_failed_scrape(ended_at)
+                && ended_last.iter().any(|(_, sid)| labels_of(*sid).metric_name() == "up")
+            {
+                // The target was removed.
+                is_down.entry(key).or_insert(false);
+            }
+            ended.extend((!ended_last.is_empty()).then_some((key, ended_at, ended_last)));
         }
-        for (key, series) in ended {
-            let (index, is_down) = (index.read(), down.contains(&key));
+        for (key, ended_at, series) in ended {
+            let is_down = is_down.get(&key).copied().unwrap_or_else(|| was_failed_scrape(ended_at));
+            let index = index.read();
             let mut labels_of = index.label_reader(Some(names));
             series.into_iter().for_each(|(reference, sid)| each(reference, is_down.then(|| labels_of(sid))));
         }
