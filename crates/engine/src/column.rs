@@ -143,6 +143,13 @@ impl Charge {
         self.budget.charge(bytes)
     }
 
+    /// Returns up to `bytes` to the budget.
+    pub(crate) fn give_back(&mut self, bytes: u64) {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        self.budget.release(bytes);
+    }
+
     /// Takes over what `other` took.
     pub(crate) fn join(&mut self, mut other: Self) {
         if Arc::ptr_eq(&self.budget, &other.budget) {

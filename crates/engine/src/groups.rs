@@ -5,6 +5,7 @@
 //! and histograms) is decided at the end, over all. Not here: which group a column belongs to (`eval/aggregate.rs`),
 //! the bytes (`partial.rs`).
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -57,7 +58,8 @@ impl State {
             AggregateOp::Sum | AggregateOp::Avg => one + 4 * steps as u64,
             AggregateOp::Min | AggregateOp::Max => 8 * steps as u64,
             AggregateOp::Stddev | AggregateOp::Stdvar => Moments::bytes(steps),
-            AggregateOp::Quantile => 24 * steps as u64,
+            // A vector for each step, which allocates four values at least.
+            AggregateOp::Quantile => (24 + 32) * steps as u64,
             _ => 4 * steps as u64,
         }
     }
@@ -294,16 +296,19 @@ impl Groups {
         Ok(self.charge.take(taken)?)
     }
 
-    /// The columns of the groups; `quantiles` by step, for `quantile`. Adds the annotations that only the whole can
-    /// give.
+    /// The columns of the groups, one at a time, because a column can be larger than its group; `quantiles` by step, for
+    /// `quantile`. Adds the annotations that only the whole can give.
     pub(crate) fn finish(
         self,
         quantiles: &[f64],
         site: AggregationSite,
-        notes: &mut Annotations,
-    ) -> Vec<Column> {
-        let (op, steps) = (self.op, self.steps);
-        self.all.into_iter().map(|group| finish(op, steps, group, quantiles, site, notes)).collect()
+        notes: &RefCell<Annotations>,
+    ) -> impl Iterator<Item = Column> {
+        let Self { op, steps, all, mut charge, .. } = self;
+        all.into_iter().map(move |group| {
+            charge.give_back(State::bytes(op, steps));
+            finish(op, steps, group, quantiles, site, &mut notes.borrow_mut())
+        })
     }
 }
 

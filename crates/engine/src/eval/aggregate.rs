@@ -121,8 +121,7 @@ impl Evaluator<'_> {
             _ => Vec::new(),
         };
         let site = AggregationSite { span: group.inner.span };
-        let columns = groups.finish(&quantiles, site, &mut self.notes.borrow_mut());
-        for mut column in columns {
+        for mut column in groups.finish(&quantiles, site, &self.notes) {
             if !column.is_empty() {
                 sink(&mut column)?;
             }
