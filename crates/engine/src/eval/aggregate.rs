@@ -121,7 +121,7 @@ impl Evaluator<'_> {
             _ => Vec::new(),
         };
         let site = AggregationSite { span: group.inner.span };
-        for mut column in groups.finish(&quantiles, site, &self.notes) {
+        for mut column in groups.finish(&quantiles, site, self.notes) {
             if !column.is_empty() {
                 sink(&mut column)?;
             }
