@@ -90,3 +90,16 @@ fn a_series_with_more_labels_is_not_replaced() {
     end(&mut node, 1);
     assert_eq!(values(&*node.shard.reader(), "m"), [1.0]);
 }
+
+#[test]
+fn a_staleness_marker_among_the_new_samples_is_stored() {
+    let mut node = Node::new();
+    write(&mut node, "m", &[(START - 2000, 1.0), (START - 1000, 1.0), (START, 1.0)]);
+    begin(&mut node, 1, &[("__name__", "m"), ("instance", "a")], TimeRange::closed(START - 1000, START));
+    let samples = vec![(START - 1000, model::stale_nan()), (START, 2.0)];
+    let batch = floats([("m".to_owned(), "a".to_owned(), samples)]);
+    node.write(ShardBatch { origin: model::seam::WriteOrigin::Rule, ..batch });
+    end(&mut node, 1);
+    let stored = values(&*node.shard.reader(), "m");
+    assert!(matches!(stored[..], [1.0, marker, 2.0] if model::is_stale(marker)), "{stored:?}");
+}

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use model::seam::{RejectReason, ShardBatch, ShardSeries};
+use model::seam::{RejectReason, ShardBatch, ShardSeries, WriteOrigin};
 use model::text::beginning;
 use model::{Failure, Histogram, STALE_NAN_BITS, TenantId};
 
@@ -135,6 +135,7 @@ pub(in crate::shard) struct BatchOrder {
     pub(in crate::shard) window: Window,
     /// The sum of deltas is right in any order, and the standby of an HA pair only fills gaps.
     may_interleave: bool,
+    is_rule_output: bool,
     /// Of all in-order samples.
     newest: i64,
     /// How many samples, and series and timestamp of the first one.
@@ -151,7 +152,8 @@ impl BatchOrder {
             work.out_of_order.window(tenant, work.now_ms)
         };
         let may_interleave = batch.is_delta || work.is_filling;
-        Self { times, window, may_interleave, newest: NEVER, anomalies: BTreeMap::new() }
+        let is_rule_output = batch.origin == WriteOrigin::Rule;
+        Self { times, window, may_interleave, is_rule_output, newest: NEVER, anomalies: BTreeMap::new() }
     }
 
     /// Fails for a timestamp outside the accepted range.
@@ -198,7 +200,10 @@ impl BatchOrder {
         look_up: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
         let lookback = work.out_of_order.lookback_ms;
-        let continues = series.continues(timestamp, lookback, look_up);
+        // An aggregation that replaces the end of a series has deleted the samples by which it continued.
+        let is_replaced = self.is_rule_output
+            && series.place.is_some_and(|(source, slot)| work.head.sources[source].gone.contains(&slot));
+        let continues = !is_replaced && series.continues(timestamp, lookback, look_up);
         let mut note = |anomaly| self.anomalies.entry(anomaly).or_insert((0, series.at, timestamp)).0 += 1;
         let is_between = continues && !is_marker && series.precedes(timestamp, lookback, look_up);
         if is_between && !self.may_interleave && !series.is_scrape_report(work.head) {
