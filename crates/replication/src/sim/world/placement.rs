@@ -12,13 +12,15 @@ use crate::sim::scratch;
 /// Checks that each shard spans at least as many zones as have a node that was never lost or drained.
 #[derive(Default)]
 pub(super) struct ZoneChecker {
-    evicted: BTreeSet<NodeId>,
+    /// By name: repair may have moved the replicas of a lost node to other zones just before its replacement joins.
+    evicted: BTreeSet<String>,
 }
 
 impl ZoneChecker {
     pub(super) fn check(&mut self, cluster: &Cluster) -> CheckResult {
-        self.evicted.extend(cluster.lost.union(&cluster.drained));
-        let usable = cluster.storing().filter(|(node, _)| !self.evicted.contains(node));
+        let evicted = cluster.lost.union(&cluster.drained).filter_map(|node| cluster.members.get(node));
+        self.evicted.extend(evicted.map(|member| member.name.clone()));
+        let usable = cluster.storing().filter(|(_, member)| !self.evicted.contains(&member.name));
         let available: BTreeSet<_> = usable.map(|(_, member)| &member.zone).collect();
 
         for shard in cluster.replicas.keys() {
@@ -26,7 +28,8 @@ impl ZoneChecker {
                 cluster.staying(*shard).map(|(_, placed)| &cluster.members[&placed.node].zone).collect();
             if zones.len() < available.len() {
                 return Err(format!(
-                    "zones: shard {shard} is in {zones:?}, although {available:?} are available"
+                    "zones: shard {shard} is in {zones:?}, although {available:?} are available; evicted are {:?}",
+                    self.evicted
                 ));
             }
         }
@@ -149,5 +152,9 @@ fn a_replacement_waits_if_its_shards_have_outgrown_the_limit() -> CheckResult {
     })?;
 
     world.change_setting("retention-size", &format!("{LARGE_DISK}B"))?;
-    world.settle()
+    world.settle()?;
+    let replacement = world.nodes[2].node().expect("the node runs");
+    world.wait("the replacement has both shards", |world| {
+        world.cluster_on(0).replicas_on(replacement).len() == 2
+    })
 }
