@@ -25,6 +25,8 @@ const SHOP_PATH: &str = "/shop";
 const BROKEN_PATH: &str = "/broken";
 /// The tenant's alert that goes to `BROKEN_PATH`.
 const UNDELIVERABLE: &str = "Undeliverable";
+/// The tenant's first incident.
+const FIRST_OF_SHOP: usize = 1;
 /// An incident lasts for this many checkpoints, so that some span each fault.
 const OPEN_INCIDENTS: usize = 3;
 
@@ -107,6 +109,13 @@ impl Alerting {
 
     fn end_incident(&mut self, api: &Api, incident: usize) -> Result<()> {
         self.wait_for_notification(&incident.to_string(), "firing")?;
+        if incident == FIRST_OF_SHOP {
+            // Not earlier: until the lease holder has loaded the tenant's configuration, its alerts follow the operator's.
+            let alerts = json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
+            let request =
+                Request::post("/api/v2/alerts", "application/json", alerts.to_string().into_bytes());
+            api.with_user(User::Shop).send(&request)?;
+        }
         self.ended_ms[incident] = Some(now_ms());
         write_state(api, incident, 0.0)
     }
@@ -135,9 +144,7 @@ impl Workload for Alerting {
         shop.send(&request)?;
 
         self.receivers.refuse(BROKEN_PATH, 400);
-        let alerts = json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
-        shop.send(&Request::post("/api/v2/alerts", "application/json", alerts.to_string().into_bytes()))
-            .map(drop)
+        Ok(())
     }
 
     fn advance(&mut self, api: &Api) -> Result<()> {
@@ -177,7 +184,10 @@ impl Workload for Alerting {
             self.wait_for_notification(&incident.to_string(), "resolved")?;
         }
         self.wait_for_notification(slo::ALERT, "firing")?;
-        ensure!(!self.receivers.got(BROKEN_PATH).is_empty(), "the tenant's failing receiver was never tried");
+        wait_for("the tenant's failing receiver is tried", || {
+            ensure!(count <= FIRST_OF_SHOP || !self.receivers.got(BROKEN_PATH).is_empty());
+            Ok(())
+        })?;
         Ok(format!("alerting: {count} incidents and one SLO page in {} notifications", self.received().len()))
     }
 }
