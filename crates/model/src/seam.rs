@@ -37,7 +37,7 @@ pub use cluster::{
     ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ReplicaView,
     ShardStatus,
 };
-pub use delta::{DELTA_RECEIPTS, DeltaOrigin, visible_start};
+pub use delta::{ADMITTED_LATE, DELTA_RECEIPTS, DeltaOrigin, visible_start};
 pub use fence::{Fence, FencingToken};
 pub use ha::{HaConfig, HaFailover, HaPairStatus, HaReplica};
 pub use read::{

@@ -5,7 +5,7 @@
 //! | module | job |
 //! |---|---|
 //! | `evaluate`, `history` | chooses the ranges of one evaluation |
-//! | `checkpoint`, `succession` | what is aggregated from which inputs; what a new entry inherits |
+//! | `checkpoint`, `succession`, `relabeling` | what is aggregated from which inputs; what a new entry inherits |
 //! | `sweep` | reads older inputs again, to find changes |
 //! | `fold`, `first_sample`, `renamed`, `sum` | inputs → values by interval |
 //! | `outputs` | values → changes of the stored outputs |
@@ -19,6 +19,7 @@ mod first_sample;
 mod fold;
 mod history;
 mod outputs;
+mod relabeling;
 mod renamed;
 mod run;
 mod store;
@@ -211,18 +212,6 @@ impl Aggregation {
         )
     }
 
-    /// A hash of its relabeling, which decides to which output an input series belongs.
-    fn method(&self) -> String {
-        let describe = |rule: &RelabelRule| {
-            let config = rule.config();
-            let texts = [&config.separator, &config.regex, &config.target_label, &config.replacement];
-            serde_json::json!([config.action.as_str(), config.source_labels, texts, config.modulus])
-        };
-        let relabeling = [&self.input_relabeling, &self.output_relabeling]
-            .map(|rules| Vec::from_iter(rules.iter().map(describe)));
-        hash_of(&serde_json::json!([self.drop_input_labels, relabeling]).to_string())
-    }
-
     /// A hash of all that decides its outputs. It names the stored state, which therefore survives any other edit.
     pub fn id(&self) -> String {
         let selectors = Vec::from_iter(self.selectors.iter().map(|(text, _)| text));
@@ -231,7 +220,7 @@ impl Aggregation {
             &serde_json::json!([
                 selectors,
                 self.suffix(),
-                self.method(),
+                hash_of(&self.encode_relabeling().to_string()),
                 outputs,
                 self.quantiles,
                 self.staleness_interval,

@@ -5,6 +5,8 @@
 
 /// Start timestamps up to this one (about 7000 BC) are identities and receipts of deltas, not times.
 pub const DELTA_RECEIPTS: i64 = -(1 << 48);
+/// The start timestamp with which a shard's leader marks the first sample of a series that a limit had rejected.
+pub const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
 /// Start timestamps up to this one are packed [`DeltaOrigin`]s.
 const ORIGINS: i64 = -(1 << 60);
 

@@ -2,10 +2,8 @@
 
 use std::collections::HashSet;
 
-use model::seam::{DELTA_RECEIPTS, ShardBatch, ShardSeries};
+use model::seam::{ADMITTED_LATE, ShardBatch, ShardSeries};
 
-/// The start timestamp of such a sample. It is unknown to users, like the receipts of deltas below it.
-const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
 /// A generation ends with so many series, about 5 MB, or after so many ms. A series that is still sent is rejected again.
 const GENERATION_SIZE: usize = 400_000;
 const GENERATION_MS: i64 = 3_600_000;

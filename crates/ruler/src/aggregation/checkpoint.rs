@@ -94,11 +94,13 @@ impl Bucket {
 /// Times are in ms, and are ends of intervals.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Checkpoint {
-    /// The entry's selectors and [`Aggregation::method`], for an entry that succeeds it.
+    /// The entry's selectors and relabeling, for an entry that succeeds it.
     pub(super) selectors: Vec<String>,
-    pub(super) method: String,
+    pub(super) relabeling: Value,
     /// The selectors of the entries that it succeeds, each with the time up to which that one has run.
     pub(super) earlier: Vec<(String, i64)>,
+    /// Their relabeling where it was another, in the same form, newest first.
+    pub(super) earlier_relabeling: Vec<(Value, i64)>,
     /// The outputs of those entries lack inputs up to this time.
     pub(super) inherited_gap_until: i64,
     /// The history ends here.
@@ -128,7 +130,8 @@ impl Checkpoint {
         };
         let record = json!({
             "selectors": self.selectors,
-            "method": self.method,
+            "relabeling": self.relabeling,
+            "earlier_relabeling": self.earlier_relabeling,
             "earlier": self.earlier,
             "inherited_gap_until": self.inherited_gap_until,
             "start": self.start,
@@ -158,7 +161,9 @@ impl Checkpoint {
                 });
             Ok(Self {
                 selectors: serde_json::from_value(field("selectors"))?,
-                method: serde_json::from_value(field("method"))?,
+                relabeling: field("relabeling"),
+                earlier_relabeling: serde_json::from_value::<Option<_>>(field("earlier_relabeling"))?
+                    .unwrap_or_default(),
                 earlier: serde_json::from_value(field("earlier"))?,
                 inherited_gap_until: serde_json::from_value(field("inherited_gap_until"))?,
                 start: serde_json::from_value(field("start"))?,

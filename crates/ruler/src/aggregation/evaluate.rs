@@ -186,9 +186,17 @@ impl Evaluation<'_> {
         partition: Partition,
         buckets: Vec<TimeRange>,
     ) -> Result<Option<InputFold>, Failure> {
-        let known = self.memory.last_series.iter().chain(&self.memory.before_deletion).cloned().collect();
-        InputFold::read(self.store, (self.spec, &self.inputs), range, partition, Tallies::new(buckets), known)
-            .await
+        let read = |spec, range, buckets| {
+            let known = self.memory.last_series.iter().chain(&self.memory.before_deletion).cloned().collect();
+            InputFold::read(self.store, (spec, &self.inputs), range, partition, Tallies::new(buckets), known)
+        };
+        let Some(mut fold) = read(self.spec, range, buckets).await? else { return Ok(None) };
+        let parts: Vec<_> = self.inputs.relabeled_parts(range).collect();
+        for (spec, part) in parts {
+            let Some(part) = read(spec, part, Vec::new()).await? else { return Ok(None) };
+            fold.relabeled_parts.push(part);
+        }
+        Ok(Some(fold))
     }
 
     pub(super) async fn write(&mut self, fold: InputFold, purpose: Purpose<'_>) -> Result<Written, Failure> {
@@ -360,7 +368,7 @@ impl Evaluation<'_> {
             }
             is_incomplete |= fold.has_unusable_samples;
             let written = self.write(fold, Purpose::Revise).await?;
-            is_incomplete |= written.conflict.is_some();
+            is_incomplete |= written.conflict.is_some() || written.left_out_series;
             rejection = rejection.or(written.rejection);
         }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use model::seam::{DELTA_RECEIPTS, SeriesData};
+use model::seam::{ADMITTED_LATE, SeriesData};
 use model::{Failure, Labels, TimeRange};
 
 use super::renamed::{RenamedSeries, target_of};
@@ -20,8 +20,6 @@ pub(super) const NEARBY: i64 = 5 * MINUTE;
 /// A counter is new if its rate explains its first value within this time, or within `SCRAPES` of its scrape intervals.
 const YOUNG: i64 = 2 * MINUTE;
 const SCRAPES: i64 = 4;
-/// The start timestamp with which a shard's leader marks a series that a limit had rejected.
-const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
 
 /// The label hashes of series that were stored at a time. A first sample after it shows that the earlier ones were deleted.
 pub(super) type KnownSeries = (i64, Arc<HashSet<u64>>);

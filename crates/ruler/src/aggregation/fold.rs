@@ -24,7 +24,9 @@ pub(super) struct Inputs {
     own: Vec<Vec<Matcher>>,
     /// Each with the time up to which its series count.
     earlier: Vec<(Vec<Matcher>, i64)>,
-    /// The history has only the entry's own series.
+    /// The entry with the relabeling that was in force up to a time, newest first.
+    earlier_relabeling: Vec<(Arc<Aggregation>, i64)>,
+    /// The history has only the entry's own series and relabeling.
     start: i64,
 }
 
@@ -32,7 +34,25 @@ impl Inputs {
     pub(super) fn new(spec: &Aggregation, checkpoint: &Checkpoint) -> Result<Arc<Self>, Failure> {
         let earlier = checkpoint.earlier.iter().map(|(text, until)| Ok((succession::parse(text)?, *until)));
         let earlier = earlier.collect::<Result<_, Failure>>()?;
-        Ok(Arc::new(Self { own: spec.inputs(), earlier, start: checkpoint.start }))
+        let mut earlier_relabeling = Vec::new();
+        for (encoded, until) in &checkpoint.earlier_relabeling {
+            earlier_relabeling.push((Arc::new(spec.with_relabeling(encoded)?), *until));
+        }
+        Ok(Arc::new(Self { own: spec.inputs(), earlier, earlier_relabeling, start: checkpoint.start }))
+    }
+
+    /// The beginnings of `range` that had another relabeling, longest first.
+    pub(super) fn relabeled_parts(
+        &self,
+        range: TimeRange,
+    ) -> impl Iterator<Item = (&Arc<Aggregation>, TimeRange)> {
+        let parts = self
+            .earlier_relabeling
+            .iter()
+            .filter(move |(_, until)| (self.start..*until).contains(&range.after));
+        parts.map(move |(spec, until)| {
+            (spec, TimeRange { after: range.after, until: range.until.min(*until) })
+        })
     }
 
     pub(super) fn own(&self) -> &[Vec<Matcher>] {
@@ -70,6 +90,10 @@ impl Inputs {
     /// Whether the entries that it succeeds did not have this series after `time`.
     fn is_added(&self, labels: &Labels, time: i64) -> bool {
         !self.earlier.iter().any(|(matchers, until)| *until > time && matches_all(matchers, labels))
+            || self
+                .earlier_relabeling
+                .iter()
+                .any(|(spec, until)| *until > time && spec.group_of(labels).is_none())
     }
 }
 
@@ -91,8 +115,15 @@ impl Partition {
         [self.number, self.number + self.count].map(|number| Self { number, count: self.count * 2 })
     }
 
-    fn contains(self, group: &Labels) -> bool {
-        self.count == 1 || group.hash128() % self.count == self.number
+    fn contains(self, spec: &Aggregation, group: &Labels) -> bool {
+        if self.count == 1 {
+            return true;
+        }
+        // Groups of different relabelings that write the same output belong together, so its labels divide them first.
+        let output = spec.outputs.first().and_then(|output| spec.output_labels(group, *output));
+        let hash =
+            group.hash128() << u16::BITS | u128::from(output.as_ref().unwrap_or(group).hash128() as u16);
+        hash % self.count == self.number
     }
 }
 
@@ -185,11 +216,13 @@ impl OutputGroup {
 
 /// The inputs of a range of whole intervals.
 pub(super) struct InputFold {
-    spec: Arc<Aggregation>,
+    pub(super) spec: Arc<Aggregation>,
     inputs: Arc<Inputs>,
     partition: Partition,
     pub(super) range: TimeRange,
     pub(super) groups: HashMap<Labels, OutputGroup>,
+    /// Of [`Inputs::relabeled_parts`].
+    pub(super) relabeled_parts: Vec<InputFold>,
     pub(super) tallies: Tallies,
     /// The label hashes of the series that were read.
     pub(super) series: HashSet<u64>,
@@ -221,6 +254,7 @@ impl InputFold {
             partition,
             range,
             groups: HashMap::new(),
+            relabeled_parts: Vec::new(),
             tallies,
             series: HashSet::new(),
             known,
@@ -264,7 +298,8 @@ impl InputFold {
     /// Adds the samples that a series has in `part`, if it is an input at that time.
     fn add(&mut self, series: &SeriesData, part: TimeRange, period: TimeRange) {
         let (spec, intervals) = (Arc::clone(&self.spec), self.intervals());
-        let Some(labels) = spec.group_of(&series.labels).filter(|group| self.partition.contains(group))
+        let Some(labels) =
+            spec.group_of(&series.labels).filter(|group| self.partition.contains(&spec, group))
         else {
             return;
         };

@@ -136,8 +136,26 @@ impl Aggregation {
         all
     }
 
-    /// The output series of a fold, without those that cannot be stored.
-    fn all_computed_series(&self, fold: InputFold, written: &mut Written) -> Vec<Computed> {
+    /// The output series of a fold. Before an edit of the relabeling, those that existed then have the values of that time.
+    fn all_computed_series(&self, mut fold: InputFold, written: &mut Written) -> Vec<Computed> {
+        let parts = std::mem::take(&mut fold.relabeled_parts);
+        let mut all = self.storable_series(fold, written);
+        for part in parts {
+            let positions: HashMap<Labels, usize> =
+                all.iter().map(|series| series.labels.clone()).zip(0..).collect();
+            // The conflicts of a relabeling were reported while it was in force.
+            for earlier in Arc::clone(&part.spec).storable_series(part, &mut Written::default()) {
+                match positions.get(&earlier.labels) {
+                    Some(position) => written.left_out_series |= all[*position].begin_with(earlier),
+                    None => all.push(earlier),
+                }
+            }
+        }
+        all
+    }
+
+    /// The output series of a fold under this relabeling, without those that cannot be stored.
+    fn storable_series(&self, fold: InputFold, written: &mut Written) -> Vec<Computed> {
         let input_names: HashSet<String> =
             fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
@@ -196,6 +214,19 @@ struct Stored {
 }
 
 impl Computed {
+    /// Takes its first intervals from `earlier`. Returns whether that leaves some of its inputs out.
+    fn begin_with(&mut self, earlier: Self) -> bool {
+        let mut differs = false;
+        for (own, theirs) in self.values.iter_mut().zip(earlier.values) {
+            differs |=
+                own.as_ref().is_some_and(|own| theirs.as_ref().is_none_or(|theirs| !own.is_close_to(theirs)));
+            *own = theirs;
+        }
+        self.is_live.iter_mut().zip(earlier.is_live).for_each(|(own, theirs)| *own = theirs);
+        self.zero = self.zero.take().or(earlier.zero);
+        differs && self.has_added_series
+    }
+
     /// A total that changes continues to the end of the range if it `extends`, so that a query of the present finds it even
     /// when all its senders lag.
     fn compare(self, stored: Stored, (range, interval): (TimeRange, i64), extends: bool) -> Difference {

@@ -76,7 +76,7 @@ impl Aggregation {
             .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
         Ok(Checkpoint {
             selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
-            method: self.method(),
+            relabeling: self.encode_relabeling(),
             done: time - self.interval,
             settled: time,
             frozen: if self.has_totals() { self.align(settled_until) } else { 0 },
@@ -86,7 +86,7 @@ impl Aggregation {
 
     /// The checkpoint before the first evaluation, which is at `time`.
     pub(super) fn first_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
-        let method = self.method();
+        let relabeling = self.encode_relabeling();
         let done = predecessors.iter().map(|other| other.done).fold(time - self.interval, i64::max);
         let is_succeeded = |old: &Checkpoint| {
             let has_run_after = |new: &Checkpoint| {
@@ -99,9 +99,22 @@ impl Aggregation {
         // What they have not settled stays open, unless they ended long ago.
         let bound = self.align(time - self.settle);
         let open = latest().map(|other| other.settled).fold(bound, i64::min).max(self.align(bound - DAY));
-        // Outputs that were computed in another way stay as they are.
-        let fixed = latest().map(|other| if other.method == method { other.frozen } else { other.done });
+        // Outputs stay as they are unless one relabeling explains them all, which it may not where entries are merged.
+        let is_explained = |other: &Checkpoint| {
+            !other.relabeling.is_null() && latest().all(|third| third.relabeling == other.relabeling)
+        };
+        let fixed = latest().map(|other| if is_explained(other) { other.frozen } else { other.done });
         let start = fixed.fold(open, i64::max).min(done);
+
+        let mut earlier_relabeling = Vec::new();
+        if let Some(last) = latest().filter(|other| is_explained(other)).max_by_key(|other| other.done) {
+            earlier_relabeling.push((last.relabeling.clone(), last.done));
+            earlier_relabeling
+                .extend(last.earlier_relabeling.iter().filter(|(_, until)| *until > start).cloned());
+            if last.relabeling == relabeling {
+                earlier_relabeling.remove(0);
+            }
+        }
 
         let selectors = |other: &Checkpoint| {
             let own = other.selectors.iter().map(|text| (text.clone(), other.done));
@@ -125,8 +138,9 @@ impl Aggregation {
         };
         Checkpoint {
             selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
-            method,
+            relabeling,
             earlier,
+            earlier_relabeling,
             inherited_gap_until: gaps.max().unwrap_or(0),
             start,
             history_until: Some(0),

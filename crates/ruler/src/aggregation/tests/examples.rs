@@ -189,6 +189,70 @@ async fn a_narrowed_entry_continues_its_total_and_counts_what_lagged_at_the_edit
     assert_eq!((world.total(), world.late, world.kept_days(&narrow)), (2005.0, 0, 0));
 }
 
+fn relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRule {
+    let mut config = relabel::RelabelConfig { action, regex: regex.into(), ..Default::default() };
+    config.source_labels = vec![source.into()];
+    if action == relabel::Action::Replace {
+        (config.target_label, config.replacement) = ("team".into(), "new".into());
+    }
+    RelabelRule::new(config, relabel::NameScheme::Utf8).unwrap()
+}
+
+#[tokio::test]
+async fn samples_that_lag_across_an_edit_of_the_relabeling_count_as_they_would_have() {
+    let plain = spec(&["m"], &[Total, Increase]);
+    let dropping =
+        with(&plain, |spec| spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]);
+    let mut world = World::default();
+    world.count(&pod("a"), -999..-99);
+    world.count(&pod("b"), -999..-9);
+    world.run_all(&plain, 0..1).await;
+    world.run_all(&dropping, 1..6).await;
+    // The edit is reverted, and then both senders catch up.
+    world.run_all(&plain, 6..9).await;
+    assert_eq!(world.total(), 1890.0);
+
+    world.count(&pod("a"), -99..12);
+    world.count(&pod("b"), -9..12);
+    world.run_all(&plain, 9..12).await;
+    assert_eq!((world.total(), world.late), (1011.0 + 1006.0, 0));
+    let increases = world.output("increase");
+    assert_eq!(increases.len(), 1011);
+    assert_eq!(increases[998..1007], [2.0, 2.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 2.0]);
+}
+
+#[tokio::test]
+async fn an_output_that_relabeling_renames_ends_with_what_lagged() {
+    let plain = spec(&["m"], &[Total]);
+    let renaming = with(&plain, |spec| {
+        spec.output_relabeling = vec![relabel_rule(relabel::Action::Replace, "team", "")]
+    });
+    let mut world = World::default();
+    world.count(&pod("a"), -999..-59);
+    world.run_all(&plain, 0..1).await;
+    world.run_all(&renaming, 1..4).await;
+    world.count(&pod("a"), -59..6);
+    world.run_all(&renaming, 4..6).await;
+
+    let renamed =
+        world.values(&Labels::empty().with(METRIC_NAME, "m:1m_without_pod_total").with("team", "new"));
+    assert_eq!((world.total(), renamed.len(), renamed[1004].1, world.late), (1000.0, 1005, 1005.0, 0));
+    assert_eq!(world.kept_days(&renaming), 0);
+}
+
+#[tokio::test]
+async fn inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
+    let plain = spec(&["m"], &[Total]);
+    let dropping =
+        with(&plain, |spec| spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]);
+    let mut world = World::default();
+    world.count(&pod("a"), -2 * DAY_MINUTES + 1..1);
+    world.count(&pod("b"), -2 * DAY_MINUTES + 1..1);
+    world.run_all(&dropping, 0..1).await;
+    world.run_all(&plain, 1..4).await;
+    assert_eq!((world.total(), world.kept_days(&plain)), (2880.0, 2));
+}
+
 #[tokio::test]
 async fn a_widened_entry_keeps_the_history_that_its_outputs_lack() {
     let (narrow, mut world) = (spec(&["m{pod='a'}"], &[Total]), World::default());
