@@ -108,6 +108,23 @@ fn deltas_with_the_same_timestamp_are_all_counted() {
 }
 
 #[test]
+fn a_second_worker_with_the_same_resource_and_milliseconds_is_no_retry() {
+    let mut node = Node::new();
+    node.write(deltas_of(0, &[(0, 1000, 1)]));
+    let first = deltas_of(0, &[(1000, 2000, 1)]);
+    let mut second = first.clone();
+    let origin = DeltaOrigin::new(START + 1000, START + 2000, 1, 77).pack();
+    (second.starts[0], second.histogram_starts[0]) = (origin, origin);
+    for _retry in 0..2 {
+        for batch in [&first, &second, &first, &second] {
+            assert!(node.write(batch.clone()).rejected.is_empty());
+        }
+        assert_eq!(totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
+        node.crash();
+    }
+}
+
+#[test]
 fn a_delta_without_a_free_millisecond_is_rejected() {
     let mut node = Node::new();
     node.write(deltas_of(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));

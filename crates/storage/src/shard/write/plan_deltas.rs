@@ -21,6 +21,7 @@ use super::delta_receipt::Receipt;
 use super::lookup::SampleLookup;
 use super::plan_order::{BatchOrder, RETRY};
 use super::planner::{PendingBatch, PlanWork, Planner, Resolved};
+use super::recent_deltas::RecentDeltas;
 use crate::entry::SlotId;
 use crate::head::DAY_MS;
 use crate::head::source::{NEVER, StoredSample};
@@ -79,6 +80,7 @@ struct Accumulator<'a, 'b> {
     cumulative: ShardBatch,
     totals: Vec<RunningTotal>,
     rejected: Vec<(usize, i64, RejectReason)>,
+    recent: &'a mut RecentDeltas,
 }
 
 impl Planner {
@@ -96,12 +98,11 @@ impl Planner {
         (cumulative.samples, cumulative.starts) = Default::default();
         (cumulative.histograms, cumulative.histogram_starts) = Default::default();
         let order = BatchOrder::new(work, batch, tenant);
-        let mut accumulator =
-            Accumulator { order, look_up, cumulative, totals: Vec::new(), rejected: Vec::new() };
-        for (at, deltas) in deltas_by_series(batch, &resolved).iter().enumerate() {
+        let mut places = Vec::with_capacity(resolved.len());
+        for (at, resolved) in resolved.iter().enumerate() {
             // A total must not build on an entry that may never be committed.
             let in_flight = || Failure::unavailable("earlier deltas of a series are being committed", RETRY);
-            let (place, newest) = match resolved[at] {
+            let place_and_newest = match *resolved {
                 Resolved::Unknown => (None, NEVER),
                 Resolved::Pending { .. } => return Err(ShardWriteError::Failed(in_flight())),
                 Resolved::Known { place, .. } => {
@@ -112,6 +113,15 @@ impl Planner {
                     (Some(place).filter(|_| series.newest != NEVER), series.newest)
                 }
             };
+            places.push(place_and_newest);
+        }
+
+        let recent = &mut self.recent_deltas;
+        let mut accumulator =
+            Accumulator { order, look_up, cumulative, totals: Vec::new(), rejected: Vec::new(), recent };
+        for (at, (deltas, (place, newest))) in
+            deltas_by_series(batch, &resolved).iter().zip(places).enumerate()
+        {
             accumulator.add_series(at, place, newest, deltas);
         }
         let Accumulator { cumulative, totals, rejected, .. } = accumulator;
@@ -244,7 +254,11 @@ impl Accumulator<'_, '_> {
         let (previous, before) = self.total_before(place, delta.timestamp).unzip();
         let includes_it = is_same(value, &sum(before.as_ref(), &delta.value));
         match receipt {
-            Some(_) => includes_it && previous == delta.start(),
+            Some(_) => {
+                includes_it
+                    && previous == delta.start()
+                    && !self.recent.has_other_point(place, delta.timestamp, delta.origin.point)
+            }
             // An older leader marked an out-of-order delta with an out-of-order sample alone.
             None => includes_it || !self.look_up.has_in_order(place, delta.timestamp..=delta.timestamp),
         }
@@ -254,6 +268,9 @@ impl Accumulator<'_, '_> {
     fn append(&mut self, series: &mut Series, timestamp: i64, delta: &Delta) {
         let is_consecutive =
             series.total.is_some() && timestamp == delta.timestamp && delta.start() == Some(series.newest);
+        if let Some(place) = series.place.filter(|_| is_consecutive) {
+            self.recent.insert(place, timestamp, delta.origin.point);
+        }
         if series.total.is_none() {
             // Without it, `increase` and aggregations would take the first delta for the counter's earlier life.
             let earliest =
