@@ -42,6 +42,8 @@ struct Shared {
     /// Queries may not take the process above this, bytes.
     ceiling: u64,
     resident_bytes: fn() -> Option<u64>,
+    /// Returns the allocator's unused pages to the kernel.
+    purge: fn(),
     state: Mutex<State>,
     /// Notified when memory is freed, or a query has to yield.
     changed: Condvar,
@@ -59,6 +61,8 @@ struct State {
     /// The most that was held in the current window and in the one before.
     peaks: [u64; 2],
     window_start: Instant,
+    /// What queries have taken and freed since the last purge, bytes.
+    turnover: u64,
 }
 
 /// The anonymous resident memory of this process, bytes: the kernel cannot reclaim it.
@@ -71,27 +75,30 @@ fn resident_bytes() -> Option<u64> {
 /// Without a limit.
 impl Default for QueryMemory {
     fn default() -> Self {
-        Self::measured_by(1 << 60, u64::MAX, || None)
+        Self::measured_by(1 << 60, u64::MAX, || None, || ())
     }
 }
 
 impl QueryMemory {
-    /// Queries share `budget` bytes, or less while that would take the process above 90 % of `node_bytes`.
-    pub fn new(budget: u64, node_bytes: u64) -> Self {
-        Self::measured_by(budget, node_bytes / 10 * 9, resident_bytes)
+    /// Queries share `budget` bytes, or less while that would take the process above 90 % of `node_bytes`. `purge` returns
+    /// the allocator's unused pages to the kernel.
+    pub fn new(budget: u64, node_bytes: u64, purge: fn()) -> Self {
+        Self::measured_by(budget, node_bytes / 10 * 9, resident_bytes, purge)
     }
 
-    fn measured_by(budget: u64, ceiling: u64, resident_bytes: fn() -> Option<u64>) -> Self {
+    fn measured_by(budget: u64, ceiling: u64, resident_bytes: fn() -> Option<u64>, purge: fn()) -> Self {
         let state = State {
             ledger: Ledger::new(budget),
             measured_at: None,
             peaks: [0; 2],
             window_start: Instant::now(),
+            turnover: 0,
         };
         Self(Arc::new(Shared {
             budget,
             ceiling,
             resident_bytes,
+            purge,
             state: Mutex::new(state),
             changed: Condvar::new(),
             next_id: AtomicU64::new(0),
@@ -169,6 +176,18 @@ impl Shared {
         }
         let before = self.held.set(total.cast_signed()).cast_unsigned();
         state.peaks[0] = state.peaks[0].max(total).max(before);
+        state.turnover += before.abs_diff(total);
+    }
+
+    /// To be called before a query allocates what others have freed. The allocator keeps freed pages for a second, and only
+    /// for the threads of one arena, so queries that take turns would occupy several times the budget. Growth counts
+    /// too, because a purge skips an arena that the allocator's background thread is working on.
+    fn purge_freed(&self, mut state: MutexGuard<'_, State>) {
+        if state.turnover >= self.budget / 8 {
+            state.turnover = 0;
+            drop(state);
+            (self.purge)();
+        }
     }
 
     fn make_yield(&self, state: &mut State, id: u64) {

@@ -376,8 +376,11 @@ async fn the_limits_of_a_tenant_replace_the_flags_on_all_nodes() {
 #[tokio::test]
 async fn a_rule_takes_the_memory_of_ad_hoc_queries_on_other_nodes() {
     const BUDGET: u64 = 8 << 20;
-    let three =
-        cluster(3, false, &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX), ..Config::default() });
+    let three = cluster(
+        3,
+        false,
+        &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX, || ()), ..Config::default() },
+    );
     let (text, grid) = ("sum(sort(c_total))", (0, 1_000_000, 100));
     // A response of the same tenant fills the budget, which these nodes share.
     let slow_client = options();

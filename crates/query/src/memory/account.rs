@@ -133,6 +133,9 @@ impl Account {
                 left => _ = self.shared.changed.wait_for(&mut state, left),
             }
         }
+        if threads::is_computing() {
+            self.shared.purge_freed(state);
+        }
         self.check()
     }
 

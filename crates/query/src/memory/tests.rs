@@ -1,3 +1,5 @@
+//! Which queries yield their memory to which, and when they restart.
+
 use model::Code;
 use model::seam::MemoryAccount as _;
 
@@ -8,7 +10,7 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 fn memory() -> QueryMemory {
-    QueryMemory::measured_by(80 * MIB, u64::MAX, || None)
+    QueryMemory::measured_by(80 * MIB, u64::MAX, || None, || ())
 }
 
 fn holding(memory: &QueryMemory, tenant: &str, mib: u64) -> Arc<Account> {
@@ -86,7 +88,8 @@ async fn a_query_that_fits_waits_neither_for_a_margin_nor_behind_one_that_does_n
 #[test]
 fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
     static RESIDENT: AtomicU64 = AtomicU64::new(0);
-    let memory = QueryMemory::measured_by(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)));
+    let memory =
+        QueryMemory::measured_by(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)), || ());
     let (query, rule) = (holding(&memory, "a", 40), holding(&memory, "rule", 20));
     for (resident, has_yielded) in [(200, false), (260, true)] {
         RESIDENT.store(resident * MIB, Ordering::Relaxed);
@@ -95,6 +98,20 @@ fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
         assert_eq!(query.has_yielded(), has_yielded);
     }
     rule.grow_to(70 * MIB).unwrap();
+}
+
+#[tokio::test]
+async fn freed_memory_is_purged_before_the_next_query_takes_it() {
+    static PURGES: AtomicU64 = AtomicU64::new(0);
+    let purge = || _ = PURGES.fetch_add(1, Ordering::Relaxed);
+    let memory = QueryMemory::measured_by(80 * MIB, u64::MAX, || None, purge);
+    let take_turns = move || {
+        [3, 3, 3, 60, 1, 1].map(|mib| {
+            let _query = holding(&memory, "a", mib);
+            PURGES.load(Ordering::Relaxed)
+        })
+    };
+    assert_eq!(crate::scheduler::threads::spawn(take_turns).await.unwrap(), [0, 0, 1, 2, 3, 3]);
 }
 
 /// A query of the simulation.

@@ -514,7 +514,7 @@ fn replication_config(
 pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
     let sizes = flags.sizes.resolve();
     query::Config {
-        memory: query::QueryMemory::new(sizes.query_budget, sizes.memory),
+        memory: query::QueryMemory::new(sizes.query_budget, sizes.memory, super::process::purge_unused_pages),
         timeout: Duration::from_millis(flags.query_timeout.0.unsigned_abs()),
         max_concurrency: flags.query_concurrency.max(1),
         max_memory_bytes: flags.query_memory.0,

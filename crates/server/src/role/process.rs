@@ -33,6 +33,20 @@ pub(super) fn give_memory_back() {
     }
 }
 
+/// Returns the pages that the allocator keeps for later use to the system now.
+pub(super) fn purge_unused_pages() {
+    use std::ptr::null_mut;
+
+    // 4096 is `MALLCTL_ARENAS_ALL`.
+    let command = c"arena.4096.purge";
+    #[allow(unsafe_code, reason = "tikv-jemalloc-ctl cannot send a command without a value")]
+    // SAFETY: the name ends with a zero byte, and the command neither reads nor writes a value.
+    let code = unsafe { tikv_jemalloc_sys::mallctl(command.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+    if code != 0 {
+        tracing::warn!(code, "failed to return freed query memory to the system");
+    }
+}
+
 /// Starts the program again in this process, with the same arguments: whoever supervises it sees nothing end. Returns only where that
 /// fails.
 pub(super) fn start_again() -> std::io::Error {
