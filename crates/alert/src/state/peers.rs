@@ -7,16 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::Matcher;
 use model::scope::{GLOBAL, SCOPE_LABEL};
 use serde::{Deserialize, Serialize};
 
 use super::log::reason;
-use super::{GroupId, LogEntry, LogKey, MAX_SILENCES, State, group_key};
-use crate::{Alert, Config, Route, Silence, SilenceState, matches_value};
+use super::{GroupId, LogEntry, LogKey, State, group_key};
+use crate::{Alert, Config, Route, Silence};
 
-/// The annotation of a silence that was copied from another region, and mutes only global alerts.
-pub const COPIED_FROM: &str = "copied_from_region";
 /// How often a deferred flush looks at the notification log, ms.
 const RECHECK: i64 = 1_000;
 
@@ -41,18 +38,10 @@ impl State {
         names: &BTreeSet<String>,
         is_visible: impl Fn(&Silence) -> bool,
     ) -> SharedState {
-        let may_match = |silence: &&Arc<Silence>| {
-            let allows = |name: &str, value: &str| {
-                silence.matchers.iter().all(|one| one.name() != name || matches_value(one, value))
-            };
-            is_visible(silence)
-                && allows(SCOPE_LABEL, GLOBAL)
-                && names.iter().any(|name| allows("alertname", name))
-        };
         let log = self.log.iter().filter(|(key, _)| is_global_group(key));
         SharedState {
             log: log.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
-            silences: self.silences.values().filter(may_match).cloned().collect(),
+            silences: self.shared_silences(names, is_visible),
         }
     }
 
@@ -63,31 +52,7 @@ impl State {
                 self.log.insert(key.clone(), entry.clone());
             }
         }
-        let mut left_out = 0;
-        for silence in &peer.silences {
-            let mut copy = Silence::clone(silence);
-            match self.silences.get(&silence.id) {
-                Some(own) if own.updated_at >= silence.updated_at => continue,
-                Some(own) => {
-                    (copy.matchers, copy.annotations) = (own.matchers.clone(), own.annotations.clone())
-                }
-                None if silence.span(now) == SilenceState::Expired => continue,
-                None if self.silences.len() >= MAX_SILENCES => {
-                    left_out += 1;
-                    continue;
-                }
-                None => {
-                    let scope = Matcher::equal(SCOPE_LABEL, GLOBAL);
-                    if !copy.matchers.contains(&scope) {
-                        copy.matchers.insert(0, scope);
-                    }
-                    copy.annotations.entry(COPIED_FROM.to_owned()).or_insert_with(|| region.to_owned());
-                }
-            }
-            self.silences.insert(copy.id.clone(), Arc::new(copy));
-            self.index.reset();
-        }
-        left_out
+        self.merge_silences(region, &peer.silences, now)
     }
 
     fn is_superseded_by(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
