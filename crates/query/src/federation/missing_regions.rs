@@ -49,6 +49,7 @@ pub struct MissingRegions {
     asked: bool,
     /// Why, by region.
     noted: Arc<Mutex<BTreeMap<String, String>>>,
+    incomplete: Arc<Mutex<BTreeSet<String>>>,
     pub(crate) warnings: Warnings,
 }
 
@@ -72,7 +73,17 @@ impl MissingRegions {
         self.noted.lock().keys().cloned().collect()
     }
 
-    /// A sentence for each of them, and what the other regions warn of.
+    /// Notes that `region` responded, but warned that its result may lack data.
+    pub fn note_incomplete(&self, region: String) {
+        self.incomplete.lock().insert(region);
+    }
+
+    /// The regions that responded with a result that may lack data, sorted.
+    pub fn incomplete_regions(&self) -> Vec<String> {
+        self.incomplete.lock().iter().cloned().collect()
+    }
+
+    /// A sentence for each missing region, and what the other regions warn of.
     pub fn list(&self) -> Vec<String> {
         self.noted.lock().values().cloned().chain(self.warnings.list()).collect()
     }
