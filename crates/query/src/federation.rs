@@ -8,6 +8,7 @@ pub(crate) mod config;
 pub(crate) mod digests;
 mod external;
 pub(crate) mod foreign;
+mod gate;
 pub(crate) mod global_series;
 mod identity;
 mod link;
@@ -33,10 +34,11 @@ use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, Shard
 
 use crate::distributed::lookup::{LOOKUP, Lookup};
 use digests::Digests;
+use gate::{Gate, RequestClass};
 use local::LocalRegion;
 use missing_regions::Warnings;
 use region_label::RegionLabelledSource;
-use transport::{REGION_LABEL, RegionLink, RegionTransport};
+use transport::{REGION_LABEL, RegionLink};
 
 /// A region of a federation.
 #[derive(Clone)]
@@ -58,8 +60,8 @@ pub struct Region {
     pub link: Arc<dyn RegionLink>,
     /// Whether an answer without it is an error, unless a partial one was asked for.
     pub required: bool,
-    /// The way there.
-    pub transport: Arc<dyn RegionTransport>,
+    /// The way there for the parts of queries.
+    gate: Arc<Gate>,
     /// Its series as they are stored, for who wants them so.
     pub raw: Arc<dyn SeriesSource>,
 }
@@ -147,16 +149,17 @@ impl Federation {
     }
 }
 
-/// The request with the region's label on all that it reads, and whose series it is about.
-fn labelled(request: &[u8], label: Option<(String, String)>) -> Result<(TenantId, Vec<u8>), Failure> {
+/// The request with the region's label on all that it reads, with its tenant and its class.
+fn labelled(request: &[u8], label: Option<(String, String)>) -> Result<(TenantId, RequestClass, Vec<u8>), Failure> {
     match request.split_first() {
         Some((&LOOKUP, rest)) => {
             let lookup = Lookup { label, ..Lookup::decode(rest)? };
-            Ok((lookup.tenant.clone(), lookup.encode()?))
+            Ok((lookup.tenant.clone(), RequestClass::Lookup, lookup.encode()?))
         }
         _ => {
             let fragment = Fragment { label, ..Fragment::decode(request)? };
-            Ok((fragment.tenant.clone(), fragment.encode()))
+            let class = if fragment.is_rule { RequestClass::Rule } else { RequestClass::Query };
+            Ok((fragment.tenant.clone(), class, fragment.encode()))
         }
     }
 }
@@ -285,9 +288,9 @@ impl ShardReader for Federation {
             let Some(region) = regions.1.get(node.0 as usize) else {
                 return Err(Failure::new(Code::WrongOwner, "the regions have changed"));
             };
-            let (tenant, request) = labelled(&fragment, region.label_pair())?;
+            let (tenant, class, request) = labelled(&fragment, region.label_pair())?;
             let warnings = Warnings::default();
-            let mut response = region.transport.ask(&tenant, request, &warnings).await?;
+            let mut response = region.gate.request(tenant, class, request, warnings.clone()).await?;
             warnings.append_to(&mut response);
             Ok(response)
         })

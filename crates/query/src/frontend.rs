@@ -19,7 +19,7 @@ use tokio::time::Instant;
 pub(crate) use self::call::CallContext;
 use crate::config::Config;
 use crate::distributed::candidates::{self, SelectorNeeds};
-use crate::distributed::fan_out::{FanOut, Group, has_left, is_here};
+use crate::distributed::fan_out::{FanOut, Group, has_left, has_regions, is_here};
 use crate::distributed::union::Union;
 use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
@@ -31,6 +31,7 @@ use crate::memory::ResultMemory;
 use crate::metrics::{ErrorLabel, KindLabel, Metrics};
 use crate::scheduler::active::{ActiveQuery, ActiveTable};
 use crate::scheduler::pool::{Permit, PermitPool};
+use crate::scheduler::region_reads::RegionReadPools;
 use crate::scheduler::threads::Priority;
 use crate::stats::{NetworkStats, QueryStats, StepSamples, Timings};
 use crate::syntax_tree;
@@ -122,8 +123,9 @@ pub(crate) struct Inner {
     /// The same two for rules, which never queue behind ad-hoc queries.
     rule_evaluations: PermitPool,
     rule_leaves: PermitPool,
-    /// Global rules can wait for a region until its timeout, which must not delay local rules.
+    /// Global rules have no other limit on their concurrency, and must not delay local rules.
     global_rule_evaluations: PermitPool,
+    region_reads: RegionReadPools,
     pub(crate) active: Arc<ActiveTable>,
     pub(crate) log: QueryLog,
     pub(crate) reads: parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
@@ -159,6 +161,7 @@ impl Frontend {
             rule_evaluations: pool(Priority::Normal),
             rule_leaves: pool(Priority::Normal),
             global_rule_evaluations: pool(Priority::Normal),
+            region_reads: RegionReadPools::default(),
             active: Arc::new(ActiveTable::of(&config)),
             log: QueryLog::default(),
             reads: parking_lot::Mutex::default(),
@@ -233,6 +236,15 @@ impl Frontend {
             Priority::Low => &self.inner.leaves,
             Priority::Normal => &self.inner.rule_leaves,
         }
+    }
+
+    /// The pool for a raw read of `needs`, if it reads regions.
+    pub(crate) fn region_read_pool(&self, tenant: &TenantId, needs: &[SelectorNeeds<'_>]) -> Option<Arc<PermitPool>> {
+        let Inner { config, metrics, region_reads, .. } = &*self.inner;
+        let create = || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
+        has_regions(self.reader()).then(|| {
+            region_reads.get_or_create((candidates::shards(self.reader(), tenant, needs), self.priority), create)
+        })
     }
 
     /// The frontend for a part of another node's query.
@@ -569,6 +581,7 @@ impl Frontend {
             level: call.level,
             deadline: call.deadline,
             budget: &call.budget,
+            account: &call.account,
             label: None,
             store: self.store.as_ref(),
             lacks: call.lacks.as_ref(),

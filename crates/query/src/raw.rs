@@ -62,12 +62,15 @@ impl Frontend {
         let call = self.admit_within(kind, text, options, limits);
         call.active.mirror();
         let run = async {
-            let pool = if options.for_frontend { self.leaves() } else { self.evaluations() };
-            let place = pool.place(&call.tenant, call.deadline).await?;
             let needs: Vec<SelectorNeeds<'_>> = wanted
                 .iter()
                 .map(|one| SelectorNeeds { matchers: &one.matchers, range: one.range })
                 .collect();
+            let region_pool = self.region_read_pool(&call.tenant, &needs);
+            let local_pool = if options.for_frontend { self.leaves() } else { self.evaluations() };
+            let pool = region_pool.as_deref().unwrap_or(local_pool);
+            let place = pool.place(&call.tenant, call.deadline).await?;
+
             let source = self.anywhere(&needs, &call).await?;
             drop(needs);
             let budget = Arc::clone(&call.budget);

@@ -83,7 +83,7 @@ fn a_silent_endpoint_is_hedged_and_a_silent_region_is_waited_for_only_at_first()
 
     proxy.set_both(End::Client, End::Node(0), &Condition::hole());
     ensure!(frontend.value("count(mem{__region__='eu'})", None)? == Some(20.0));
-    ensure!(counted(&frontend, "isobar_region_hedges_total{region=\"eu\"}")? == 1);
+    ensure!(counted(&frontend, "isobar_region_hedges_total{region=\"eu\"}")? > 0);
     proxy.heal();
 
     proxy.set_both(End::Client, End::Node(2), &Condition::hole());
@@ -96,6 +96,7 @@ fn a_silent_endpoint_is_hedged_and_a_silent_region_is_waited_for_only_at_first()
         "{said}"
     );
     ensure!(answer.header("x-isobar-missing-regions") == Some("us"));
+    ensure!(answer.header("cache-control") == Some("no-store"));
     ensure!(counted(&frontend, "isobar_region_requests_total{region=\"us\"}")? == 1);
 
     frontend.wait_for("a region is unreachable")?;

@@ -137,11 +137,12 @@ pub(crate) async fn status(State(state): SharedState, params: Params) -> Respons
     success(|out| out.push_str(&all.to_string()))
 }
 
-/// `response` with the header that names the regions which it lacks, if any.
+/// `response` with the header that names the regions which it lacks, if any. Result caches must not keep it then.
 pub(crate) fn with_missing(mut response: Response, lacks: &MissingRegions) -> Response {
     let names: Vec<String> = lacks.regions().iter().map(|name| query_escape(name)).collect();
     if let (false, Ok(value)) = (names.is_empty(), HeaderValue::from_str(&names.join(","))) {
         response.headers_mut().insert(MISSING_REGIONS, value);
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     response
 }

@@ -6,6 +6,7 @@
 //! here: pushdown planning (`engine::distribute`), the transport (`ShardReader::fragment`), and single-node
 //! queries (`frontend.rs`).
 
+mod regions;
 mod rounds;
 
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use model::{Epoch, Failure, Matcher, NodeId, ShardId, StepGrid, TenantId, TimeRa
 use promql::ast::Expr;
 use tokio::time::Instant;
 
+pub(crate) use self::regions::has_regions;
 use self::rounds::Rounds;
 use super::lookup::{Lookup, LookupRequest, LookupResponse};
 use super::snapshot;
@@ -28,6 +30,7 @@ use crate::error::QueryError;
 use crate::federation::foreign::Store;
 use crate::federation::missing_regions::{MissingRegions, Warnings};
 use crate::federation::region_label::RegionLabelledSource;
+use crate::memory::Account;
 use crate::metrics::Metrics;
 use crate::scheduler::pool::{Permit, PermitPool};
 use crate::stats::NetworkStats;
@@ -49,6 +52,7 @@ pub(crate) struct FanOut<'f> {
     pub(crate) level: ReadLevel,
     pub(crate) deadline: Instant,
     pub(crate) budget: &'f Arc<QueryBudget>,
+    pub(crate) account: &'f Account,
     /// A label that each series gets when it is read, and its value.
     pub(crate) label: Option<(String, String)>,
     /// Collects the missing regions, where a partial response is allowed.
@@ -117,6 +121,8 @@ enum Outcome {
         shards: Vec<ShardId>,
         why: String,
     },
+    /// A region that the response lacks.
+    Omitted,
 }
 
 /// What a query over several nodes gave, and what went between them.
@@ -148,7 +154,8 @@ impl FanOut<'_> {
             context,
             groups,
             copies,
-            place: Some(place),
+            // Waiting for a region must not keep other queries from running.
+            place: Some(place).filter(|_| !has_regions(self.reader)),
             between,
             global: Default::default(),
         };
@@ -178,7 +185,7 @@ impl FanOut<'_> {
         let mut merged = ask.nothing();
         let question = FanOutRequest::Lookup { ask, selectors, range, limit };
         let mut between = NetworkStats::default();
-        let Some(all) = self.gather(&question, groups, &mut between).await? else { return Ok(None) };
+        let Some(all) = self.wait_for(self.gather(&question, groups, &mut between)).await? else { return Ok(None) };
         for given in all {
             let one = match given {
                 FanOutResponse::Bytes(bytes, _) => LookupResponse::decode(&bytes)?,
@@ -226,6 +233,7 @@ impl FanOut<'_> {
                     }
                     all.push(given);
                 }
+                Outcome::Omitted => {}
                 Outcome::Again { .. } if self.reader.epoch() != self.epoch => return Ok(None),
                 Outcome::Again { shards, why } if Instant::now() + pause >= patience => {
                     let missing = snapshot::missing(self.reader, &shards, &why);
@@ -259,13 +267,14 @@ impl FanOut<'_> {
             tokio::time::sleep(pause).await;
         }
         let Some(node) = node else { return (0, self.ask_here(question, &shards).await) };
-        let left = self.deadline.saturating_duration_since(Instant::now());
+        let deadline = self.response_deadline(&shards);
+        let left = deadline.saturating_duration_since(Instant::now());
         let bytes = match self.bytes(question, &shards, left) {
             Ok(bytes) => bytes,
             Err(failure) => return (0, Err(failure.into())),
         };
         let sent = bytes.len() as u64;
-        let outcome = match tokio::time::timeout_at(self.deadline, self.reader.fragment(node, bytes)).await {
+        let outcome = match tokio::time::timeout_at(deadline, self.reader.fragment(node, bytes)).await {
             Ok(Ok(mut bytes)) => {
                 if let Some(region) = region_of(self.reader, &shards)
                     && let (Some(lines), Some(warnings)) = (Warnings::split_off(&mut bytes), self.warnings)
@@ -284,15 +293,8 @@ impl FanOut<'_> {
                 };
                 Ok(Outcome::Again { shards, why })
             }
-            Ok(Err(failure)) => Err(failure.into()),
-            Err(_) => {
-                self.budget.time_out();
-                let place = region_of(self.reader, &shards).map(|name| format!(" in region {name}"));
-                Err(QueryError::Timeout(format!(
-                    "query timed out in expression evaluation{}",
-                    place.unwrap_or_default()
-                )))
-            }
+            Ok(Err(failure)) => self.failed(&shards, failure),
+            Err(_) => self.timed_out(shards),
         };
         (sent, outcome)
     }

@@ -75,6 +75,8 @@ pub(super) struct RegionRequest<'a> {
     pub(super) passes_rejections: bool,
     /// Whether no tenant is named.
     pub(super) all_tenants: bool,
+    /// Whether the request and failure counters ignore it.
+    pub(super) is_uncounted: bool,
     /// Gets those that a federation passes on.
     pub(super) warnings: Option<&'a Warnings>,
 }
@@ -83,7 +85,7 @@ fn unavailable(why: impl Into<String>) -> Failure {
     Failure::new(Code::Unavailable, why.into())
 }
 
-fn silent_for(time: Duration) -> String {
+pub(super) fn silent_for(time: Duration) -> String {
     format!(
         "no response within {}",
         model::time::format_duration(i64::try_from(time.as_millis()).unwrap_or(i64::MAX))
@@ -189,7 +191,8 @@ impl Link {
     ) -> Result<OutboundResponse, Failure> {
         let limit = self.config.timeout;
         self.common.tenancy.check(&self.config, tenant).map_err(unavailable)?;
-        self.figures.requests.inc();
+        let count = u64::from(!question.is_uncounted);
+        self.figures.requests.inc_by(count);
         let open = self.open.lock().clone();
         let answer = match open {
             Some(why) => Err(unavailable(why)),
@@ -198,7 +201,7 @@ impl Link {
                 .unwrap_or_else(|_| Err(unavailable(silent_for(limit)))),
         };
         if answer.as_ref().is_err_and(|failure| failure.code == Code::Unavailable) {
-            self.figures.failures.inc();
+            self.figures.failures.inc_by(count);
             self.watch();
         }
         answer
@@ -364,7 +367,15 @@ impl RegionTransport for Link {
         let (body, warnings) = (request.into(), Some(warnings));
         let question =
             RegionRequest { method: Method::POST, path: PATH, body, warnings, ..RegionRequest::default() };
-        Box::pin(async move { self.ask(tenant, &question).await })
+        Box::pin(async move {
+            let response = self.request(tenant, &question).await?;
+            // Such as the login page of a proxy.
+            let media = response.headers.get(http::header::CONTENT_TYPE);
+            match media.filter(|media| *media != "application/octet-stream") {
+                Some(media) => Err(Failure::internal(format!("unexpected response of the type {media:?}"))),
+                None => Ok(response.body),
+            }
+        })
     }
 }
 
@@ -396,6 +407,8 @@ impl RegionLink for Link {
     ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>> {
         let tenancy = &self.common.tenancy;
         let request = RegionRequest {
+            // Every frontend polls this, also in regions that have no alerting.
+            is_uncounted: method == Method::GET && path.starts_with("/api/v1/region/silences"),
             method,
             path,
             headers: vec![(http::header::CONTENT_TYPE, HeaderValue::from_static("application/json"))],

@@ -8,7 +8,7 @@ type Label = [(&'static str, String); 1];
 
 const COUNTERS: [(&str, &str); 6] = [
     ("isobar_region_requests", "Requests to a region"),
-    ("isobar_region_failures", "Requests for which a region was not available"),
+    ("isobar_region_failures", "Requests for which a region was not available or returned an error"),
     (
         "isobar_region_hedges",
         "Requests that were hedged to another endpoint of a region because one did not respond",

@@ -8,6 +8,7 @@ use prometheus_client::registry::Registry;
 
 use super::config::{RegionConfig, StoreKind};
 use super::foreign::{ForeignRegion, Store};
+use super::gate::{Gate, GateLimits};
 use super::identity::{Identities, Identity};
 use super::link::{Link, LinkContext};
 use super::metrics::Metrics;
@@ -92,6 +93,14 @@ impl Regions {
             true => Arc::new(VersionFallback { link: Arc::clone(&link), raw }),
             false => Arc::new(raw),
         };
+        let limits = GateLimits {
+            timeout: config.timeout,
+            short_timeout: config.timeout.min(2 * config.hedge_after),
+            max_concurrency: self.queries.max_concurrency,
+            max_queued: self.queries.max_queued,
+        };
+        let gate = Gate::new(config.name.clone(), Arc::clone(&transport), limits, link.figures.failures.clone());
+
         let age = Some(config.digest_max_age).filter(|age| !age.is_zero());
         Region {
             name: config.name.clone(),
@@ -102,7 +111,7 @@ impl Regions {
             digests: age.map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.common.clock))),
             required: config.required,
             link,
-            transport,
+            gate,
             raw: store,
         }
     }

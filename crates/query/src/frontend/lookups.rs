@@ -8,7 +8,7 @@ use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, Time
 
 use super::{CallContext, Frontend, Options, selectors_text};
 use crate::distributed::candidates::SelectorNeeds;
-use crate::distributed::fan_out::{has_left, is_here};
+use crate::distributed::fan_out::{has_left, has_regions, is_here};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::distributed::union::distinct_metadata;
 use crate::error::QueryError;
@@ -175,6 +175,8 @@ impl Frontend {
                 }
                 return found;
             }
+            // Waiting for a region must not keep other lookups from running.
+            let _place = Some(place).filter(|_| !has_regions(self.reader()));
             call.active.mirror();
             let fan = self.fan_out(call, epoch);
             if let Some(told) = fan.lookup(ask.clone(), selectors.to_vec(), range, limit, groups).await? {
@@ -190,9 +192,12 @@ impl Frontend {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
-        let place = pool.place(&call.tenant, call.deadline).await?;
         let needs: Vec<SelectorNeeds<'_>> =
             selectors.iter().map(|matchers| SelectorNeeds { matchers, range }).collect();
+        let region_pool = self.region_read_pool(&call.tenant, &needs);
+        let pool = region_pool.as_deref().unwrap_or(pool);
+        let place = pool.place(&call.tenant, call.deadline).await?;
+
         let source = self.anywhere(&needs, call).await?;
         let (tenant, budget) = (call.tenant.clone(), Arc::clone(&call.budget));
         let work = move || {

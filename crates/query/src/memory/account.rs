@@ -23,6 +23,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Between two checks of whether a query may restart. Polled, because the capacity changes without an event.
 const RESTART_CHECK: Duration = Duration::from_millis(20);
 
+/// Set in the arrival of a stalled query, which thus counts as younger than all others.
+const STALLED: u64 = 1 << 63;
+
 /// Stops a query that has to yield.
 #[derive(Debug, Default)]
 pub(super) struct YieldSignal {
@@ -47,7 +50,7 @@ impl YieldSignal {
 pub(crate) struct Account {
     shared: Arc<Shared>,
     id: u64,
-    arrival: u64,
+    arrival: AtomicU64,
     tenant: TenantId,
     is_rule: bool,
     signal: Arc<YieldSignal>,
@@ -69,7 +72,7 @@ impl Account {
         Arc::new(Self {
             shared,
             id,
-            arrival: arrival.unwrap_or(id),
+            arrival: AtomicU64::new(arrival.unwrap_or(id)),
             tenant,
             is_rule,
             signal: Arc::default(),
@@ -84,7 +87,7 @@ impl Account {
         state.ledger.holders.entry(self.id).or_insert_with(|| Holder {
             tenant: self.tenant.clone(),
             is_rule: self.is_rule,
-            arrival: self.arrival,
+            arrival: self.arrival.load(Ordering::Relaxed),
             bytes: 0,
             phase: Phase::Running,
             signal: Arc::clone(&self.signal),
@@ -158,6 +161,16 @@ impl Account {
         Ok(())
     }
 
+    /// A stalled query waits for a slow region, and yields to all others of its tenant. So does its successor.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        let before = self.arrival.load(Ordering::Relaxed);
+        let arrival = if is_stalled { before | STALLED } else { before & !STALLED };
+        if arrival != before {
+            self.arrival.store(arrival, Ordering::Relaxed);
+            self.holder(&mut self.shared.state.lock()).arrival = arrival;
+        }
+    }
+
     pub(crate) fn has_yielded(&self) -> bool {
         self.signal.is_raised.load(Ordering::Acquire)
     }
@@ -176,7 +189,8 @@ impl Account {
 
     /// The account of the next attempt of a query that has yielded. It is queued for [`Account::restart`].
     pub(crate) fn successor(&self) -> Arc<Self> {
-        let next = Self::new(Arc::clone(&self.shared), self.tenant.clone(), self.is_rule, Some(self.arrival));
+        let arrival = self.arrival.load(Ordering::Relaxed);
+        let next = Self::new(Arc::clone(&self.shared), self.tenant.clone(), self.is_rule, Some(arrival));
         let reached = self.signal.reached.load(Ordering::Relaxed);
         next.signal.reached.store(reached, Ordering::Relaxed);
         next.holder(&mut self.shared.state.lock()).phase = Phase::Waiting { reached, since: Instant::now() };

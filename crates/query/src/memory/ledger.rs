@@ -3,7 +3,7 @@
 //! A query may take memory from
 //! 1. any ad-hoc query, if it is a rule's;
 //! 2. a tenant that holds more than its own would then;
-//! 3. younger evaluations of its own tenant, and responses that a client has been reading for too long.
+//! 3. evaluations of its own tenant that are younger or wait for a slow region, and responses that a client has been reading for too long.
 //!
 //! Nothing but an older or a poorer rule takes memory from a rule. The oldest query of a tenant within its share therefore ends.
 

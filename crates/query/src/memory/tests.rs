@@ -170,3 +170,16 @@ async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
         assert_eq!((queries.len(), held(&memory)), (0, 0), "seed {seed}");
     }
 }
+
+#[test]
+fn a_query_that_waits_for_a_slow_region_yields_to_a_younger_one() {
+    for has_responded in [false, true] {
+        let memory = memory();
+        let older = holding(&memory, "a", 60);
+        older.set_stalled(true);
+        older.set_stalled(!has_responded);
+
+        assert_eq!(holding(&memory, "a", 1).grow_to(20 * MIB).is_err(), has_responded);
+        assert_eq!(older.has_yielded(), !has_responded);
+    }
+}

@@ -25,7 +25,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(150);
 const NICENESS: i32 = 10;
 
 /// The scheduling priority of an evaluation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Priority {
     /// Below that of writes: ad-hoc queries.
     Low,

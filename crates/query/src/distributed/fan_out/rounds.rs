@@ -42,8 +42,8 @@ impl Rounds<'_> {
                 break;
             };
             let question = self.question(&parts);
-            let given = self.fan.gather(&question, self.groups.clone(), &mut self.between).await?;
-            let Some(given) = given else { return Ok(None) };
+            let given = self.fan.gather(&question, self.groups.clone(), &mut self.between);
+            let Some(given) = self.fan.wait_for(given).await? else { return Ok(None) };
             let taken = self.compute(move |context| {
                 let all = joined(&parts, given, context, &context.budget)?;
                 Ok(plan.give_input(all, context)?.then_some(plan))
@@ -61,7 +61,7 @@ impl Rounds<'_> {
             self.fan.gather(&pushed, self.groups.clone(), &mut self.between),
             self.fan.gather(&unpushed, self.copies.clone(), &mut of_copies),
         );
-        let (Some(given), Some(copied)) = both.await? else { return Ok(None) };
+        let (Some(given), Some(copied)) = self.fan.wait_for(both).await? else { return Ok(None) };
         self.between.add(of_copies);
         let copied = raw.map(|raw| (raw, copied));
         let (answer, moved) = self.compute(move |context| finish(plan, given, copied, context)).await?;

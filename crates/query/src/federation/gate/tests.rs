@@ -1,0 +1,227 @@
+//! Queries over a healthy region and one that is slow or fails, in virtual time.
+
+use futures::future::join_all;
+use model::seam::fake::MemorySource;
+use model::seam::{BoxFuture, ReadLevel, SeriesSource, ShardReader, SystemClock};
+use model::{Labels, Matcher, ShardId, TimeRange};
+use prometheus_client::registry::Registry;
+
+use super::*;
+use crate::{
+    Config, Federation, Frontend, LinkStatus, MissingRegions, Options, QueryError, Region, RegionLink,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3_600);
+
+struct OneShard(Arc<MemorySource>);
+
+impl ShardReader for OneShard {
+    fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
+        vec![ShardId(0)]
+    }
+
+    fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+        Box::pin(async { Ok(Arc::clone(&self.0) as _) })
+    }
+}
+
+fn frontend_over(reader: Arc<dyn ShardReader>) -> Frontend {
+    let config = Config { max_concurrency: 2, ..Config::default() };
+    Frontend::new(reader, config, Arc::new(SystemClock::new()), &mut Registry::default())
+}
+
+/// A region that responds after a delay, with an error if it has one.
+#[derive(Default)]
+struct MockRegion {
+    delay: Mutex<Duration>,
+    error: Mutex<Option<Code>>,
+}
+
+impl RegionTransport for MockRegion {
+    fn ask<'a>(
+        &'a self,
+        _: &'a TenantId,
+        request: Vec<u8>,
+        _: &'a Warnings,
+    ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
+        let delay = *self.delay.lock();
+        let error = *self.error.lock();
+        Box::pin(async move {
+            tokio::time::sleep(delay).await;
+            if let Some(code) = error {
+                return Err(Failure::new(code, "over its limit"));
+            }
+
+            // On this thread, because virtual time would not wait for another.
+            let mut source = MemorySource::new();
+            source.push(&Labels::from_pairs([("__name__", "up")]).unwrap(), 0, 1.0);
+            let fragment = engine::distribute::Fragment::decode(&request)?;
+            let context = fragment.context(model::seam::QueryBudget::unlimited());
+            Ok(engine::distribute::run(&fragment.parts, &source, &context, 0)?.encode())
+        })
+    }
+}
+
+impl RegionLink for MockRegion {
+    fn get<'a>(&'a self, _: &'a TenantId, _: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>> {
+        unreachable!("queries use the transport")
+    }
+
+    fn alerting<'a>(
+        &'a self,
+        _: Option<&'a TenantId>,
+        _: http::Method,
+        _: &'a str,
+        _: Vec<u8>,
+    ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>> {
+        unreachable!("queries use the transport")
+    }
+
+    fn cluster(&self) -> Option<u64> {
+        None
+    }
+
+    fn status<'a>(&'a self, _: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
+        unreachable!("queries use the transport")
+    }
+}
+
+fn gate_to(name: &str, mock: &Arc<MockRegion>) -> Arc<Gate> {
+    let limits = GateLimits { timeout: TIMEOUT, short_timeout: SECOND, max_concurrency: 2, max_queued: 100 };
+    Gate::new(name.to_owned(), Arc::clone(mock) as _, limits, Counter::default())
+}
+
+/// A frontend over the healthy region eu and the returned region lab.
+fn two_regions(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
+    let lab = Arc::new(MockRegion::default());
+    let region = |name: &str, mock: Arc<MockRegion>, required| Region {
+        name: name.to_owned(),
+        label: Some(name.to_owned()),
+        has_copies: false,
+        is_federation: false,
+        is_isobar: true,
+        digests: None,
+        required,
+        gate: gate_to(name, &mock),
+        link: mock,
+        raw: Arc::new(MemorySource::new()),
+    };
+    let federation = Arc::new(Federation::new(Arc::new(OneShard(Arc::new(MemorySource::new())))));
+    federation.set(vec![region("eu", Arc::default(), true), region("lab", Arc::clone(&lab), is_lab_required)]);
+    (frontend_over(federation), lab)
+}
+
+/// The warnings of a query.
+async fn run_query(
+    frontend: &Frontend,
+    text: &str,
+    timeout: Option<Duration>,
+) -> Result<Vec<String>, QueryError> {
+    let missing = MissingRegions::new(false);
+    let options = Options { timeout, lacks: Some(missing.clone()), ..Options::of(TenantId::anonymous()) };
+    frontend.instant(text, 0, &options).await?;
+    Ok(missing.list())
+}
+
+#[tokio::test]
+async fn queries_that_wait_for_a_region_leave_their_permits_to_others() {
+    let (frontend, lab) = two_regions(true);
+    *lab.delay.lock() = HOUR;
+
+    tokio::select! {
+        biased;
+        _ = join_all((0..10).map(|_| run_query(&frontend, "sum(up)", None))) => panic!("the query of eu waited for lab"),
+        warnings = run_query(&frontend, "sum(up{__region__='eu'})", None) => assert!(warnings.unwrap().is_empty()),
+    }
+}
+
+#[tokio::test]
+async fn a_short_query_timeout_omits_an_optional_region() {
+    let (frontend, lab) = two_regions(false);
+    *lab.delay.lock() = HOUR;
+
+    // Virtual time passes only while nothing computes.
+    tokio::time::pause();
+    let mut query = std::pin::pin!(run_query(&frontend, "sum(up)", Some(25 * SECOND)));
+    assert!(timeout(19 * SECOND, &mut query).await.is_err());
+    tokio::time::advance(SECOND).await;
+    tokio::time::resume();
+
+    assert_eq!(query.await.unwrap(), ["region lab is not available: no response within the query's timeout"]);
+}
+
+#[tokio::test]
+async fn any_error_of_a_region_names_it_and_fails_only_queries_that_require_it() {
+    for code in [Code::Invalid, Code::Execution, Code::TooMany, Code::Timeout, Code::Internal, Code::Unavailable] {
+        for is_required in [false, true] {
+            let (frontend, lab) = two_regions(is_required);
+            *lab.error.lock() = Some(code);
+
+            let outcome = run_query(&frontend, "sum(up)", None).await;
+            assert_eq!(outcome.is_err(), is_required, "{code:?}");
+            assert!(!matches!(outcome, Err(QueryError::Parse(_))), "it is not the user's mistake");
+            let text = outcome.map_or_else(|error| error.to_string(), |warnings| warnings.concat());
+            assert!(text.starts_with("region lab ") && text.contains("over its limit"), "{text}");
+        }
+    }
+}
+
+/// How long a request takes, in seconds.
+async fn seconds_waited(gate: &Arc<Gate>, tenant: &str, class: RequestClass) -> u64 {
+    let began = Instant::now();
+    gate.request(TenantId::new(tenant).unwrap(), class, empty_fragment(), Warnings::default()).await.ok();
+    began.elapsed().as_secs()
+}
+
+fn empty_fragment() -> Vec<u8> {
+    let fragment = engine::distribute::Fragment {
+        tenant: TenantId::anonymous(),
+        shards: Vec::new(),
+        epoch: model::Epoch(0),
+        read_level: ReadLevel::Linearizable,
+        deadline: HOUR,
+        memory_bytes: 0,
+        is_rule: false,
+        lookback_ms: 1,
+        features: engine::Features::default(),
+        steps: None,
+        parts: Vec::new(),
+        label: None,
+    };
+    fragment.encode()
+}
+
+/// A gate whose breaker for the queries of tenant a is open.
+async fn open_gate() -> (Arc<Gate>, Arc<MockRegion>) {
+    let lab = Arc::new(MockRegion { delay: HOUR.into(), ..MockRegion::default() });
+    let gate = gate_to("lab", &lab);
+
+    let waits = join_all((0..9).map(|_| seconds_waited(&gate, "a", RequestClass::Query))).await;
+    assert_eq!(waits, [30; 9], "the wait for a permit counts against the timeout");
+    (gate, lab)
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_timeouts_shorten_the_wait_of_one_tenant_and_class() {
+    let (gate, _) = open_gate().await;
+    for _ in 0..200 {
+        assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 1);
+    }
+    assert_eq!(seconds_waited(&gate, "a", RequestClass::Rule).await, 30);
+    assert_eq!(seconds_waited(&gate, "b", RequestClass::Query).await, 30);
+
+    tokio::time::sleep(HOUR).await;
+    assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 30);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_success_closes_the_breaker_even_after_its_caller_has_left() {
+    let (gate, lab) = open_gate().await;
+    *lab.delay.lock() = 5 * SECOND;
+
+    assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 1);
+    tokio::time::sleep(5 * SECOND).await;
+    assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 5);
+}

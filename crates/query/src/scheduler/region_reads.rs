@@ -1,0 +1,31 @@
+//! Permits for raw reads over regions. Such a read blocks its thread while it waits for a region, so it shares permits only
+//! with reads of the same regions.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use model::ShardId;
+use parking_lot::Mutex;
+
+use super::pool::PermitPool;
+use super::threads::Priority;
+
+/// The pools that are in use, by regions and priority.
+#[derive(Default)]
+pub(crate) struct RegionReadPools(Mutex<HashMap<PoolKey, Weak<PermitPool>>>);
+
+type PoolKey = (Vec<ShardId>, Priority);
+
+impl RegionReadPools {
+    pub(crate) fn get_or_create(&self, key: PoolKey, create: impl FnOnce() -> PermitPool) -> Arc<PermitPool> {
+        let mut pools = self.0.lock();
+        if let Some(pool) = pools.get(&key).and_then(Weak::upgrade) {
+            return pool;
+        }
+
+        let pool = Arc::new(create());
+        pools.retain(|_, pool| pool.strong_count() > 0);
+        pools.insert(key, Arc::downgrade(&pool));
+        pool
+    }
+}
