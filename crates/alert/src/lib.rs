@@ -47,11 +47,12 @@ pub use interval::Interval;
 #[doc(hidden)]
 pub use mail::fuzz as fuzz_smtp;
 pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, fresh_id};
+pub use manager::RegionSilencesResponse;
 pub use matcher::{matcher_text, matchers_text, matches_value, parse_matcher, parse_matchers};
 pub use notify::{MAX_REPLY, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;
-pub use silence::{Silence, SilenceState};
+pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState};
 pub use snapshot::{AlertStatus, GroupStatus, Snapshot};
 pub use state::{COPIED_FROM, Notification, NotifyReason, Overflow, SharedState, State, Suppression};
 pub use state::{Delivery, Group, GroupId, LogEntry, LogKey, NotificationIntent, RecordChange, TrackedMap};

@@ -4,6 +4,7 @@
 //! is on standby. Built-in alerts have their own dispatcher on every node, with the same configuration and no storage.
 
 mod peers;
+mod region_silences;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use crate::state_store::{AlertStateStore, LeaseState, VolatileStateStore};
 use crate::templates::NotificationTemplates;
 use crate::tenants::Tenants;
 pub use peers::{GlobalAlerts, PeerResponse};
+pub use region_silences::RegionSilencesResponse;
 
 /// Whether notifications about an alert have to wait at the given time.
 pub(crate) type HoldPredicate = Arc<dyn Fn(&Alert, i64) -> bool + Send + Sync>;

@@ -1,13 +1,17 @@
 //! Silences: their author, matchers, start and end.
 
+mod repair;
+mod scope;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::{Labels, MatchOp, Matcher, TenantId};
 use serde::{Deserialize, Serialize};
 
+pub use self::repair::{LatestSilences, RegionSilences};
+pub use self::scope::SilenceScope;
 use crate::encoding::matchers;
-use crate::matcher::matches;
 use crate::schedule::Schedule;
 
 /// Bytes of a silence's texts.
@@ -113,8 +117,8 @@ impl Silence {
     pub fn mutes(&self, labels: &Labels, owner: Option<&str>, now: i64) -> bool {
         self.state(now) == SilenceState::Active
             && match (self.tenant.as_deref(), owner) {
-                (Some(tenant), Some(owner)) => tenant == owner && matches(self.own_matchers(), labels),
-                _ => matches(&self.matchers, labels),
+                (Some(tenant), Some(owner)) => tenant == owner && self.selects(self.own_matchers(), labels),
+                _ => self.selects(&self.matchers, labels),
             }
     }
 

@@ -30,12 +30,13 @@ use parameters::{
     SEARCH_VALUES, SELECT, SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER, VALUES,
 };
 
-/// The whole HTTP interface over `state`.
+/// The whole HTTP interface over `state`. Must be called inside a runtime.
 pub fn router(state: ApiState) -> Router {
     let prefix = state.settings.route_prefix.clone();
     let state = Arc::new(state);
     let guard = guard::Guard { state: Arc::clone(&state), journal: Arc::new(AccessLog::default()) };
     guard.begin();
+    tokio::spawn(region::silence_repair::keep_repairing(Arc::downgrade(&state)));
     let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::gate);
     let served = gated().parts().1.layer(gate.clone()).merge(always().parts().1).merge(ui::files());
     let all = if prefix.is_empty() { served } else { under(&prefix, served) };
@@ -547,6 +548,17 @@ fn alerting_rows(table: RouteTable) -> RouteTable {
             ResponseMedia::Json,
             "Internal endpoint for regions that evaluate the same global rules",
             at_holder(MethodFilter::GET, get(region::alerting_state)),
+        )
+        .add(
+            "/api/v1/region/silences",
+            READ,
+            NONE,
+            ResponseMedia::Json,
+            "Internal endpoint by which a frontend delivers the changes of silences that a region has missed",
+            at_holder(
+                MethodFilter::GET.or(MethodFilter::POST),
+                get(region::silence_repair::list).post(region::silence_repair::store),
+            ),
         )
 }
 

@@ -97,3 +97,44 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
     ensure!(post(&[("__region__", "eu")])?.0 == 503);
     Ok(())
 }
+
+#[test]
+fn a_region_gets_the_changes_of_silences_that_it_missed_from_another_frontend() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (eu, mut us) = (alone(dir.path(), "eu")?, alone(dir.path(), "us")?);
+    for node in [&eu, &us] {
+        ensure!(node.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+    }
+    let frontend = |us_address: &str| {
+        standalone_frontend(dir.path(), &[listed("eu", &eu.address, ""), listed("us", us_address, "")], &[])
+    };
+    let get = |node: &Node, path: &str| Ok::<_, anyhow::Error>(call(node, "", "GET", path, &Value::Null)?.1);
+    let create = |node: &Node| -> Result<String> {
+        let (_, report) = call(node, "", "POST", "/api/v2/silences", &silence_of(&[("job", "db")]))?;
+        Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("an ID")?))
+    };
+
+    let connected = frontend(&us.address)?;
+    let (extended, expired) = (create(&connected)?, create(&connected)?);
+    connected.kill()?;
+
+    let cut_off = frontend(&tests::node::free_address()?)?;
+    let created = create(&cut_off)?;
+    let mut silence = get(&cut_off, &extended)?;
+    silence["endsAt"] = "2101-01-01T00:00:00.000Z".into();
+    let (_, report) = call(&cut_off, "", "POST", "/api/v2/silences", &silence)?;
+    ensure!(report["silenceID"] == silence["id"] && report["missingRegions"] == json!(["us"]), "{report}");
+    ensure!(call(&cut_off, "", "DELETE", &expired, &Value::Null)?.0 == 200);
+    cut_off.kill()?;
+
+    let connected = frontend(&us.address)?;
+    us.eventually(PATIENCE, "us has all three changes", |us| {
+        let has_all = get(us, &created)?["status"]["state"] == "active"
+            && get(us, &extended)?["endsAt"] == silence["endsAt"]
+            && get(us, &expired)?["status"]["state"] == "expired";
+        Ok(has_all.then_some(()))
+    })?;
+    let listed = get(&connected, &extended)?;
+    ensure!(listed["regions"] == json!(["eu", "us"]) && listed["matchers"] == silence["matchers"], "{listed}");
+    Ok(())
+}

@@ -47,7 +47,7 @@ use crate::silence::{Silence, SilenceState};
 /// Ended alerts are remembered for so long, ms.
 const ALERT_RETENTION: i64 = 30 * 60_000;
 /// Expired silences are shown for so long, ms (`--data.retention`).
-const SILENCE_RETENTION: i64 = 120 * 3_600_000;
+pub(crate) const SILENCE_RETENTION: i64 = 120 * 3_600_000;
 /// Of the alerts that inhibit one, so many are named: a list of all would grow with the square of the alerts.
 const MAX_INHIBITORS: usize = 10;
 /// The most silences.
@@ -233,7 +233,10 @@ impl State {
         if let Some(known) = known.filter(|known| known.matchers.last() == silence.matchers.last()) {
             silence.tenant.clone_from(&known.tenant);
         }
-        if known.is_none_or(|known| !known.can_become(&silence, now)) {
+        if let Some(known) = known.filter(|known| known.can_become(&silence, now)) {
+            silence.keep_scope_of(known);
+            silence.updated_at = known.next_update(now);
+        } else {
             if self.silences.len() >= MAX_SILENCES {
                 return Err(format!(
                     "exceeded maximum number of silences: {} (limit: {MAX_SILENCES})",
@@ -262,7 +265,7 @@ impl State {
             SilenceState::Active => silence.ends_at = now - 1,
             SilenceState::Pending => (silence.starts_at, silence.ends_at) = (now - 1, now - 1),
         }
-        silence.updated_at = now;
+        silence.updated_at = silence.next_update(now);
         true
     }
 

@@ -1,13 +1,13 @@
-//! The silences that regions copy from each other, so that a global alert is muted wherever it is evaluated.
+//! Silences that come from other regions: copies, so that a global alert is muted wherever it is evaluated, and the changes
+//! that this region has missed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use model::Matcher;
-use model::scope::{GLOBAL, SCOPE_LABEL};
+use model::TenantId;
 
 use super::{MAX_SILENCES, State};
-use crate::{Silence, SilenceState, matches_value};
+use crate::{Config, Silence, SilenceState};
 
 /// The annotation of a silence that was copied from another region, and mutes only global alerts.
 pub const COPIED_FROM: &str = "copied_from_region";
@@ -19,14 +19,7 @@ impl State {
         names: &BTreeSet<String>,
         is_visible: impl Fn(&Silence) -> bool,
     ) -> Vec<Arc<Silence>> {
-        let may_match = |silence: &&Arc<Silence>| {
-            let allows = |name: &str, value: &str| {
-                silence.matchers.iter().all(|one| one.name() != name || matches_value(one, value))
-            };
-            is_visible(silence)
-                && allows(SCOPE_LABEL, GLOBAL)
-                && names.iter().any(|name| allows("alertname", name))
-        };
+        let may_match = |silence: &&Arc<Silence>| is_visible(silence) && silence.may_mute_global(names);
         self.silences.values().filter(may_match).cloned().collect()
     }
 
@@ -34,28 +27,59 @@ impl State {
     pub(super) fn merge_silences(&mut self, region: &str, silences: &[Arc<Silence>], now: i64) -> usize {
         let mut left_out = 0;
         for silence in silences {
-            let mut copy = Silence::clone(silence);
-            match self.silences.get(&silence.id) {
+            let merged = match self.silences.get(&silence.id) {
                 Some(own) if own.updated_at >= silence.updated_at => continue,
                 Some(own) => {
-                    (copy.matchers, copy.annotations) = (own.matchers.clone(), own.annotations.clone())
+                    let mut merged = Silence { matchers: own.matchers.clone(), tenant: own.tenant.clone(), ..Silence::clone(silence) };
+                    merged.keep_scope_of(own);
+                    merged
                 }
                 None if silence.span(now) == SilenceState::Expired => continue,
                 None if self.silences.len() >= MAX_SILENCES => {
                     left_out += 1;
                     continue;
                 }
-                None => {
-                    let scope = Matcher::equal(SCOPE_LABEL, GLOBAL);
-                    if !copy.matchers.contains(&scope) {
-                        copy.matchers.insert(0, scope);
-                    }
-                    copy.annotations.entry(COPIED_FROM.to_owned()).or_insert_with(|| region.to_owned());
-                }
-            }
-            self.silences.insert(copy.id.clone(), Arc::new(copy));
+                None => silence.copied_from(region),
+            };
+            self.silences.insert(merged.id.clone(), Arc::new(merged));
             self.index.reset();
         }
         left_out
+    }
+
+    /// The silences that frontends have created, for [`crate::RegionSilences`]; those of `tenant`, if there is one.
+    pub(crate) fn frontend_silences(&self, tenant: Option<&TenantId>) -> Vec<Silence> {
+        let is_visible = |one: &&Arc<Silence>| tenant.is_none_or(|tenant| one.tenant.as_deref() == Some(tenant.as_str()));
+        let created = self.silences.values().filter(is_visible).filter(|one| !one.scope().regions.is_empty());
+        created.map(|one| Silence { matchers: one.own_matchers().to_vec(), ..Silence::clone(one) }).collect()
+    }
+
+    /// Stores a version of a silence of `tenant`, unless this region has a later one.
+    pub(crate) fn repair_silence(
+        &mut self,
+        mut silence: Silence,
+        tenant: Option<&TenantId>,
+        config: &Config,
+        now: i64,
+    ) -> Result<(), String> {
+        silence.tenant = None;
+        silence.check()?;
+        tenant.iter().try_for_each(|tenant| silence.confine_to(tenant))?;
+
+        let rank = |one: &Silence| (one.updated_at, !one.is_copy());
+        match self.silences.get(&silence.id) {
+            Some(own) if own.tenant != silence.tenant => {
+                return Err(format!("silence {} belongs to another tenant", silence.id));
+            }
+            Some(own) if rank(own) >= rank(&silence) => return Ok(()),
+            None if self.silences.len() >= MAX_SILENCES => {
+                return Err(format!("exceeded maximum number of silences: limit {MAX_SILENCES}"));
+            }
+            _ if silence.span(now) == SilenceState::Expired => {}
+            _ => self.make_room_for(&silence, config, now)?,
+        }
+        self.silences.insert(silence.id.clone(), Arc::new(silence));
+        self.index.reset();
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 mod ownership;
 mod peers;
+mod region_silences;
 
 use std::path::Path;
 

@@ -188,7 +188,7 @@ pub(super) fn alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
 }
 
 /// As [`alerting`], for requests that would change something.
-fn changed(state: &ApiState, request: &http::request::Parts) -> Result<Alerting, RequestRejection> {
+pub(super) fn changed(state: &ApiState, request: &http::request::Parts) -> Result<Alerting, RequestRejection> {
     let tenant = alerting_tenant(request, state)?;
     Ok(state
         .rules
@@ -411,7 +411,7 @@ pub(crate) async fn status(State(state): SharedState, params: Params) -> Respons
 }
 
 /// A body that is declared as JSON.
-async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, RequestRejection> {
+pub(super) async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, RequestRejection> {
     let media =
         request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
     let kind = media.split(';').next().unwrap_or("").trim();

@@ -4,6 +4,7 @@
 pub(crate) mod alerting;
 mod handshake;
 pub(crate) mod lists;
+pub(crate) mod silence_repair;
 mod sources;
 
 use axum::extract::{Request, State};

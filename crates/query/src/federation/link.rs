@@ -408,7 +408,7 @@ impl RegionLink for Link {
         let tenancy = &self.common.tenancy;
         let request = RegionRequest {
             // Every frontend polls this, also in regions that have no alerting.
-            is_uncounted: method == Method::GET && path.starts_with("/api/v1/region/silences"),
+            is_uncounted: path.starts_with("/api/v1/region/silences"),
             method,
             path,
             headers: vec![(http::header::CONTENT_TYPE, HeaderValue::from_static("application/json"))],

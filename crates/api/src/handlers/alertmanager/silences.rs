@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use model::text::shortened;
 use model::{MatchOp, Matcher};
+use query::LocalRegion;
 use serde::de::MapAccess;
 
 use super::go_json::{Fields, Object, skip, strings};
@@ -250,8 +251,19 @@ pub(crate) fn new_id(params: &Params) -> Result<String, RequestRejection> {
 /// Makes a silence, or changes the one whose id it has.
 pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    let (alerting, id) = (changed(&state, &parts)?, new_id(&Params::of_url(&parts.uri)?)?);
-    let silence = read(&state, Request::from_parts(parts, body)).await?;
+    let params = Params::of_url(&parts.uri)?;
+    let (alerting, id) = (changed(&state, &parts)?, new_id(&params)?);
+    let mut silence = read(&state, Request::from_parts(parts, body)).await?;
+    // Only a frontend chooses the ID, and the scope with it.
+    if params.get("new_id").is_empty() {
+        silence.clear_scope();
+        if let LocalRegion::Named(region) = state.federation.local_region()
+            && !state.federation.regions().is_empty()
+        {
+            silence.spare_other_regions(&region);
+        }
+    }
+
     let id =
         alerting.set_silence_as(silence, id).await.map_err(|failure| match failure.message.as_str() {
             "silence not found" => RequestRejection::Said(StatusCode::NOT_FOUND, failure.message),

@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
 use futures::future::join_all;
 use http::{Method, StatusCode};
+use model::scope::SOURCE_REGION_LABEL;
 use model::seam::BoxFuture;
 use model::text::{beginning, query_escape};
 use model::{Labels, Matcher, TenantId};
@@ -55,7 +56,7 @@ pub(crate) fn covers(state: &ApiState, request: &Request) -> bool {
     let is_local = is_set("own")
         || matches!(
             (request.method(), resource(request)),
-            (&Method::POST, "alerts") | (_, "region/alerting" | "routes")
+            (&Method::POST, "alerts") | (_, "region/alerting" | "region/silences" | "routes")
         );
     is_requested && !is_local && !state.federation.regions().is_empty()
 }
@@ -99,6 +100,13 @@ type Responses<'s> = Vec<(&'s ListSource, Value)>;
 fn allows(matchers: &[Matcher], source: &ListSource) -> bool {
     let mut of_region = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
     source.is_federation || of_region.all(|matcher| alert::matches_value(matcher, &source.name))
+}
+
+/// Whether the matchers on the region allow a global alert, as they would in a silence.
+fn allows_source_region(matchers: &[Matcher], alert: &Value) -> bool {
+    let region = alert["labels"][SOURCE_REGION_LABEL].as_str();
+    let mut of_region = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
+    of_region.all(|matcher| region.is_some_and(|region| alert::matches_value(matcher, region)))
 }
 
 impl AllRegions {
@@ -194,9 +202,13 @@ impl AllRegions {
     /// Alerts or their groups; global ones once.
     async fn alerts(&self, resource: &str) -> Result<Value, RequestRejection> {
         let (mut all, mut global) = (Vec::<Value>::new(), BTreeMap::new());
+        let filter = self.filter()?;
         for (source, mut data) in self.list(&format!("/api/v2/{resource}")).await? {
             for mut item in data.as_array_mut().map(std::mem::take).unwrap_or_default() {
                 if is_global(&item) {
+                    if resource == "alerts" && !allows_source_region(&filter, &item) {
+                        continue;
+                    }
                     let at =
                         *global.entry(format!("{}{}", item["labels"], item["receiver"])).or_insert(all.len());
                     if let Some(known) = all.get_mut(at) {

@@ -26,8 +26,8 @@ pub(super) struct ListSource {
     pub(super) link: Option<Arc<dyn RegionLink>>,
 }
 
-/// All sources; none on a node without regions.
-pub(super) fn all(state: &ApiState, params: &Params) -> Result<Vec<ListSource>, ApiError> {
+/// The listed regions, and this cluster if it is not among them; none on a node without regions.
+pub(super) fn including_own(state: &ApiState) -> Vec<ListSource> {
     let listed = state.federation.regions().into_iter();
     let mut all: Vec<ListSource> = listed
         .map(|region| ListSource {
@@ -37,13 +37,18 @@ pub(super) fn all(state: &ApiState, params: &Params) -> Result<Vec<ListSource>, 
             link: Some(region.link),
         })
         .collect();
-    if !all.is_empty()
-        && state.rules.is_some()
-        && state.federation.listed_self().is_none()
-        && !params.flag("nested")?
-    {
+    if !all.is_empty() && state.rules.is_some() && state.federation.listed_self().is_none() {
         let name = state.settings.region.as_deref().unwrap_or("local").to_owned();
         all.push(ListSource { name, is_federation: false, is_isobar: true, link: None });
+    }
+    all
+}
+
+/// The sources of a request.
+pub(super) fn all(state: &ApiState, params: &Params) -> Result<Vec<ListSource>, ApiError> {
+    let mut all = including_own(state);
+    if all.iter().any(|source| source.link.is_none()) && params.flag("nested")? {
+        all.retain(|source| source.link.is_some());
     }
     match params.all("region[]").find(|name| all.iter().all(|source| source.name != *name)) {
         Some(name) => {

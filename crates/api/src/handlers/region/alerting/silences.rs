@@ -1,18 +1,19 @@
-//! Silences over regions. One silence has the same ID in each region; a matcher on the region label says which have it.
+//! Silences over regions. One silence has the same ID in each region. Clients restrict it by a matcher on the region label,
+//! which is stored as its [`SilenceScope`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use alert::Silence;
+use alert::{LatestSilences, Silence, SilenceScope};
 use axum::extract::Request;
 use http::{Method, StatusCode};
-use model::scope::{GLOBAL, SCOPE_LABEL};
-use model::{MatchOp, Matcher};
+use model::{Matcher, TenantId};
 use query::REGION_LABEL;
 use serde_json::{Value, json};
 
 use super::{AllRegions, ListSource, RequestRejection, Responses, allows};
 use crate::handlers::alertmanager::is_on;
 use crate::handlers::alertmanager::silences::{checked, decode, new_id, push_silence, read};
+use crate::handlers::region::silence_repair::SilenceRepair;
 
 fn not_found() -> RequestRejection {
     RequestRejection::Said(StatusCode::NOT_FOUND, "silence not found".into())
@@ -41,32 +42,74 @@ fn region_matcher(regions: &[&str]) -> Value {
     json!({"name": REGION_LABEL, "value": value, "isRegex": regions.len() > 1, "isEqual": true})
 }
 
-/// The matchers that a region stores. A new silence of certain regions mutes global alerts only if it names them: otherwise the
-/// maintenance of one region would mute them everywhere.
-fn stored_matchers(silence: &Silence) -> Vec<Matcher> {
-    let has = |name| silence.matchers.iter().any(|one| one.name() == name);
-    let spares_global = silence.id.is_empty() && has(REGION_LABEL) && !has("alertname") && !has(SCOPE_LABEL);
-    let not_global = Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL).ok().filter(|_| spares_global);
-    silence.matchers.iter().filter(|one| one.name() != REGION_LABEL).cloned().chain(not_global).collect()
+fn decoded(silence: &Value) -> Result<Silence, RequestRejection> {
+    decode(silence.to_string().as_bytes())
+}
+
+fn encoded(silence: &Silence) -> String {
+    let mut text = String::new();
+    push_silence(&mut text, silence, 0);
+    text
+}
+
+fn is_region_matcher(matcher: &Matcher) -> bool {
+    matcher.name() == REGION_LABEL
+}
+
+/// Keeps those of the `versions` of a silence that are fully in effect, or else the closest to that, and returns the latest.
+fn keep_current(versions: &mut Responses<'_>) -> Option<Value> {
+    let is_live = |one: &Value| one["status"]["state"] != "expired";
+    let rank = |one: &Value| (is_live(one), one["annotations"][alert::COPIED_FROM].is_null());
+    let latest = versions.iter().max_by_key(|(_, one)| (rank(one), one["updatedAt"].as_str()))?.1.clone();
+    versions.retain(|(_, one)| rank(one) == rank(&latest) && (!is_live(one) || one["endsAt"] == latest["endsAt"]));
+    Some(latest)
 }
 
 impl AllRegions {
-    /// One silence from its versions, of which `versions` keeps those that are fully in effect, or else the closest to that.
-    fn merged(&self, versions: &mut Responses<'_>) -> Option<Value> {
-        let rank = |one: &Value| {
-            (one["status"]["state"] != "expired", one["annotations"][alert::COPIED_FROM].is_null())
+    /// The regions for which a silence is listed: those of its scope, but none that has responded without its current version.
+    fn listed_regions(&self, versions: &Responses<'_>, scope: &SilenceScope) -> Vec<String> {
+        let is_current = |name: &String| versions.iter().any(|(source, _)| source.name == *name);
+        let missing = self.missing.regions();
+        let lacks_it = |name: &String| {
+            let source = self.sources.iter().find(|source| source.name == *name);
+            source.is_some_and(|source| {
+                source.is_federation || source.is_isobar && !is_current(name) && !missing.contains(name)
+            })
         };
-        let (_, best) = versions.iter().max_by_key(|(_, one)| (rank(one), one["updatedAt"].as_str()))?;
-        let mut silence = best.clone();
-        versions.retain(|(_, one)| rank(one) == rank(&silence));
-        let is_region = |matcher: &Value| matcher["name"] == REGION_LABEL;
-        let is_everywhere = versions.len() == self.sources.iter().filter(|source| source.is_isobar).count()
-            && !versions.iter().filter_map(|(_, one)| one["matchers"].as_array()).flatten().any(is_region);
-        let (regions, matchers) = (regions_of(versions), silence.get_mut("matchers")?.as_array_mut()?);
-        matchers.retain(|matcher| !is_region(matcher));
-        matchers.extend((!is_everywhere).then(|| region_matcher(&regions)));
-        silence["regions"] = regions.into();
-        Some(silence)
+        let mut names: BTreeSet<String> = scope.regions.iter().filter(|name| !lacks_it(name)).cloned().collect();
+
+        let is_original = |(_, one): &&(&ListSource, Value)| one["annotations"][alert::COPIED_FROM].is_null();
+        let originals: Responses<'_> = versions.iter().filter(is_original).cloned().collect();
+        names.extend(regions_of(&originals).into_iter().map(str::to_owned));
+        if names.is_empty() {
+            names.extend(regions_of(versions).into_iter().map(str::to_owned));
+        }
+        names.into_iter().collect()
+    }
+
+    /// One silence from its versions, of which `versions` keeps the current ones.
+    fn merged(&self, versions: &mut Responses<'_>) -> Option<Value> {
+        let mut merged = keep_current(versions)?;
+        let mut silence = decoded(&merged).ok()?;
+        let scope = silence.scope();
+        let listed = self.listed_regions(versions, &scope);
+
+        let has_region_matcher =
+            |one: &Value| one["matchers"].as_array().into_iter().flatten().any(|one| one["name"] == REGION_LABEL);
+        let covers = |source: &ListSource| match versions.iter().find(|(other, _)| other.name == source.name) {
+            Some((_, one)) => !has_region_matcher(one),
+            None => listed.contains(&source.name),
+        };
+        let is_restricted = !scope.regions.is_empty() && scope.source_regions.is_some();
+        let is_everywhere = !is_restricted && self.sources.iter().filter(|source| source.is_isobar).all(covers);
+
+        silence.matchers = silence.authored_matchers();
+        silence.matchers.retain(|matcher| !is_region_matcher(matcher));
+        merged["matchers"] = serde_json::from_str::<Value>(&encoded(&silence)).ok()?["matchers"].take();
+        let listed: Vec<&str> = listed.iter().map(String::as_str).collect();
+        merged["matchers"].as_array_mut()?.extend((!is_everywhere).then(|| region_matcher(&listed)));
+        merged["regions"] = regions_of(versions).into();
+        Some(merged)
     }
 
     pub(super) async fn silences(&self) -> Result<Value, RequestRejection> {
@@ -112,55 +155,123 @@ impl AllRegions {
 
     pub(super) async fn set_silence(&self, request: Request) -> Result<Value, RequestRejection> {
         let mut silence = read(&self.state, request).await?;
-        let path = format!("/api/v2/silences?new_id={}", new_id(&self.params)?);
-        let (mut starts, mut replaced) = (BTreeMap::new(), None);
-        if !silence.id.is_empty() {
-            let mut versions = self.by_id(Method::GET, &silence.id).await?;
-            let known = decode(self.merged(&mut versions).ok_or_else(not_found)?.to_string().as_bytes())?;
-            silence.schedule = silence.schedule.or(known.schedule);
-            if known.matchers != silence.matchers {
-                replaced = Some(std::mem::take(&mut silence.id));
-            } else if known.starts_at / 1_000 == silence.starts_at / 1_000 {
-                // Each region started it by its own clock, and would take another start for a new silence.
-                starts.extend(versions.iter().filter_map(|(source, one)| {
-                    Some((&source.name, alert::parse_date_time(one["startsAt"].as_str()?)?))
-                }));
+        silence.clear_scope();
+        silence.check().map_err(RequestRejection::bad)?;
+        let new_id = new_id(&self.params)?;
+        let old_id = std::mem::take(&mut silence.id);
+        if old_id.is_empty() {
+            return self.report_set(&new_id, &self.create_silence(silence, &new_id).await?);
+        }
+
+        let mut versions = self.by_id(Method::GET, &old_id).await?;
+        let known = decoded(&self.merged(&mut versions).ok_or_else(not_found)?)?;
+        silence.schedule = silence.schedule.or(known.schedule);
+        if known.matchers == silence.matchers {
+            let keeps_start = known.starts_at / 1_000 == silence.starts_at / 1_000;
+            let updated = self.update_silence(&silence, &versions, keeps_start, &new_id).await?;
+            return self.report_set(&new_id, &updated);
+        }
+
+        let created = self.create_silence(silence, &new_id).await?;
+        if !created.is_empty() {
+            self.by_id(Method::DELETE, &old_id).await?;
+        }
+        self.report_set(&new_id, &created)
+    }
+
+    /// Posts to each region the silence that `silence_for` gives for it, if any.
+    async fn post_silences(
+        &self,
+        new_id: &str,
+        silence_for: impl Fn(&ListSource) -> Option<Silence>,
+    ) -> Result<Responses<'_>, RequestRejection> {
+        let path = format!("/api/v2/silences?new_id={new_id}");
+        self.send(Method::POST, |source| Some((path.clone(), encoded(&silence_for(source)?).into_bytes()))).await
+    }
+
+    /// Changes the current `versions` of a silence. The other regions get the change by repair.
+    async fn update_silence(
+        &self,
+        changed: &Silence,
+        versions: &Responses<'_>,
+        keeps_start: bool,
+        new_id: &str,
+    ) -> Result<Responses<'_>, RequestRejection> {
+        let silence_for = |source: &ListSource| {
+            let (_, stored) = versions.iter().find(|(other, _)| other.name == source.name)?;
+            let stored = decoded(stored).ok().filter(|_| source.is_selected(&self.params))?;
+            let mut silence = changed.clone();
+            silence.keep_scope_of(&stored);
+            // Each region started it by its own clock, and would take another start for a new silence.
+            let starts_at = if keeps_start { stored.starts_at } else { changed.starts_at };
+            Some(Silence { id: stored.id, matchers: stored.matchers, starts_at, ..silence })
+        };
+        self.post_silences(new_id, silence_for).await
+    }
+
+    async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
+        let is_target = |source: &ListSource| source.is_selected(&self.params) && allows(&silence.matchers, source);
+        let is_restricted = silence.matchers.iter().any(is_region_matcher) || !self.sources.iter().all(is_target);
+        // A federation assigns the silence to its own regions.
+        let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
+        let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
+
+        let mut stored = silence.clone();
+        stored.matchers.retain(|matcher| !is_region_matcher(matcher));
+        stored.assign_to_regions(regions, is_restricted, self.tenant.as_ref().map(TenantId::to_string));
+        let silence_for = |source: &ListSource| {
+            is_target(source).then(|| if source.is_federation { &silence } else { &stored }.clone())
+        };
+        let mut created = self.post_silences(id, silence_for).await;
+
+        let is_unstored = match &created {
+            Ok(responses) => responses.is_empty(),
+            Err(rejection) => matches!(rejection, RequestRejection::Api(_)),
+        };
+        if is_unstored {
+            let copies = self.copy_to_evaluating_regions(stored, id).await;
+            if !copies.is_empty() {
+                created = Ok(copies);
             }
         }
-        let stored = stored_matchers(&silence);
-        silence.check().map_err(RequestRejection::bad)?;
-        let is_target =
-            |source: &ListSource| source.is_selected(&self.params) && allows(&silence.matchers, source);
-        let request = |source: &ListSource| {
-            let matchers = if source.is_federation { &silence.matchers } else { &stored }.clone();
-            let starts_at = starts.get(&source.name).copied().unwrap_or(silence.starts_at);
-            let mut body = String::new();
-            push_silence(&mut body, &Silence { matchers, starts_at, ..silence.clone() }, 0);
-            is_target(source).then(|| (path.clone(), body.into_bytes()))
-        };
-        let created = self.send(Method::POST, request).await?;
-        let ids =
-            created.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
-        let ids: Vec<_> = ids.collect();
-        let Some((_, id)) = ids.iter().max_by_key(|(_, id)| path.ends_with(id)) else {
-            return Err(RequestRejection::Said(
-                StatusCode::NOT_FOUND,
-                "the silence selects no Isobar region".into(),
-            ));
-        };
         for source in self.sources.iter().filter(|source| !source.is_isobar && is_target(source)) {
             self.note(&source.name, "it is not Isobar; create the silence in its Alertmanager");
         }
-        if let Some(old) = replaced {
-            self.by_id(Method::DELETE, &old).await?;
+        created
+    }
+
+    /// For a silence that none of its regions could store: it still mutes the global alerts about them.
+    async fn copy_to_evaluating_regions(&self, silence: Silence, id: &str) -> Responses<'_> {
+        let Some(region) = silence.scope().regions.into_iter().next() else { return Vec::new() };
+        let now = self.state.clock.now_ms();
+        let silence = Silence { id: id.to_owned(), starts_at: silence.starts_at.max(now), updated_at: now, ..silence };
+        let mut latest = LatestSilences::default();
+        latest.add(&region, &[silence], self.state.settings.tenancy);
+
+        let mut copies = Vec::new();
+        for source in SilenceRepair::default().run(&self.state, &self.sources, latest).await {
+            // It may have been updated with other silences only.
+            let path = format!("/api/v2/silence/{id}");
+            let response = source.alerting(&self.state, self.tenant.as_ref(), Method::GET, &path, Vec::new()).await;
+            if response.is_ok_and(|response| response.status().is_success()) {
+                copies.push((source, json!({"silenceID": id})));
+            }
         }
-        let mut report = self.report(id, &created);
+        copies
+    }
+
+    /// The response to a creation or an update, from those of the regions.
+    fn report_set(&self, new_id: &str, done: &Responses<'_>) -> Result<Value, RequestRejection> {
+        let ids = done.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
+        let ids: Vec<_> = ids.collect();
+        let Some((_, id)) = ids.iter().max_by_key(|(_, id)| *id == new_id) else {
+            return Err(RequestRejection::Said(StatusCode::NOT_FOUND, "the silence selects no Isobar region".into()));
+        };
+
+        let mut report = self.report(id, done);
         // A region of an earlier version chooses its own.
-        report["otherIDs"] = ids
-            .iter()
-            .filter(|(_, own)| own != id)
-            .map(|(source, own)| (source.name.clone(), *own))
-            .collect();
+        report["otherIDs"] =
+            ids.iter().filter(|(_, own)| own != id).map(|(source, own)| (source.name.clone(), *own)).collect();
         Ok(report)
     }
 

@@ -1,0 +1,41 @@
+//! A region's side of the repair of silences by frontends.
+
+use model::Failure;
+use serde::{Deserialize, Serialize};
+
+use super::Alerting;
+use crate::silence::{RegionSilences, Silence};
+
+/// What a region responds to a frontend that polls its silences.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RegionSilencesResponse {
+    /// A hash of the state.
+    pub version: String,
+    /// Omitted if the frontend has this version.
+    pub state: Option<RegionSilences>,
+}
+
+impl Alerting {
+    /// The response to a frontend that has the version `known`.
+    pub async fn region_silences(&self, known: &str) -> Result<RegionSilencesResponse, Failure> {
+        let (tenant, global_alerts) = (self.tenant.clone(), self.with_global(|global| global.names.clone()));
+        let silences = self.shared.with_core(move |_, core, _| core.state.frontend_silences(tenant.as_ref())).await;
+        let state = RegionSilences { silences, global_alerts };
+
+        let encoded = serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?;
+        let version = crate::encoding::hash(encoded);
+        Ok(RegionSilencesResponse { state: (version != known).then_some(state), version })
+    }
+
+    /// Stores those of `silences` that are newer than this region's. Fails with the first that is rejected, after trying all.
+    pub async fn repair_silences(&self, silences: Vec<Silence>) -> Result<(), Failure> {
+        let tenant = self.tenant.clone();
+        let outcomes: Vec<Result<(), String>> = self
+            .change(move |_, core, now| {
+                let repair = |silence| core.state.repair_silence(silence, tenant.as_ref(), &core.loaded.config, now);
+                silences.into_iter().map(repair).collect()
+            })
+            .await?;
+        outcomes.into_iter().collect::<Result<(), String>>().map_err(Failure::invalid)
+    }
+}
