@@ -10,6 +10,8 @@ mod config;
 mod expiry;
 mod placement;
 mod recovery;
+mod region_link;
+mod second_region;
 mod sender;
 mod size_limit;
 mod wait;

@@ -9,7 +9,7 @@ use super::placement::{check_replicas, check_zones, member};
 use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, observe_until, wait_for};
 use super::workloads::history;
-use super::{NODES, Production, ZONES, backups, expiry, recovery};
+use super::{NODES, Production, ZONES, backups, expiry, recovery, second_region};
 use crate::cluster::{Cluster, PATIENCE};
 
 /// A step of the schedule.
@@ -46,6 +46,7 @@ pub const ACTIONS: &[Action] = &[
     Action { soak_only: true, ..Action::new("expire", expiry::shorten_and_revert_rule) },
     Action { needs_disks: true, ..Action::new("full-disk", fill_disk) },
     Action::new("flip-bit", flip_bit),
+    Action::new("second-region", second_region::degrade_and_restore),
     Action::new("restore", backups::run_restore_drill),
     Action { soak_only: true, ..Action::new("restore-hold", backups::run_restore_without_senders) },
 ];

@@ -116,8 +116,11 @@ impl Api {
         let mut result = Vec::new();
         for series in data["result"].as_array().context("no result")? {
             let samples = items(&series["values"]).iter().chain(series.get("value")).map(parse_sample);
+            // The workloads write to one region, and have the same results while a second one is listed.
+            let mut labels = series["metric"].as_object().context("no labels")?.clone();
+            labels.remove("__region__");
             result.push(ResultSeries {
-                labels: series["metric"].clone(),
+                labels: labels.into(),
                 samples: samples.collect::<Result<_>>()?,
             });
         }

@@ -1,0 +1,97 @@
+//! The link from one region to another: a relay that can hold back queries alone, as an overloaded region does, or fail.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use parking_lot::Mutex;
+
+use super::wait::POLL_INTERVAL;
+
+/// Begins a request to evaluate a part of a query. Probes use GET.
+const QUERY: &[u8] = b"POST /api/v1/region?";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum LinkState {
+    #[default]
+    Healthy,
+    /// Queries get no response; probes and the alerting API do.
+    Slow,
+    /// Every connection is closed when it carries data.
+    Partitioned,
+}
+
+#[derive(Default)]
+struct Shared {
+    state: LinkState,
+    /// Requests and responses that have met the current state, if that is a fault.
+    affected: usize,
+}
+
+pub(super) struct RegionLink {
+    pub(super) address: String,
+    shared: Arc<Mutex<Shared>>,
+}
+
+impl RegionLink {
+    pub(super) fn start(upstream: &str) -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let link = Self { address: listener.local_addr()?.to_string(), shared: Arc::default() };
+        let upstream = upstream.to_owned();
+        let shared = Arc::clone(&link.shared);
+
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                // The client sees an error as a closed connection.
+                relay(client, &upstream, &shared).ok();
+            }
+        });
+        Ok(link)
+    }
+
+    pub(super) fn set_state(&self, state: LinkState) {
+        *self.shared.lock() = Shared { state, affected: 0 };
+    }
+
+    /// Requires that the current fault has affected traffic.
+    pub(super) fn check_affected(&self) -> Result<()> {
+        let shared = self.shared.lock();
+        ensure!(shared.affected > 0, "no request has met the state {:?}", shared.state);
+        Ok(())
+    }
+}
+
+fn relay(client: TcpStream, upstream: &str, shared: &Arc<Mutex<Shared>>) -> Result<()> {
+    let server = TcpStream::connect(upstream)?;
+    for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
+        to.set_nodelay(true)?;
+        let shared = Arc::clone(shared);
+        std::thread::spawn(move || {
+            // However it ends, the peer learns of it by the shutdown, unless it has left already.
+            copy(&mut from, &mut to, &shared).ok();
+            to.shutdown(Shutdown::Both).ok();
+        });
+    }
+    Ok(())
+}
+
+fn copy(from: &mut TcpStream, to: &mut TcpStream, shared: &Mutex<Shared>) -> Result<()> {
+    let mut buffer = vec![0; 16 << 10];
+    loop {
+        let length = from.read(&mut buffer)?;
+        if length == 0 {
+            return Ok(());
+        }
+
+        let state = shared.lock().state;
+        if state == LinkState::Partitioned || state == LinkState::Slow && buffer[..length].starts_with(QUERY) {
+            shared.lock().affected += 1;
+            while shared.lock().state == LinkState::Slow {
+                std::thread::park_timeout(POLL_INTERVAL);
+            }
+            return Ok(());
+        }
+        to.write_all(&buffer[..length])?;
+    }
+}

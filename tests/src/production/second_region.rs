@@ -1,0 +1,193 @@
+//! A second region, us, joins the cluster, which is eu. Both evaluate a global rule. The link between them becomes slow, is
+//! partitioned and returns, while incidents begin and end in both.
+
+mod incidents;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use self::incidents::{ALERT, Incidents};
+use super::client::{Api, Request, items};
+use super::config::merge;
+use super::region_link::{LinkState, RegionLink};
+use super::wait::{now_ms, observe_until, wait_for};
+use super::{NODES, Production};
+use crate::node::Node;
+use crate::receivers::Receivers;
+
+const EU: usize = 0;
+const US: usize = 1;
+const NAMES: [&str; 2] = ["eu", "us"];
+/// Two evaluations and a flush: the time that a wrong notification gets to appear.
+const OBSERVATION_MS: i64 = 3_000;
+
+struct TwoRegions {
+    us: Node,
+    /// Of eu and us.
+    apis: [Api; 2],
+    /// To eu and to us, from the other.
+    links: [RegionLink; 2],
+    incidents: Incidents,
+    _directory: TempDir,
+}
+
+pub(super) fn degrade_and_restore(production: &mut Production) -> Result<()> {
+    let mut regions = TwoRegions::start(production)?;
+    let outcome = regions.run(production);
+    let us_log = regions.us.end()?.join("\n");
+    outcome.with_context(|| format!("with a second region, whose log is:\n{us_log}"))?;
+
+    configure_cluster(production, &production.config.document)
+}
+
+fn configure_cluster(production: &Production, document: &Value) -> Result<()> {
+    (0..NODES).try_for_each(|node| production.cluster.configure(node, &document.to_string()))
+}
+
+/// The rule file and the cluster's `alertmanager.yml` with a route to `receivers`, as a part of the configuration of both regions.
+fn global_alerting(production: &Production, receivers: &Receivers) -> Result<Value> {
+    let config = &production.config;
+    let rule = json!({"alert": ALERT, "expr": "region_incident == 1"});
+    let rules = json!({"groups": [{"name": "global", "interval": "1s", "rules": [rule]}]});
+    let rule_file = json!({"path": config.write_file("global-rules.yml", &rules)?, "partial_response": true});
+
+    let mut routing: Value = serde_json::from_slice(&std::fs::read(config.path("alertmanager.yml"))?)?;
+    let url = format!("http://{}{}", receivers.address, incidents::PATH);
+    merge(
+        &mut routing,
+        json!({
+            "route": {"routes": [{"matchers": [format!("alertname={ALERT}")], "receiver": "global"}]},
+            "receivers": [{"name": "global", "webhook_configs": [{"url": url}]}],
+        }),
+    );
+    let routing = config.write_file("global-alertmanager.yml", &routing)?;
+    Ok(json!({"isobar": {"alertmanager_file": routing, "federation": {"rule_files": [rule_file]}}}))
+}
+
+/// The regions as `own` lists them.
+fn listed_regions(own: usize, address: &str, links: &[RegionLink; 2]) -> Value {
+    let regions = [EU, US].map(|region| {
+        let name = NAMES[region];
+        if region == own {
+            return json!({"name": name, "endpoints": [format!("http://{address}")]});
+        }
+        let endpoint = format!("http://{}", links[region].address);
+        json!({"name": name, "endpoints": [endpoint], "required": false, "timeout": "3s"})
+    });
+    json!({"isobar": {"federation": {"regions": regions}}})
+}
+
+impl TwoRegions {
+    fn start(production: &mut Production) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let us_file = production.config.write_file("us.yml", &json!({}))?;
+        let config_flag = format!("--config.file={}", us_file.display());
+        let us = Node::start(&directory.path().join("data"), &[&config_flag, "--cluster.shards=1", "--web.enable-lifecycle"])?;
+        let apis = [production.api(), Api::new(&us.address)];
+        let links = [RegionLink::start(&apis[EU].address)?, RegionLink::start(&apis[US].address)?];
+
+        let receivers = Receivers::start()?;
+        let alerting = global_alerting(production, &receivers)?;
+        let mut documents = [production.config.document.clone(), json!({})];
+        for (region, document) in documents.iter_mut().enumerate() {
+            merge(document, alerting.clone());
+            merge(document, listed_regions(region, &apis[region].address, &links));
+        }
+        configure_cluster(production, &documents[EU])?;
+        production.config.write_file("us.yml", &documents[US])?;
+        apis[US].send(&Request::post("/-/reload", "text/plain", Vec::new()))?;
+
+        let incidents = Incidents::new(apis.clone(), receivers);
+        Ok(Self { us, apis, links, incidents, _directory: directory })
+    }
+
+    fn run(&mut self, production: &mut Production) -> Result<()> {
+        for (name, region) in [("eu-lasting", EU), ("us-lasting", US), ("eu-ending", EU), ("us-ending", US)] {
+            self.incidents.begin(name, region);
+        }
+        self.wait_until_regions_agree()?;
+
+        production.report("us is slow");
+        self.set_links(LinkState::Slow)?;
+        self.incidents.begin("eu-while-slow", EU);
+        self.incidents.wait_for_notifications()?;
+
+        production.report("the regions are partitioned");
+        self.set_links(LinkState::Partitioned)?;
+        self.incidents.begin("us-while-partitioned", US);
+        let silence = self.create_silence()?;
+        production.checkpoint()?;
+        self.incidents.wait_for_notifications()?;
+        self.check_regions_miss_each_other(production)?;
+
+        // Each region keeps firing for the other's, and must not page for it when it returns.
+        self.incidents.end("eu-ending")?;
+        self.incidents.end("us-ending")?;
+        self.observe()?;
+
+        production.report("us returns");
+        self.set_links(LinkState::Healthy)?;
+        self.wait_until_regions_agree()?;
+        wait_for("us has the silence that it missed", || self.apis[US].send(&Request::get(&silence)))?;
+
+        self.incidents.end_all()?;
+        self.wait_until_regions_agree()?;
+        self.observe()
+    }
+
+    /// Changes both directions, and waits until a fault has affected them.
+    fn set_links(&self, state: LinkState) -> Result<()> {
+        self.links.iter().for_each(|link| link.set_state(state));
+        if state == LinkState::Healthy {
+            return Ok(());
+        }
+        wait_for("the fault takes effect", || self.links.iter().try_for_each(RegionLink::check_affected))
+    }
+
+    /// Waits until both regions fire for the live incidents and no others, and all notifications have arrived.
+    fn wait_until_regions_agree(&self) -> Result<()> {
+        for (api, region) in self.apis.iter().zip(NAMES) {
+            self.incidents.wait_until(&format!("{region} fires for the live incidents"), || {
+                let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
+                let alerts: Value = serde_json::from_str(&api.send(&Request::get(&path))?)?;
+                let mut firing: Vec<&str> = items(&alerts).iter().filter_map(|one| one["labels"]["instance"].as_str()).collect();
+                firing.sort_unstable();
+                ensure!(firing == self.incidents.live(), "it fires for {firing:?}");
+                Ok(())
+            })?;
+        }
+        self.incidents.wait_for_notifications()?;
+        self.incidents.wait_for_resolutions()
+    }
+
+    fn check_regions_miss_each_other(&self, production: &Production) -> Result<()> {
+        let has_missed = |api: &Api, region: &str| {
+            api.metric(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}")).is_ok_and(|count| count > 0.0)
+        };
+        ensure!(has_missed(&self.apis[US], "eu"), "the rule of us has not missed eu");
+        let mut nodes = (0..NODES).map(|node| Api::of(&production.cluster, node));
+        ensure!(nodes.any(|api| has_missed(&api, "us")), "the rule of eu has not missed us");
+        Ok(())
+    }
+
+    /// Creates a silence of all regions that reaches only eu, and returns its path. It matches no alert.
+    fn create_silence(&self) -> Result<String> {
+        let silence = json!({
+            "matchers": [{"name": "alertname", "value": "Maintenance", "isRegex": false}],
+            "startsAt": "2026-01-01T00:00:00Z",
+            "endsAt": "2100-01-01T00:00:00Z",
+            "createdBy": "scenario",
+            "comment": "",
+        });
+        let request = Request::post("/api/v2/silences?all_regions=true", "application/json", silence.to_string().into_bytes());
+        let report: Value = serde_json::from_str(&self.apis[EU].send(&request)?)?;
+        ensure!(report["missingRegions"] == json!(["us"]), "{report}");
+        Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("no ID")?))
+    }
+
+    fn observe(&self) -> Result<()> {
+        observe_until(now_ms() + OBSERVATION_MS);
+        self.incidents.check()
+    }
+}

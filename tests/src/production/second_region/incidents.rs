@@ -1,0 +1,169 @@
+//! Incidents in two regions, and what their receiver may get. Partitioned regions may both notify, so duplicates are allowed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
+
+use crate::production::client::Api;
+use crate::production::wait::{now_ms, wait_for};
+use crate::receivers::{Received, Receivers};
+use crate::remote_write::Series;
+
+pub(super) const ALERT: &str = "RegionIncident";
+pub(super) const PATH: &str = "/global";
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+struct Incident {
+    region: usize,
+    ended_ms: Option<i64>,
+}
+
+#[derive(Default)]
+struct Shared {
+    by_name: BTreeMap<&'static str, Incident>,
+    /// Why the samples are no longer written.
+    failure: Option<String>,
+}
+
+/// Their samples are written until this is dropped.
+pub(super) struct Incidents {
+    shared: Arc<Mutex<Shared>>,
+    receivers: Receivers,
+}
+
+impl Incidents {
+    pub(super) fn new(regions: [Api; 2], receivers: Receivers) -> Self {
+        let shared = Arc::<Mutex<Shared>>::default();
+        let weak = Arc::downgrade(&shared);
+        std::thread::spawn(move || {
+            if let Err(error) = write_samples(&regions, &weak)
+                && let Some(shared) = weak.upgrade()
+            {
+                shared.lock().failure = Some(format!("{error:#}"));
+            }
+        });
+        Self { shared, receivers }
+    }
+
+    pub(super) fn begin(&self, name: &'static str, region: usize) {
+        self.shared.lock().by_name.insert(name, Incident { region, ended_ms: None });
+    }
+
+    pub(super) fn end(&self, name: &str) -> Result<()> {
+        self.shared.lock().by_name.get_mut(name).context("unknown incident")?.ended_ms = Some(now_ms());
+        Ok(())
+    }
+
+    pub(super) fn end_all(&self) -> Result<()> {
+        self.live().into_iter().try_for_each(|name| self.end(name))
+    }
+
+    /// Sorted.
+    pub(super) fn live(&self) -> Vec<&'static str> {
+        let shared = self.shared.lock();
+        shared.by_name.iter().filter(|(_, one)| one.ended_ms.is_none()).map(|(name, _)| *name).collect()
+    }
+
+    /// Waits for a state, but fails as soon as a notification is wrong.
+    pub(super) fn wait_until(&self, state: &str, holds: impl Fn() -> Result<()>) -> Result<()> {
+        wait_for(state, || match self.check() {
+            Ok(()) => holds().map(Ok),
+            wrong => Ok(wrong),
+        })?
+    }
+
+    /// Waits until every incident has paged.
+    pub(super) fn wait_for_notifications(&self) -> Result<()> {
+        self.wait_for_status("firing", |_| true)
+    }
+
+    /// Waits until every incident that has ended is resolved.
+    pub(super) fn wait_for_resolutions(&self) -> Result<()> {
+        self.wait_for_status("resolved", |incident| incident.ended_ms.is_some())
+    }
+
+    fn wait_for_status(&self, status: &str, is_due: impl Fn(&Incident) -> bool) -> Result<()> {
+        self.wait_until("the receiver is notified", || {
+            let received = self.receivers.got(PATH);
+            for (name, _) in self.shared.lock().by_name.iter().filter(|(_, incident)| is_due(incident)) {
+                let is_received = received.iter().any(|one| name_of(one) == *name && one.body["status"] == status);
+                ensure!(is_received, "I24 lost: incident {name} is {status}");
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        let received = self.receivers.got(PATH);
+        let shared = self.shared.lock();
+        ensure!(shared.failure.is_none(), "writing the incidents: {:?}", shared.failure);
+        check_notifications(&received, &shared.by_name)
+    }
+}
+
+fn write_samples(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()> {
+    while let Some(incidents) = shared.upgrade().map(|shared| shared.lock().by_name.clone()) {
+        for (region, api) in regions.iter().enumerate() {
+            let sample = |(name, incident): (&&str, &Incident)| {
+                let series = Series::of(&[("__name__", "region_incident"), ("instance", name), ("job", "regions")]);
+                series.float(now_ms(), f64::from(incident.ended_ms.is_none()))
+            };
+            let series: Vec<Series> = incidents.iter().filter(|(_, one)| one.region == region).map(sample).collect();
+            if !series.is_empty() {
+                api.write(&series)?;
+            }
+        }
+        std::thread::park_timeout(SAMPLE_INTERVAL);
+    }
+    Ok(())
+}
+
+fn name_of(notification: &Received) -> &str {
+    notification.body["commonLabels"]["instance"].as_str().unwrap_or_default()
+}
+
+/// `received` is in the order of arrival.
+fn check_notifications(received: &[Received], incidents: &BTreeMap<&str, Incident>) -> Result<()> {
+    let mut resolved = Vec::new();
+    for notification in received {
+        let Received { body, at, .. } = notification;
+        let name = name_of(notification);
+        let incident = incidents.get(name).with_context(|| format!("I23 false page: {body}"))?;
+
+        if body["status"] == "resolved" {
+            ensure!(incident.ended_ms.is_some_and(|end| end <= *at), "I23 resolved during the incident, at {at}: {body}");
+            resolved.push(name);
+        } else {
+            ensure!(!resolved.contains(&name), "I23 paged for an incident that has ended, at {at}: {body}");
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn false_resolutions_and_late_pages_are_detected() {
+        let incidents = [("a", Incident { region: 0, ended_ms: Some(10) })].into();
+        let passes = |story: &[(&str, i64)]| {
+            let notification = |&(status, at): &(&str, i64)| Received {
+                body: json!({"status": status, "commonLabels": {"instance": "a"}}),
+                at,
+                ..Received::default()
+            };
+            check_notifications(&story.iter().map(notification).collect::<Vec<_>>(), &incidents).is_ok()
+        };
+
+        assert!(passes(&[("firing", 1), ("firing", 2), ("resolved", 11), ("resolved", 12)]));
+        assert!(!passes(&[("firing", 1), ("resolved", 9)]));
+        assert!(!passes(&[("firing", 1), ("resolved", 11), ("firing", 12)]));
+    }
+}
