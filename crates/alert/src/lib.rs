@@ -46,8 +46,8 @@ pub use dropped::DropReason;
 pub use interval::Interval;
 #[doc(hidden)]
 pub use mail::fuzz as fuzz_smtp;
-pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, fresh_id};
 pub use manager::RegionSilencesResponse;
+pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, fresh_id};
 pub use matcher::{matcher_text, matchers_text, matches_value, parse_matcher, parse_matchers};
 pub use notify::{MAX_REPLY, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};

@@ -150,7 +150,10 @@ impl Federation {
 }
 
 /// The request with the region's label on all that it reads, with its tenant and its class.
-fn labelled(request: &[u8], label: Option<(String, String)>) -> Result<(TenantId, RequestClass, Vec<u8>), Failure> {
+fn labelled(
+    request: &[u8],
+    label: Option<(String, String)>,
+) -> Result<(TenantId, RequestClass, Vec<u8>), Failure> {
     match request.split_first() {
         Some((&LOOKUP, rest)) => {
             let lookup = Lookup { label, ..Lookup::decode(rest)? };

@@ -239,11 +239,17 @@ impl Frontend {
     }
 
     /// The pool for a raw read of `needs`, if it reads regions.
-    pub(crate) fn region_read_pool(&self, tenant: &TenantId, needs: &[SelectorNeeds<'_>]) -> Option<Arc<PermitPool>> {
+    pub(crate) fn region_read_pool(
+        &self,
+        tenant: &TenantId,
+        needs: &[SelectorNeeds<'_>],
+    ) -> Option<Arc<PermitPool>> {
         let Inner { config, metrics, region_reads, .. } = &*self.inner;
-        let create = || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
+        let create =
+            || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
         has_regions(self.reader()).then(|| {
-            region_reads.get_or_create((candidates::shards(self.reader(), tenant, needs), self.priority), create)
+            region_reads
+                .get_or_create((candidates::shards(self.reader(), tenant, needs), self.priority), create)
         })
     }
 

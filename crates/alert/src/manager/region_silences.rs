@@ -19,7 +19,8 @@ impl Alerting {
     /// The response to a frontend that has the version `known`.
     pub async fn region_silences(&self, known: &str) -> Result<RegionSilencesResponse, Failure> {
         let (tenant, global_alerts) = (self.tenant.clone(), self.with_global(|global| global.names.clone()));
-        let silences = self.shared.with_core(move |_, core, _| core.state.frontend_silences(tenant.as_ref())).await;
+        let silences =
+            self.shared.with_core(move |_, core, _| core.state.frontend_silences(tenant.as_ref())).await;
         let state = RegionSilences { silences, global_alerts };
 
         let encoded = serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?;
@@ -32,7 +33,8 @@ impl Alerting {
         let tenant = self.tenant.clone();
         let outcomes: Vec<Result<(), String>> = self
             .change(move |_, core, now| {
-                let repair = |silence| core.state.repair_silence(silence, tenant.as_ref(), &core.loaded.config, now);
+                let repair =
+                    |silence| core.state.repair_silence(silence, tenant.as_ref(), &core.loaded.config, now);
                 silences.into_iter().map(repair).collect()
             })
             .await?;

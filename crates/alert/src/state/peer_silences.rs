@@ -30,7 +30,11 @@ impl State {
             let merged = match self.silences.get(&silence.id) {
                 Some(own) if own.updated_at >= silence.updated_at => continue,
                 Some(own) => {
-                    let mut merged = Silence { matchers: own.matchers.clone(), tenant: own.tenant.clone(), ..Silence::clone(silence) };
+                    let mut merged = Silence {
+                        matchers: own.matchers.clone(),
+                        tenant: own.tenant.clone(),
+                        ..Silence::clone(silence)
+                    };
                     merged.keep_scope_of(own);
                     merged
                 }
@@ -49,7 +53,8 @@ impl State {
 
     /// The silences that frontends have created, for [`crate::RegionSilences`]; those of `tenant`, if there is one.
     pub(crate) fn frontend_silences(&self, tenant: Option<&TenantId>) -> Vec<Silence> {
-        let is_visible = |one: &&Arc<Silence>| tenant.is_none_or(|tenant| one.tenant.as_deref() == Some(tenant.as_str()));
+        let is_visible =
+            |one: &&Arc<Silence>| tenant.is_none_or(|tenant| one.tenant.as_deref() == Some(tenant.as_str()));
         let created = self.silences.values().filter(is_visible).filter(|one| !one.scope().regions.is_empty());
         created.map(|one| Silence { matchers: one.own_matchers().to_vec(), ..Silence::clone(one) }).collect()
     }

@@ -188,7 +188,10 @@ pub(super) fn alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
 }
 
 /// As [`alerting`], for requests that would change something.
-pub(super) fn changed(state: &ApiState, request: &http::request::Parts) -> Result<Alerting, RequestRejection> {
+pub(super) fn changed(
+    state: &ApiState,
+    request: &http::request::Parts,
+) -> Result<Alerting, RequestRejection> {
     let tenant = alerting_tenant(request, state)?;
     Ok(state
         .rules

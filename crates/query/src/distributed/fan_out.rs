@@ -185,7 +185,9 @@ impl FanOut<'_> {
         let mut merged = ask.nothing();
         let question = FanOutRequest::Lookup { ask, selectors, range, limit };
         let mut between = NetworkStats::default();
-        let Some(all) = self.wait_for(self.gather(&question, groups, &mut between)).await? else { return Ok(None) };
+        let Some(all) = self.wait_for(self.gather(&question, groups, &mut between)).await? else {
+            return Ok(None);
+        };
         for given in all {
             let one = match given {
                 FanOutResponse::Bytes(bytes, _) => LookupResponse::decode(&bytes)?,

@@ -130,7 +130,7 @@ impl Gate {
 
         match &response {
             Ok(_) => self.close_breaker(&key),
-            Err(failure) => self.record_failure(key, admission, failure, began.elapsed()),
+            Err(failure) => self.record_failure(&key, admission, failure, began.elapsed()),
         }
         response
     }
@@ -145,7 +145,9 @@ impl Gate {
         let permit = self.permits[*class as usize].request(tenant);
         // A queue that other tenants have filled still has a tenth of its room for this one.
         if permit.queued().is_some_and(|(own, all)| all > max_queued && own > max_queued / 10) {
-            return Err(self.count_failure(format!("too many queries are waiting for it: limit {max_queued}")));
+            return Err(
+                self.count_failure(format!("too many queries are waiting for it: limit {max_queued}"))
+            );
         }
         let _permit = permit.granted().await;
 
@@ -169,9 +171,9 @@ impl Gate {
         }
     }
 
-    fn record_failure(&self, key: BreakerKey, admission: Admission, failure: &Failure, took: Duration) {
+    fn record_failure(&self, key: &BreakerKey, admission: Admission, failure: &Failure, took: Duration) {
         let mut breakers = self.breakers.lock();
-        if let Some(breaker) = breakers.get_mut(&key).filter(|_| admission == Admission::Trial) {
+        if let Some(breaker) = breakers.get_mut(key).filter(|_| admission == Admission::Trial) {
             breaker.has_trial = false;
         }
         if took < self.limits.short_timeout || !matches!(failure.code, Code::Unavailable | Code::Timeout) {

@@ -99,7 +99,8 @@ impl Regions {
             max_concurrency: self.queries.max_concurrency,
             max_queued: self.queries.max_queued,
         };
-        let gate = Gate::new(config.name.clone(), Arc::clone(&transport), limits, link.figures.failures.clone());
+        let gate =
+            Gate::new(config.name.clone(), Arc::clone(&transport), limits, link.figures.failures.clone());
 
         let age = Some(config.digest_max_age).filter(|age| !age.is_zero());
         Region {

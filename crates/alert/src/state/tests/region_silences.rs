@@ -55,7 +55,10 @@ fn a_silence_of_one_region_mutes_the_global_alerts_about_it_wherever_they_are_ev
 
     let copy = Some([false, false, true, false]);
     assert_eq!(muted_in(&regions, START), [copy, copy, Some([true, false, true, false])]);
-    assert_eq!(regions[0].state.silences["id"].authored_matchers(), parse_matchers("alertname=~\".+\"").unwrap());
+    assert_eq!(
+        regions[0].state.silences["id"].authored_matchers(),
+        parse_matchers("alertname=~\".+\"").unwrap()
+    );
 }
 
 #[test]
@@ -69,7 +72,9 @@ fn the_matchers_of_an_author_on_the_scope_are_kept() {
 
 #[test]
 fn a_silence_created_in_a_region_mutes_alerts_about_others_only_if_it_names_them() {
-    for (matchers, names_them) in [("job=db", false), ("alertname=~\".+\"", false), ("alertname=~\"A|B\"", true)] {
+    for (matchers, names_them) in
+        [("job=db", false), ("alertname=~\".+\"", false), ("alertname=~\"A|B\"", true)]
+    {
         let mut silence = Silence { matchers: parse_matchers(matchers).unwrap(), ..maintenance() };
         silence.spare_other_regions("eu");
         assert_eq!(muted_by(&silence, START), [true, true, names_them, true], "{matchers}");
@@ -89,7 +94,11 @@ fn a_region_gets_the_creation_extension_and_expiry_that_it_missed() {
     assert_eq!(muted_in(&regions, START + MINUTE), [Some([true; 4]); 3]);
 
     // Clients drop annotations.
-    silence = Silence { ends_at: START + 90 * MINUTE, annotations: BTreeMap::new(), ..Silence::clone(&regions[2].state.silences["id"]) };
+    silence = Silence {
+        ends_at: START + 90 * MINUTE,
+        annotations: BTreeMap::new(),
+        ..Silence::clone(&regions[2].state.silences["id"])
+    };
     assert_eq!(regions[2].state.set_silence(silence, "other", START).unwrap(), "id");
     let later = START + 60 * MINUTE;
     repair(&mut regions, &[0, 1, 2], later);
@@ -112,12 +121,14 @@ fn a_region_that_returns_after_days_does_not_revive_a_forgotten_silence() {
 #[test]
 fn a_silence_is_repaired_only_for_its_own_tenant() {
     for (claimed, is_repaired) in [(Some("a"), true), (Some("b"), false), (None, false)] {
-        let mut silence = Silence { id: "id".into(), tenant: Some("a".into()), updated_at: START, ..maintenance() };
+        let mut silence =
+            Silence { id: "id".into(), tenant: Some("a".into()), updated_at: START, ..maintenance() };
         silence.assign_to_regions(NAMES.map(str::to_owned).into(), false, claimed.map(str::to_owned));
         let mut latest = LatestSilences::default();
         latest.add("eu", &[silence], true);
 
-        let tenants: Vec<_> = latest.missed_by("us", &RegionSilences::default(), "anonymous", START).into_keys().collect();
+        let tenants: Vec<_> =
+            latest.missed_by("us", &RegionSilences::default(), "anonymous", START).into_keys().collect();
         assert_eq!(tenants, Vec::from_iter(is_repaired.then(|| Some("a".to_owned()))));
     }
 
@@ -125,6 +136,8 @@ fn a_silence_is_repaired_only_for_its_own_tenant() {
     let silence = Silence { id: "id".into(), ..maintenance() };
     let [a, b] = ["a", "b"].map(|name| model::TenantId::new(name).unwrap());
     state.repair_silence(silence.clone(), Some(&a), &config, START).unwrap();
-    assert!(state.repair_silence(Silence { updated_at: START, ..silence }, Some(&b), &config, START).is_err());
+    assert!(
+        state.repair_silence(Silence { updated_at: START, ..silence }, Some(&b), &config, START).is_err()
+    );
     assert_eq!(state.silences["id"].tenant.as_deref(), Some("a"));
 }

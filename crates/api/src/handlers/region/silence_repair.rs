@@ -48,7 +48,8 @@ pub(crate) async fn store(State(state): SharedState, request: Request) -> Result
     let alerting = changed(&state, &parts)?;
 
     let body = json_bytes(&state, Request::from_parts(parts, body)).await?;
-    let silences: Vec<Silence> = serde_json::from_slice(&body).map_err(|error| RequestRejection::bad(error.to_string()))?;
+    let silences: Vec<Silence> =
+        serde_json::from_slice(&body).map_err(|error| RequestRejection::bad(error.to_string()))?;
     silences.iter().try_for_each(|silence| checked(&silence.id))?;
     alerting.repair_silences(silences).await?;
     Ok(json_text("{}".into()))
@@ -69,7 +70,9 @@ impl PolledRegion {
         let request = source.alerting(state, None, Method::GET, &path, Vec::new());
         let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else { return false };
         // An earlier version responds with 404.
-        let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else { return false };
+        let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else {
+            return false;
+        };
         if latest.version != self.last.version {
             self.last = latest;
         }
@@ -96,7 +99,8 @@ async fn repair_region(
 ) -> Result<usize, String> {
     let default_tenant = state.settings.default_tenant.as_str();
     let mut outcome = Ok(0);
-    for (tenant, mut silences) in latest.missed_by(&source.name, stored, default_tenant, state.clock.now_ms()) {
+    for (tenant, mut silences) in latest.missed_by(&source.name, stored, default_tenant, state.clock.now_ms())
+    {
         // Every cluster without a name calls itself the same, so the scope may mean another.
         if source.link.is_none() && state.settings.region.is_none() {
             let is_stored = |id: &str| stored.silences.iter().any(|own| own.id == id && !own.is_copy());
@@ -122,7 +126,10 @@ async fn send_batch(
     let response = response.map_err(|failure| failure.message)?;
     match response.status() {
         StatusCode::OK => Ok(()),
-        status => Err(format!("HTTP status {status}: {}", beginning(&String::from_utf8_lossy(response.body()), 300))),
+        status => Err(format!(
+            "HTTP status {status}: {}",
+            beginning(&String::from_utf8_lossy(response.body()), 300)
+        )),
     }
 }
 

@@ -41,7 +41,10 @@ impl FanOut<'_> {
         }
         self.budget.time_out();
         let place = super::region_of(self.reader, &shards).map(|name| format!(" in region {name}"));
-        Err(QueryError::Timeout(format!("query timed out in expression evaluation{}", place.unwrap_or_default())))
+        Err(QueryError::Timeout(format!(
+            "query timed out in expression evaluation{}",
+            place.unwrap_or_default()
+        )))
     }
 
     /// The outcome of a request that has failed for good.

@@ -109,7 +109,8 @@ fn two_regions(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
         raw: Arc::new(MemorySource::new()),
     };
     let federation = Arc::new(Federation::new(Arc::new(OneShard(Arc::new(MemorySource::new())))));
-    federation.set(vec![region("eu", Arc::default(), true), region("lab", Arc::clone(&lab), is_lab_required)]);
+    federation
+        .set(vec![region("eu", Arc::default(), true), region("lab", Arc::clone(&lab), is_lab_required)]);
     (frontend_over(federation), lab)
 }
 
@@ -154,7 +155,9 @@ async fn a_short_query_timeout_omits_an_optional_region() {
 
 #[tokio::test]
 async fn any_error_of_a_region_names_it_and_fails_only_queries_that_require_it() {
-    for code in [Code::Invalid, Code::Execution, Code::TooMany, Code::Timeout, Code::Internal, Code::Unavailable] {
+    for code in
+        [Code::Invalid, Code::Execution, Code::TooMany, Code::Timeout, Code::Internal, Code::Unavailable]
+    {
         for is_required in [false, true] {
             let (frontend, lab) = two_regions(is_required);
             *lab.error.lock() = Some(code);

@@ -61,7 +61,9 @@ fn keep_current(versions: &mut Responses<'_>) -> Option<Value> {
     let is_live = |one: &Value| one["status"]["state"] != "expired";
     let rank = |one: &Value| (is_live(one), one["annotations"][alert::COPIED_FROM].is_null());
     let latest = versions.iter().max_by_key(|(_, one)| (rank(one), one["updatedAt"].as_str()))?.1.clone();
-    versions.retain(|(_, one)| rank(one) == rank(&latest) && (!is_live(one) || one["endsAt"] == latest["endsAt"]));
+    versions.retain(|(_, one)| {
+        rank(one) == rank(&latest) && (!is_live(one) || one["endsAt"] == latest["endsAt"])
+    });
     Some(latest)
 }
 
@@ -76,7 +78,8 @@ impl AllRegions {
                 source.is_federation || source.is_isobar && !is_current(name) && !missing.contains(name)
             })
         };
-        let mut names: BTreeSet<String> = scope.regions.iter().filter(|name| !lacks_it(name)).cloned().collect();
+        let mut names: BTreeSet<String> =
+            scope.regions.iter().filter(|name| !lacks_it(name)).cloned().collect();
 
         let is_original = |(_, one): &&(&ListSource, Value)| one["annotations"][alert::COPIED_FROM].is_null();
         let originals: Responses<'_> = versions.iter().filter(is_original).cloned().collect();
@@ -94,14 +97,17 @@ impl AllRegions {
         let scope = silence.scope();
         let listed = self.listed_regions(versions, &scope);
 
-        let has_region_matcher =
-            |one: &Value| one["matchers"].as_array().into_iter().flatten().any(|one| one["name"] == REGION_LABEL);
-        let covers = |source: &ListSource| match versions.iter().find(|(other, _)| other.name == source.name) {
+        let has_region_matcher = |one: &Value| {
+            one["matchers"].as_array().into_iter().flatten().any(|one| one["name"] == REGION_LABEL)
+        };
+        let covers = |source: &ListSource| match versions.iter().find(|(other, _)| other.name == source.name)
+        {
             Some((_, one)) => !has_region_matcher(one),
             None => listed.contains(&source.name),
         };
         let is_restricted = !scope.regions.is_empty() && scope.source_regions.is_some();
-        let is_everywhere = !is_restricted && self.sources.iter().filter(|source| source.is_isobar).all(covers);
+        let is_everywhere =
+            !is_restricted && self.sources.iter().filter(|source| source.is_isobar).all(covers);
 
         silence.matchers = silence.authored_matchers();
         silence.matchers.retain(|matcher| !is_region_matcher(matcher));
@@ -186,7 +192,8 @@ impl AllRegions {
         silence_for: impl Fn(&ListSource) -> Option<Silence>,
     ) -> Result<Responses<'_>, RequestRejection> {
         let path = format!("/api/v2/silences?new_id={new_id}");
-        self.send(Method::POST, |source| Some((path.clone(), encoded(&silence_for(source)?).into_bytes()))).await
+        self.send(Method::POST, |source| Some((path.clone(), encoded(&silence_for(source)?).into_bytes())))
+            .await
     }
 
     /// Changes the current `versions` of a silence. The other regions get the change by repair.
@@ -210,8 +217,10 @@ impl AllRegions {
     }
 
     async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
-        let is_target = |source: &ListSource| source.is_selected(&self.params) && allows(&silence.matchers, source);
-        let is_restricted = silence.matchers.iter().any(is_region_matcher) || !self.sources.iter().all(is_target);
+        let is_target =
+            |source: &ListSource| source.is_selected(&self.params) && allows(&silence.matchers, source);
+        let is_restricted =
+            silence.matchers.iter().any(is_region_matcher) || !self.sources.iter().all(is_target);
         // A federation assigns the silence to its own regions.
         let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
         let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
@@ -244,7 +253,8 @@ impl AllRegions {
     async fn copy_to_evaluating_regions(&self, silence: Silence, id: &str) -> Responses<'_> {
         let Some(region) = silence.scope().regions.into_iter().next() else { return Vec::new() };
         let now = self.state.clock.now_ms();
-        let silence = Silence { id: id.to_owned(), starts_at: silence.starts_at.max(now), updated_at: now, ..silence };
+        let silence =
+            Silence { id: id.to_owned(), starts_at: silence.starts_at.max(now), updated_at: now, ..silence };
         let mut latest = LatestSilences::default();
         latest.add(&region, &[silence], self.state.settings.tenancy);
 
@@ -252,7 +262,8 @@ impl AllRegions {
         for source in SilenceRepair::default().run(&self.state, &self.sources, latest).await {
             // It may have been updated with other silences only.
             let path = format!("/api/v2/silence/{id}");
-            let response = source.alerting(&self.state, self.tenant.as_ref(), Method::GET, &path, Vec::new()).await;
+            let response =
+                source.alerting(&self.state, self.tenant.as_ref(), Method::GET, &path, Vec::new()).await;
             if response.is_ok_and(|response| response.status().is_success()) {
                 copies.push((source, json!({"silenceID": id})));
             }
@@ -262,16 +273,23 @@ impl AllRegions {
 
     /// The response to a creation or an update, from those of the regions.
     fn report_set(&self, new_id: &str, done: &Responses<'_>) -> Result<Value, RequestRejection> {
-        let ids = done.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
+        let ids =
+            done.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
         let ids: Vec<_> = ids.collect();
         let Some((_, id)) = ids.iter().max_by_key(|(_, id)| *id == new_id) else {
-            return Err(RequestRejection::Said(StatusCode::NOT_FOUND, "the silence selects no Isobar region".into()));
+            return Err(RequestRejection::Said(
+                StatusCode::NOT_FOUND,
+                "the silence selects no Isobar region".into(),
+            ));
         };
 
         let mut report = self.report(id, done);
         // A region of an earlier version chooses its own.
-        report["otherIDs"] =
-            ids.iter().filter(|(_, own)| own != id).map(|(source, own)| (source.name.clone(), *own)).collect();
+        report["otherIDs"] = ids
+            .iter()
+            .filter(|(_, own)| own != id)
+            .map(|(source, own)| (source.name.clone(), *own))
+            .collect();
         Ok(report)
     }
 
