@@ -119,10 +119,7 @@ impl Api {
             // The workloads write to one region, and have the same results while a second one is listed.
             let mut labels = series["metric"].as_object().context("no labels")?.clone();
             labels.remove("__region__");
-            result.push(ResultSeries {
-                labels: labels.into(),
-                samples: samples.collect::<Result<_>>()?,
-            });
+            result.push(ResultSeries { labels: labels.into(), samples: samples.collect::<Result<_>>()? });
         }
         result.sort_by_cached_key(|series| series.labels.to_string());
         Ok(result)

@@ -85,7 +85,8 @@ fn copy(from: &mut TcpStream, to: &mut TcpStream, shared: &Mutex<Shared>) -> Res
         }
 
         let state = shared.lock().state;
-        if state == LinkState::Partitioned || state == LinkState::Slow && buffer[..length].starts_with(QUERY) {
+        if state == LinkState::Partitioned || state == LinkState::Slow && buffer[..length].starts_with(QUERY)
+        {
             shared.lock().affected += 1;
             while shared.lock().state == LinkState::Slow {
                 std::thread::park_timeout(POLL_INTERVAL);

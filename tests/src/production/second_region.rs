@@ -83,7 +83,10 @@ impl TwoRegions {
         let directory = tempfile::tempdir()?;
         let us_file = production.config.write_file("us.yml", &json!({}))?;
         let config_flag = format!("--config.file={}", us_file.display());
-        let us = Node::start(&directory.path().join("data"), &[&config_flag, "--cluster.shards=1", "--web.enable-lifecycle"])?;
+        let us = Node::start(
+            &directory.path().join("data"),
+            &[&config_flag, "--cluster.shards=1", "--web.enable-lifecycle"],
+        )?;
         let apis = [production.api(), Api::new(&us.address)];
         let links = [RegionLink::start(&apis[EU].address)?, RegionLink::start(&apis[US].address)?];
 
@@ -151,7 +154,8 @@ impl TwoRegions {
             self.incidents.wait_until(&format!("{region} fires for the live incidents"), || {
                 let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
                 let alerts: Value = serde_json::from_str(&api.send(&Request::get(&path))?)?;
-                let mut firing: Vec<&str> = items(&alerts).iter().filter_map(|one| one["labels"]["instance"].as_str()).collect();
+                let mut firing: Vec<&str> =
+                    items(&alerts).iter().filter_map(|one| one["labels"]["instance"].as_str()).collect();
                 firing.sort_unstable();
                 ensure!(firing == self.incidents.live(), "it fires for {firing:?}");
                 Ok(())
@@ -163,7 +167,8 @@ impl TwoRegions {
 
     fn check_regions_miss_each_other(&self, production: &Production) -> Result<()> {
         let has_missed = |api: &Api, region: &str| {
-            api.metric(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}")).is_ok_and(|count| count > 0.0)
+            api.metric(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}"))
+                .is_ok_and(|count| count > 0.0)
         };
         ensure!(has_missed(&self.apis[US], "eu"), "the rule of us has not missed eu");
         let mut nodes = (0..NODES).map(|node| Api::of(&production.cluster, node));
@@ -180,7 +185,11 @@ impl TwoRegions {
             "createdBy": "scenario",
             "comment": "",
         });
-        let request = Request::post("/api/v2/silences?all_regions=true", "application/json", silence.to_string().into_bytes());
+        let request = Request::post(
+            "/api/v2/silences?all_regions=true",
+            "application/json",
+            silence.to_string().into_bytes(),
+        );
         let report: Value = serde_json::from_str(&self.apis[EU].send(&request)?)?;
         ensure!(report["missingRegions"] == json!(["us"]), "{report}");
         Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("no ID")?))

@@ -135,6 +135,9 @@ fn a_region_gets_the_changes_of_silences_that_it_missed_from_another_frontend() 
         Ok(has_all.then_some(()))
     })?;
     let listed = get(&connected, &extended)?;
-    ensure!(listed["regions"] == json!(["eu", "us"]) && listed["matchers"] == silence["matchers"], "{listed}");
+    ensure!(
+        listed["regions"] == json!(["eu", "us"]) && listed["matchers"] == silence["matchers"],
+        "{listed}"
+    );
     Ok(())
 }

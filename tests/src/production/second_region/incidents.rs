@@ -90,7 +90,8 @@ impl Incidents {
         self.wait_until("the receiver is notified", || {
             let received = self.receivers.got(PATH);
             for (name, _) in self.shared.lock().by_name.iter().filter(|(_, incident)| is_due(incident)) {
-                let is_received = received.iter().any(|one| name_of(one) == *name && one.body["status"] == status);
+                let is_received =
+                    received.iter().any(|one| name_of(one) == *name && one.body["status"] == status);
                 ensure!(is_received, "I24 lost: incident {name} is {status}");
             }
             Ok(())
@@ -109,10 +110,12 @@ fn write_samples(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()>
     while let Some(incidents) = shared.upgrade().map(|shared| shared.lock().by_name.clone()) {
         for (region, api) in regions.iter().enumerate() {
             let sample = |(name, incident): (&&str, &Incident)| {
-                let series = Series::of(&[("__name__", "region_incident"), ("instance", name), ("job", "regions")]);
+                let series =
+                    Series::of(&[("__name__", "region_incident"), ("instance", name), ("job", "regions")]);
                 series.float(now_ms(), f64::from(incident.ended_ms.is_none()))
             };
-            let series: Vec<Series> = incidents.iter().filter(|(_, one)| one.region == region).map(sample).collect();
+            let series: Vec<Series> =
+                incidents.iter().filter(|(_, one)| one.region == region).map(sample).collect();
             if !series.is_empty() {
                 api.write(&series)?;
             }
@@ -135,7 +138,10 @@ fn check_notifications(received: &[Received], incidents: &BTreeMap<&str, Inciden
         let incident = incidents.get(name).with_context(|| format!("I23 false page: {body}"))?;
 
         if body["status"] == "resolved" {
-            ensure!(incident.ended_ms.is_some_and(|end| end <= *at), "I23 resolved during the incident, at {at}: {body}");
+            ensure!(
+                incident.ended_ms.is_some_and(|end| end <= *at),
+                "I23 resolved during the incident, at {at}: {body}"
+            );
             resolved.push(name);
         } else {
             ensure!(!resolved.contains(&name), "I23 paged for an incident that has ended, at {at}: {body}");

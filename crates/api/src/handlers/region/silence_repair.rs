@@ -120,7 +120,7 @@ async fn send_batch(
     tenant: Option<&str>,
     silences: &[Silence],
 ) -> Result<(), String> {
-    let tenant = tenant.map(TenantId::new).transpose().map_err(|error| error.to_string())?;
+    let tenant = tenant.map(TenantId::new).transpose()?;
     let body = json!(silences).to_string().into_bytes();
     let response = source.alerting(state, tenant.as_ref(), Method::POST, PATH, body).await;
     let response = response.map_err(|failure| failure.message)?;
