@@ -15,6 +15,7 @@ mod link;
 pub(crate) mod local;
 mod metrics;
 pub(crate) mod missing_regions;
+pub(crate) mod provenance;
 pub(crate) mod region_label;
 pub(crate) mod regions;
 pub(crate) mod serve;

@@ -35,6 +35,7 @@ pub use federation::config::{RegionConfig, StoreKind, StorePushdown};
 pub use federation::digests::Digests;
 pub use federation::local::LocalRegion;
 pub use federation::missing_regions::{MissingRegions, Warnings};
+pub use federation::provenance::Provenance;
 pub use federation::regions::Regions;
 pub use federation::tenancy::Tenancy;
 pub use federation::transport::{LinkStatus, REGION_LABEL, RegionLink, RegionTransport, headers};

@@ -14,6 +14,7 @@
 mod broadcast;
 mod fragment;
 mod partial;
+mod recorded;
 mod run;
 mod source;
 pub(crate) mod splits;
@@ -23,6 +24,7 @@ mod walk;
 
 pub use fragment::{Fragment, LANGUAGE_VERSION};
 pub use partial::Partial;
+pub use recorded::{RecordedGaps, RegionMask, merge_recordings};
 pub use run::{Delegate, GroupValues, run, run_delegated};
 pub use table::{Row, Rule, TABLE};
 

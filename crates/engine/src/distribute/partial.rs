@@ -120,6 +120,23 @@ impl Partial {
         self.error.as_deref()
     }
 
+    /// Whether some part has a series or a group.
+    pub fn has_data(&self) -> bool {
+        self.answers.iter().any(|(answer, _)| match answer {
+            PartResult::Series(all, _) => all.iter().any(|(_, series)| !series.stamps.is_empty()),
+            PartResult::Found(RemoteResult::Columns(columns)) => !columns.list.is_empty(),
+            PartResult::Found(RemoteResult::Groups(groups)) => !groups.all.is_empty(),
+        })
+    }
+
+    /// The raw series of each part that has them.
+    pub(super) fn raw_series_mut(&mut self) -> impl Iterator<Item = &mut Vec<(u32, SeriesData)>> {
+        self.answers.iter_mut().filter_map(|(answer, _)| match answer {
+            PartResult::Series(all, _) => Some(all),
+            PartResult::Found(_) => None,
+        })
+    }
+
     /// Samples read.
     pub fn samples(&self) -> u64 {
         self.samples

@@ -6,6 +6,7 @@
 //! here: pushdown planning (`engine::distribute`), the transport (`ShardReader::fragment`), and single-node
 //! queries (`frontend.rs`).
 
+mod region_join;
 mod regions;
 mod rounds;
 
@@ -146,6 +147,7 @@ impl FanOut<'_> {
         let mut push = push_for(self.reader, &groups, overlapping);
         let between = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
         let groups = if overlapping { each_alone(&groups) } else { groups };
+        let regions = region_join::RegionJoin::new(self, &groups, expr, grid);
         let (copies, groups) = groups.into_iter().partition(|group| has_copies(self.reader, group));
         let mut rounds = Rounds {
             fan: self,
@@ -154,6 +156,7 @@ impl FanOut<'_> {
             context,
             groups,
             copies,
+            regions,
             // Waiting for a region must not keep other queries from running.
             place: Some(place).filter(|_| !has_regions(self.reader)),
             between,

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::provenance::Provenance;
+
 /// Warnings of one response at most, and characters of each.
 const MAX_WARNINGS: (usize, usize) = (20, 500);
 
@@ -51,12 +53,19 @@ pub struct MissingRegions {
     noted: Arc<Mutex<BTreeMap<String, String>>>,
     incomplete: Arc<Mutex<BTreeSet<String>>>,
     pub(crate) warnings: Warnings,
+    pub(crate) provenance: Provenance,
 }
 
 impl MissingRegions {
     /// Nothing so far. `asked`: the answer may lack any place, also one that is required.
     pub fn new(asked: bool) -> Self {
         Self { asked, ..Self::default() }
+    }
+
+    /// Also notes in `provenance` where the data comes from.
+    #[must_use]
+    pub fn with_provenance(self, provenance: Provenance) -> Self {
+        Self { provenance, ..self }
     }
 
     pub(crate) fn asked(&self) -> bool {

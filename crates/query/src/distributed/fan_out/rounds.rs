@@ -8,7 +8,8 @@ use engine::{EvalContext, EvalResult};
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
 
-use super::{FanOut, FanOutRequest, FanOutResponse, Group, joined};
+use super::region_join::RegionJoin;
+use super::{FanOut, FanOutRequest, FanOutResponse, Group};
 use crate::error::QueryError;
 use crate::federation::global_series::GlobalMetrics;
 use crate::scheduler::pool::Permit;
@@ -24,6 +25,7 @@ pub(super) struct Rounds<'r> {
     pub(super) groups: Vec<Group>,
     /// Places that share series with others among these.
     pub(super) copies: Vec<Group>,
+    pub(super) regions: RegionJoin,
     /// For the next work at the root.
     pub(super) place: Option<Permit>,
     pub(super) between: NetworkStats,
@@ -44,8 +46,9 @@ impl Rounds<'_> {
             let question = self.question(&parts);
             let given = self.fan.gather(&question, self.groups.clone(), &mut self.between);
             let Some(given) = self.fan.wait_for(given).await? else { return Ok(None) };
+            let regions = self.regions.clone();
             let taken = self.compute(move |context| {
-                let all = joined(&parts, given, context, &context.budget)?;
+                let all = regions.join(&parts, given, context)?;
                 Ok(plan.give_input(all, context)?.then_some(plan))
             });
             let Some(next) = taken.await? else {
@@ -64,7 +67,9 @@ impl Rounds<'_> {
         let (Some(given), Some(copied)) = self.fan.wait_for(both).await? else { return Ok(None) };
         self.between.add(of_copies);
         let copied = raw.map(|raw| (raw, copied));
-        let (answer, moved) = self.compute(move |context| finish(plan, given, copied, context)).await?;
+        let regions = self.regions.clone();
+        let (answer, moved) =
+            self.compute(move |context| finish(plan, given, copied, &regions, context)).await?;
         self.between.add(moved);
         Ok(Some(answer))
     }
@@ -98,17 +103,18 @@ fn finish(
     plan: Plan,
     given: Vec<FanOutResponse>,
     copied: Option<(Plan, Vec<FanOutResponse>)>,
+    regions: &RegionJoin,
     context: &EvalContext,
 ) -> Result<(Result<EvalResult, String>, NetworkStats), QueryError> {
     let moved_for = |partial: &Partial| {
         let (moved_series, moved_bytes) = partial.moved();
         NetworkStats { moved_series, moved_bytes, ..NetworkStats::default() }
     };
-    let mut all = joined(plan.parts(), given, context, &context.budget)?;
+    let mut all = regions.join(plan.parts(), given, context)?;
     let mut moved = moved_for(&all);
     if let Some((raw, given)) = copied {
         // Merged, the copies are one place more.
-        let series = joined(raw.parts(), given, context, &context.budget)?;
+        let series = regions.join(raw.parts(), given, context)?;
         moved.add(moved_for(&series));
         let source = raw.source(series).map_err(Failure::from)?;
         all.absorb(run(plan.parts(), &source, context, 0)?).map_err(Failure::from)?;
@@ -116,5 +122,6 @@ fn finish(
     if let Some(error) = all.error() {
         return Ok((Err(error.to_owned()), moved));
     }
+    regions.merge_recorded(&mut all);
     Ok((Ok(plan.finish(all, context).map_err(Failure::from)?), moved))
 }
