@@ -1,6 +1,6 @@
 //! An incoming alert, and the merging of two updates of the same alert.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{LabelError, Labels};
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,19 @@ pub enum Expiry {
     Ended,
 }
 
+/// The evaluation that last established the state of a global alert.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Evidence {
+    /// Its evaluation time, ms.
+    pub at: i64,
+    /// The regions that have returned data while the alert held.
+    pub regions: BTreeSet<String>,
+    /// The regions that it lacked.
+    pub missing: BTreeSet<String>,
+    /// False once a later evaluation has failed or lacked one of `regions`.
+    pub is_current: bool,
+}
+
 /// An alert. Times in ms.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Alert {
@@ -58,12 +71,20 @@ pub struct Alert {
     /// The tenant whose rule or request raised it. Earlier versions do not state it; the label `tenant` then decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// For an alert of a global rule. Earlier versions do not state it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evidence: Option<Box<Evidence>>,
 }
 
 impl Alert {
     /// Whether it has ended.
     pub fn is_resolved(&self, now: i64) -> bool {
         self.ends_at <= now && self.expiry != Expiry::Held
+    }
+
+    /// When an evaluation last found it in its state, ms. A resend does not change that.
+    pub(crate) fn confirmed_at(&self) -> i64 {
+        self.evidence.as_ref().map_or(self.updated_at, |evidence| evidence.at)
     }
 
     /// For how long a message about it is valid, ms.
@@ -187,6 +208,7 @@ mod tests {
             timeout,
             expiry: Expiry::Unknown,
             owner: None,
+            evidence: None,
             generator_url: String::new(),
         };
         let span = |old: Alert, new: Alert| {

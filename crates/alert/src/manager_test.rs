@@ -120,6 +120,7 @@ fn alert() -> Alert {
         generator_url: String::new(),
         expiry: Expiry::Unknown,
         owner: None,
+        evidence: None,
     }
 }
 

@@ -283,6 +283,7 @@ mod tests {
             timeout: false,
             expiry: crate::Expiry::Unknown,
             owner: None,
+            evidence: None,
             generator_url: "http://p/graph".into(),
         };
         let alerts = [

@@ -14,11 +14,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::Roster;
+use crate::global::{Coverage, RuleSet};
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, restore, wanted};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
-use crate::scope::RuleScope;
 use crate::seam::{AlertSink, CoordinationStore, Queries, TimedQueryResult};
 use crate::step::{AlertState, EvaluationTime, Outcome, RuleState, Step, step};
 use crate::templates::{TemplateEnvironment, TemplateQueryResults};
@@ -77,10 +77,8 @@ pub(crate) struct Shared {
     pub(crate) around: RwLock<Arc<TemplateEnvironment>>,
     /// The metrics that each tenant's recording rules write.
     pub(crate) recorded_names: RwLock<BTreeMap<TenantId, Arc<BTreeSet<String>>>>,
-    /// One permit an evaluation.
+    /// One permit for each evaluation of local rules. Global ones may wait for a region, and take none.
     pub(crate) places: FairSemaphore,
-    /// The same for global groups, which may wait for an unreachable region.
-    pub(crate) global_places: FairSemaphore,
     /// Backfills of SLOs run one query at a time.
     pub(crate) backfill: tokio::sync::Mutex<()>,
     pub(crate) shutdown: CancellationToken,
@@ -189,15 +187,19 @@ impl RunningGroup {
         self.rest.lock().0.last_slot
     }
 
-    /// Evaluates all rules at a slot.
-    pub(crate) async fn evaluate(&self, mut due: DueEvaluation) {
+    /// Evaluates all rules at a slot. `sets` are its [`RunningGroup::rule_sets`].
+    pub(crate) async fn evaluate<'g>(&'g self, mut due: DueEvaluation, sets: &mut [RuleSet<'g>]) {
         let (slot, shared) = (due.slot, &self.shared);
         shared.metrics.iterations.get_or_create(&self.label).inc();
         let (started, started_ms) = (shared.clock.monotonic(), shared.clock.now_ms());
         let around = Arc::clone(&shared.around.read());
         let (mut samples, batches) = match &self.group.aggregation {
             Some(spec) => (Box::pin(self.aggregate(spec, due)).await, &[][..]),
-            None => (0, &self.group.batches[..]),
+            None if sets.is_empty() => (0, &self.group.batches[..]),
+            None => match self.evaluate_sets(sets, due, &around).await {
+                Some(samples) => (samples, &[][..]),
+                None => return,
+            },
         };
         for batch in batches {
             if shared.shutdown.is_cancelled() {
@@ -231,8 +233,7 @@ impl RunningGroup {
     async fn ask_all(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
         let (group, shared) = (&self.group, &self.shared);
         let some = batch.chunks(TOGETHER).map(|some| async {
-            let places = if group.scope == RuleScope::Local { &shared.places } else { &shared.global_places };
-            let _permit = places.request(&group.tenant).granted().await;
+            let _permit = shared.places.request(&group.tenant).granted().await;
             let exprs = some.iter().map(|index| group.rules[*index].expr.as_str()).collect();
             self.queries.instants(&group.tenant, exprs, due.slot - group.query_offset).await
         });
@@ -254,7 +255,7 @@ impl RunningGroup {
         let rule = &self.group.rules[index];
         let result = self.ask(&rule.expr, due.slot - self.group.query_offset, due, rule, Some(answer)).await;
         let outcome = match result {
-            Ok(result) => self.outcome(rule, &before, due, around, &result).await,
+            Ok(result) => self.outcome(rule, &before, due, around, (&result, None)).await,
             Err(failure) => Err(failure.message),
         };
         let took = asked + shared.clock.monotonic().saturating_sub(started);
@@ -274,6 +275,14 @@ impl RunningGroup {
         self.rules[index].lock().1 = EvaluationReport { health, error, at, took };
     }
 
+    pub(crate) fn evaluation_time<'c>(
+        &self,
+        due: DueEvaluation,
+        coverage: Option<&'c Coverage>,
+    ) -> EvaluationTime<'c> {
+        EvaluationTime { slot: due.slot, resend_delay: self.shared.settings.resend_delay, coverage }
+    }
+
     /// What evaluating a rule gives, without any effect.
     pub(crate) async fn outcome(
         &self,
@@ -281,10 +290,10 @@ impl RunningGroup {
         before: &RuleState,
         due: DueEvaluation,
         around: &TemplateEnvironment,
-        result: &[Sample],
+        (result, coverage): (&[Sample], Option<&Coverage>),
     ) -> Result<Outcome, String> {
         let (group, slot) = (&self.group, due.slot);
-        let moment = EvaluationTime { slot, resend_delay: self.shared.settings.resend_delay };
+        let moment = self.evaluation_time(due, coverage);
         let mut answers = TemplateQueryResults::new();
         loop {
             match step(group, rule, before, moment, result, around, &answers) {
@@ -310,7 +319,7 @@ impl RunningGroup {
         if orphans.is_empty() {
             return;
         }
-        match self.end(&orphans, slot - self.group.query_offset).await {
+        match self.end(&orphans, (slot - self.group.query_offset).into()).await {
             Ok(()) => self.rest.lock().0.orphans.clear(),
             Err(error) => {
                 tracing::warn!(group = %self.group.name, %error, "failed to mark series of removed rules as stale; will retry at the next evaluation");
@@ -350,11 +359,12 @@ impl RunningGroup {
         self.strike().await;
         self.forget_backfill().await;
         self.delete_kept_alerts().await;
+        self.delete_firing_alerts().await;
         let state = self.state();
         let mut series: BTreeSet<Labels> = state.orphans;
         series.extend(state.rules.iter().flat_map(|rule| rule.series.iter().cloned()));
         if !series.is_empty()
-            && let Err(error) = self.end(&series.into_iter().collect::<Vec<_>>(), slot).await
+            && let Err(error) = self.end(&series.into_iter().collect::<Vec<_>>(), slot.into()).await
         {
             tracing::warn!(group = %self.group.name, %error, "failed to mark series of a removed group as stale");
         }
@@ -503,7 +513,7 @@ fn rule_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> Ru
         query: rule.expr.clone(),
         labels: rule.written_labels(),
         health: report.health,
-        last_error: report.error.clone(),
+        last_error: if report.error.is_empty() { state.describe_coverage() } else { report.error.clone() },
         last_evaluation: report.at,
         evaluation_time: report.took.as_secs_f64(),
         alerting,

@@ -165,13 +165,13 @@ impl Bench {
 async fn results_are_written_at_the_time_they_are_of() {
     let bench = bench();
     let group = bench.running("  - {record: r, expr: up}\n");
-    group.evaluate(due(1_000_000)).await;
+    group.evaluate(due(1_000_000), &mut []).await;
     assert_eq!(*bench.queries.asked.lock(), ["up@990"]);
     assert_eq!(bench.written(), [r#"r{i="1"}=1@990"#]);
     bench.queries.answers.lock().push_back(Ok(vec![]));
-    group.evaluate(due(1_060_000)).await;
+    group.evaluate(due(1_060_000), &mut []).await;
     assert_eq!(bench.written(), [r#"r{i="1"}=NaN@1050"#]);
-    group.evaluate(due(1_120_000)).await;
+    group.evaluate(due(1_120_000), &mut []).await;
     assert_eq!(group.view().rules[0].health, Health::Ok);
     assert_eq!(group.state().last_slot, Some(1_120_000));
 }
@@ -187,7 +187,7 @@ async fn alerts_carry_external_labels_and_answers_to_their_templates() {
     let rule = r#"  - {alert: A, expr: up, annotations: {a: '{{ with query "load" }}{{ . | first | value }}{{ end }}'}}"#;
     let group = bench.running(rule);
     bench.queries.answers.lock().extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
-    group.evaluate(due(1_000_000)).await;
+    group.evaluate(due(1_000_000), &mut []).await;
     assert_eq!(*bench.queries.asked.lock(), ["up@990", "load@1000"]);
     let notice = bench.alerts.0.lock().pop().unwrap();
     assert_eq!(metric_text(&notice.labels), r#"{alertname="A", i="1", region="eu"}"#);
@@ -212,7 +212,9 @@ async fn the_tenant_of_a_group_wins_over_the_label_of_a_series_or_rule() {
         let group = group.of(TenantId::new("a").unwrap());
         let state = GroupState::new(&group, true);
         bench.queries.answers.lock().push_back(Ok(vec![(series, 1.0)]));
-        RunningGroup::new(group, state, &bench.manager.shared_for_tests()).evaluate(due(1_000_000)).await;
+        RunningGroup::new(group, state, &bench.manager.shared_for_tests())
+            .evaluate(due(1_000_000), &mut [])
+            .await;
         assert_eq!(metric_text(&bench.alerts.0.lock().pop().unwrap().labels), expected);
     }
 }
@@ -223,12 +225,12 @@ async fn a_query_without_all_data_is_asked_again_and_then_fails() {
     let group = bench.running("  - {record: r, expr: up}\n");
     let missing = || Err(Failure::unavailable("shard 3 has no leader", Duration::from_millis(1)));
     bench.queries.answers.lock().extend([missing(), missing(), Ok(vec![("up", 1.0)])]);
-    group.evaluate(due(1_000_000)).await;
+    group.evaluate(due(1_000_000), &mut []).await;
     assert_eq!(bench.written(), ["r=1@990"]);
     // The slot is over.
     bench.clock.advance(Duration::from_secs(60));
     bench.queries.answers.lock().extend([missing(), Ok(vec![("up", 1.0)])]);
-    group.evaluate(due(1_000_000)).await;
+    group.evaluate(due(1_000_000), &mut []).await;
     assert_eq!(bench.written(), Vec::<String>::new());
     let rule = group.view().rules.remove(0);
     assert_eq!((rule.health, rule.last_error.as_str()), (Health::Err, "shard 3 has no leader"));
@@ -243,11 +245,11 @@ async fn groups_run_by_themselves_and_reload() {
     let before = Arc::clone(&bench.manager.running_for_tests()[0]);
     bench.manager.apply(groups(rules), TemplateEnvironment::default()).await;
     assert!(Arc::ptr_eq(&before, &bench.manager.running_for_tests()[0]), "an unchanged group goes on");
-    before.evaluate(due(1_000_000)).await;
+    before.evaluate(due(1_000_000), &mut []).await;
     bench.manager.apply(groups("  - {record: s, expr: up}\n"), TemplateEnvironment::default()).await;
     let after = Arc::clone(&bench.manager.running_for_tests()[0]);
     bench.written();
-    after.evaluate(due(1_060_000)).await;
+    after.evaluate(due(1_060_000), &mut []).await;
     assert_eq!(bench.written(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
     bench.manager.apply(Vec::new(), TemplateEnvironment::default()).await;
     assert!(bench.manager.groups().is_empty());

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::{Roster, told};
+use crate::assignment::{Progress, Roster, progress_key, told};
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
 use crate::restore::GroupState;
@@ -81,7 +81,6 @@ impl Manager {
     ) -> Self {
         let shared = Shared {
             places: FairSemaphore::new(settings.concurrency),
-            global_places: FairSemaphore::new(settings.concurrency),
             settings,
             queries,
             sink,
@@ -196,6 +195,14 @@ impl Manager {
         // Whichever is first.
         let _ = tokio::time::timeout_at(deadline, has_started).await;
         (running, task)
+    }
+
+    /// Whether some node has completed an evaluation of `group` for a time from `since` on, ms.
+    pub fn has_evaluated_since(&self, group: &Group, since: i64) -> Result<bool, Failure> {
+        let progress = self.shared.board.get(&progress_key(group.hash()))?;
+        let progress = progress.as_deref().and_then(Progress::decode);
+        Ok(progress
+            .is_some_and(|progress| progress.slot - if progress.done { 0 } else { group.interval } >= since))
     }
 
     fn running(&self) -> Vec<Arc<RunningGroup>> {

@@ -30,6 +30,7 @@ pub(crate) struct Metrics {
     pub(crate) skipped_first_values: Family<GroupLabel, Counter>,
     pub(crate) revised_outputs: Family<GroupLabel, Counter>,
     pub(crate) retained_days: Family<GroupLabel, Gauge>,
+    pub(crate) unconfirmed_alerts: Family<GroupLabel, Gauge>,
     pub(crate) interval: Family<GroupLabel, FloatGauge>,
     pub(crate) last_evaluation: Family<GroupLabel, FloatGauge>,
     pub(crate) last_duration: Family<GroupLabel, FloatGauge>,
@@ -54,6 +55,7 @@ impl Metrics {
             skipped_first_values: Family::default(),
             revised_outputs: Family::default(),
             retained_days: Family::default(),
+            unconfirmed_alerts: Family::default(),
             interval: Family::default(),
             last_evaluation: Family::default(),
             last_duration: Family::default(),
@@ -131,6 +133,11 @@ impl Metrics {
             "Days of inputs that are kept beyond keep_input_for because some of them have no stored output",
             metrics.retained_days.clone(),
         );
+        registry.register(
+            "isobar_rule_unconfirmed_alerts",
+            "Global alerts that keep their state because a region that they rest on is missing",
+            metrics.unconfirmed_alerts.clone(),
+        );
         registry.register("prometheus_rule_group_rules", "The number of rules", metrics.rules.clone());
         registry.register(
             "prometheus_rule_group_last_evaluation_samples",
@@ -173,6 +180,7 @@ impl Metrics {
             family.remove(label);
         }
         self.retained_days.remove(label);
+        self.unconfirmed_alerts.remove(label);
         self.rules.remove(label);
         self.samples.remove(label);
     }

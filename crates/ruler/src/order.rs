@@ -73,6 +73,11 @@ pub(crate) fn batches(rules: &[Rule]) -> Vec<Batch> {
     batches
 }
 
+/// Whether `reader` may select a series that `writer` writes.
+pub(crate) fn may_read_output(reader: &Rule, writer: &Rule) -> bool {
+    inputs(reader).iter().any(|input| outputs(writer).into_iter().any(|output| input.matches(output)))
+}
+
 fn outputs(rule: &Rule) -> Vec<Output<'_>> {
     match rule.kind {
         RuleKind::Recording => vec![(&rule.name, None)],

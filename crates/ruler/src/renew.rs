@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::global::Evidence;
 use crate::group::RunningGroup;
 use crate::step::{AlertState, OutgoingAlert, VALID_PERIODS};
 
@@ -40,7 +41,11 @@ impl RunningGroup {
         let (now, around) = (self.shared.clock.now_ms(), Arc::clone(&self.shared.around.read()));
         let mut notices = Vec::new();
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
-            for (labels, alert) in &mut state.lock().0.alerts {
+            let state = &mut state.lock().0;
+            // Not now: should another node have resolved the alert since, that counts.
+            let evaluated_at =
+                if rule.is_global { state.last_slot } else { self.evaluated_at.load(Ordering::Relaxed) };
+            for (labels, alert) in &mut state.alerts {
                 // Evaluations resend within two periods. What another node sent last may be as old already.
                 let due =
                     alert.last_sent_at.map_or(started + self.group.interval, |sent| sent + period * 5 / 2);
@@ -54,9 +59,12 @@ impl RunningGroup {
                     starts_at: alert.fired_at.unwrap_or(alert.active_at),
                     ends_at: now + VALID_PERIODS * period,
                     expr: rule.expr.clone(),
-                    // Not now: should another node have resolved the alert since, that counts.
-                    evaluated_at: self.evaluated_at.load(Ordering::Relaxed),
+                    evaluated_at,
                     owner: None,
+                    evidence: alert
+                        .evidence
+                        .clone()
+                        .map(|evidence| Evidence { is_current: false, ..evidence }),
                 };
                 notices.push(self.outgoing(notice, &around));
             }

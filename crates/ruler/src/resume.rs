@@ -16,6 +16,7 @@ use crate::group::{DueEvaluation, EvaluationReport, RunningGroup};
 use crate::restore::{GroupState, LastSample};
 use crate::rule::{Group, Rule};
 use crate::sample::{Sample, SampleValue};
+use crate::scope::RuleScope;
 use crate::step::{Alert, AlertState, Outcome, RuleState};
 use crate::view::Health;
 
@@ -46,6 +47,11 @@ impl RunningGroup {
                 (Vec::new(), Some(last))
             }
         };
+        if group.scope != RuleScope::Local {
+            let rules = self.resume_global_rules(last, &found).await;
+            self.set_state(GroupState { rules, last_slot: Some(last), unread_slot, ..GroupState::default() });
+            return;
+        }
         let due = DueEvaluation { slot: last, until, is_begun: true, claimed: shared.clock.monotonic() };
         let rules = group.rules.iter().zip(self.kept_alerts(last));
         let rules = rules.map(|(rule, kept)| self.resume_rule(rule, kept, &found, due));
@@ -75,7 +81,7 @@ impl RunningGroup {
         let evaluated = async {
             let asked = self.ask(&rule.expr, last - group.query_offset, due, rule, None).await;
             let mut result = asked.map_err(|failure| failure.message)?;
-            let first = self.outcome(rule, &before, due, &around, &result).await?;
+            let first = self.outcome(rule, &before, due, &around, (&result, None)).await?;
             let lost =
                 own_alerts(group, rule, found).filter(|labels| !is_known(labels, &before, &first.state));
             let given = result.len();
@@ -84,7 +90,7 @@ impl RunningGroup {
             if result.len() == given {
                 Ok(first)
             } else {
-                self.outcome(rule, &before, due, &around, &result).await
+                self.outcome(rule, &before, due, &around, (&result, None)).await
             }
         };
         let (state, error) = match evaluated.await {
@@ -95,13 +101,16 @@ impl RunningGroup {
         (state, EvaluationReport { health, error, at: last, took: Duration::ZERO })
     }
 
-    /// After an outage too long to go on from the slot `last`: only alerts whose `keep_firing_for` outlasts it are resumed.
+    /// After an outage too long to go on from the slot `last`: only alerts whose `keep_firing_for` outlasts it are resumed, and
+    /// global alerts, which other regions may have seen firing all the time.
     pub(crate) async fn resume_kept_only(&self, last: i64, outage: i64) {
         let mut state = GroupState::new(&self.group, false);
-        if self.group.rules.iter().any(|rule| rule.keep_firing() > outage) {
+        let is_kept = |rule: &Rule| rule.keep_firing() > outage || rule.is_global && rule.is_alerting();
+        if self.group.rules.iter().any(is_kept) {
             self.resume(last).await;
             for ((rule, new), old) in self.group.rules.iter().zip(&mut state.rules).zip(self.state().rules) {
-                if rule.keep_firing() > outage {
+                if is_kept(rule) {
+                    (new.last_slot, new.outages) = (old.last_slot, old.outages);
                     new.alerts.extend(
                         old.alerts.into_iter().filter(|(_, alert)| alert.state == AlertState::Firing),
                     );
@@ -165,7 +174,7 @@ fn may_make(rule: &Rule, labels: &Labels) -> bool {
 }
 
 /// The alerts in `found` that are surely of `rule`: written at a slot of this group, in which no other rule could have made them.
-fn own_alerts(group: &Group, rule: &Rule, found: &[LastSample]) -> impl Iterator<Item = Labels> {
+pub(crate) fn own_alerts(group: &Group, rule: &Rule, found: &[LastSample]) -> impl Iterator<Item = Labels> {
     let is_own = move |labels: &Labels, slot: i64| {
         group.slot_before(slot) == slot
             && group.rules.iter().all(|other| may_make(other, labels) == std::ptr::eq(other, rule))
@@ -187,7 +196,7 @@ fn is_known(labels: &Labels, before: &RuleState, again: &RuleState) -> bool {
 }
 
 /// The alerts of `rule` as they were after the slot `last`, as far as series tell.
-fn alerts(group: &Group, rule: &Rule, last: i64, found: &[LastSample]) -> RuleState {
+pub(crate) fn alerts(group: &Group, rule: &Rule, last: i64, found: &[LastSample]) -> RuleState {
     let mut state = RuleState { restored: true, ..RuleState::default() };
     if !rule.is_alerting() {
         return state;
@@ -218,6 +227,7 @@ fn alerts(group: &Group, rule: &Rule, last: i64, found: &[LastSample]) -> RuleSt
             resolved_at: None,
             last_sent_at: None,
             keep_firing_since: None,
+            evidence: None,
         };
         state.alerts.insert(labels, alert);
     }

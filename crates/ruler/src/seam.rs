@@ -9,6 +9,7 @@ use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use tokio::sync::watch;
 
 use crate::assignment::Peer;
+use crate::global::Coverage;
 use crate::restore::LastSample;
 use crate::sample::Sample;
 use crate::scope::RuleScope;
@@ -16,6 +17,9 @@ use crate::step::OutgoingAlert;
 
 /// The answer to one of several expressions, and how long it took.
 pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);
+
+/// The result of a global rule's expression, and the regions behind it. Those that were unavailable are known after an error too.
+pub type RegionalResult = (Result<Vec<Sample>, Failure>, Coverage);
 
 /// Gets the position of a selector, and a series that it matches.
 pub type SeriesVisitor = Box<dyn FnMut(usize, &SeriesData) + Send>;
@@ -46,6 +50,16 @@ pub trait Queries: Send + Sync {
     ) -> BoxFuture<'a, Vec<TimedQueryResult>> {
         let one = move |expr| async move { (self.instant(tenant, expr, time, "").await, Duration::ZERO) };
         Box::pin(join_all(exprs.into_iter().map(one)))
+    }
+
+    /// As [`Queries::instant`] for a global rule, whose result may lack regions.
+    fn instant_over_regions<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        expr: &'a str,
+        time: i64,
+    ) -> BoxFuture<'a, RegionalResult> {
+        Box::pin(async move { (self.instant(tenant, expr, time, "").await, Coverage::default()) })
     }
 
     /// The result of a range query at low priority, never a partial one.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use model::scope::REGION_LABEL;
 use model::{Labels, LabelsBuilder, METRIC_NAME};
 
+use crate::global::{Coverage, Evidence, Outages};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::{Sample, SampleValue};
 use crate::templates::{TemplateEnvironment, TemplateFunctions, TemplateQueryResults, Text};
@@ -57,6 +58,25 @@ pub struct Alert {
     pub last_sent_at: Option<i64>,
     /// Since when it only fires on because of `keep_firing_for`.
     pub keep_firing_since: Option<i64>,
+    /// For an alert of a global rule, unless it was resumed without its record.
+    pub evidence: Option<Evidence>,
+}
+
+impl Alert {
+    /// One whose expression has held since `active_at`.
+    pub(crate) fn pending(annotations: Labels, value: f64, active_at: i64) -> Self {
+        Self {
+            state: AlertState::Pending,
+            annotations,
+            value,
+            active_at,
+            fired_at: None,
+            resolved_at: None,
+            last_sent_at: None,
+            keep_firing_since: None,
+            evidence: None,
+        }
+    }
 }
 
 /// What a rule remembers.
@@ -68,6 +88,12 @@ pub struct RuleState {
     pub alerts: BTreeMap<Labels, Alert>,
     /// Whether alerts know since when they hold, also across a restart. Only then `ALERTS` is written.
     pub restored: bool,
+    /// For a global rule: the slot of its last evaluation, ms, which may be behind that of its group.
+    pub last_slot: i64,
+    /// The regions behind that evaluation.
+    pub coverage: Coverage,
+    /// The regions that may still lack recent samples.
+    pub outages: Outages,
 }
 
 /// An alert to be sent; times in ms.
@@ -87,19 +113,24 @@ pub struct OutgoingAlert {
     pub evaluated_at: i64,
     /// The tenant of its rule. The group sets it, together with the external labels.
     pub owner: Option<model::TenantId>,
+    /// See [`Alert::evidence`].
+    pub evidence: Option<Evidence>,
 }
 
 /// When an evaluation takes place.
 #[derive(Clone, Copy, Debug)]
-pub struct EvaluationTime {
+pub struct EvaluationTime<'c> {
     /// The group's slot, ms.
     pub slot: i64,
     /// An alert is sent again after more than this, ms.
     pub resend_delay: i64,
+    /// The regions that a global rule could read at that time.
+    pub coverage: Option<&'c Coverage>,
 }
 
 /// What an evaluation makes.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "it is only returned, and nearly always the large one")]
 pub enum Step {
     /// Templates ask these queries, at the slot's time; then evaluate again.
     Asks(BTreeSet<String>),
@@ -120,7 +151,7 @@ pub struct Outcome {
     pub timestamp: i64,
     /// Alerts to send.
     pub notices: Vec<OutgoingAlert>,
-    /// Why the evaluation failed; nothing is written or sent then.
+    /// Why the evaluation failed; nothing is written then, and no alert changes its state.
     pub error: Option<String>,
 }
 
@@ -129,7 +160,7 @@ pub fn step(
     group: &Group,
     rule: &Rule,
     state: &RuleState,
-    moment: EvaluationTime,
+    moment: EvaluationTime<'_>,
     result: &[Sample],
     around: &TemplateEnvironment,
     answers: &TemplateQueryResults,
@@ -142,14 +173,14 @@ pub fn step(
         },
         RuleKind::Alerting { hold, keep_firing, annotations } => {
             let tools = TemplateFunctions::new(moment.slot, around, answers);
-            let found = active(rule, annotations, result, moment.slot, around, &tools);
+            let found = active(rule, annotations, result, moment, around, &tools);
             let asks = tools.into_wanted();
             if !asks.is_empty() {
                 return Step::Asks(asks);
             }
             let mut state = state.clone();
             let outcome = found.and_then(|found| {
-                advance(&mut state.alerts, found, moment.slot, *hold, *keep_firing);
+                advance(&mut state.alerts, found, moment, *hold, *keep_firing);
                 let going = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive).count();
                 if going > group.limit {
                     state.alerts.clear();
@@ -170,6 +201,24 @@ pub fn step(
         state.series.iter().filter(|labels| !now.contains(labels)).cloned().collect()
     };
     Step::Done(Outcome { state, samples, ended, timestamp, notices, error: None })
+}
+
+/// The outcome of a global rule whose query has failed. Its alerts are resent as unconfirmed.
+pub(crate) fn without_result(
+    group: &Group,
+    rule: &Rule,
+    mut state: RuleState,
+    moment: EvaluationTime<'_>,
+    error: String,
+) -> Outcome {
+    state
+        .alerts
+        .values_mut()
+        .filter(|alert| alert.state != AlertState::Inactive)
+        .for_each(Alert::mark_unconfirmed);
+    let notices = due(rule, &mut state.alerts, moment, group.interval);
+    let timestamp = moment.slot - group.query_offset;
+    Outcome { state, samples: Vec::new(), ended: Vec::new(), timestamp, notices, error: Some(error) }
 }
 
 fn failed(state: RuleState, timestamp: i64, error: String) -> Step {
@@ -204,7 +253,7 @@ fn active(
     rule: &Rule,
     annotations: &[(String, Text)],
     result: &[Sample],
-    slot: i64,
+    EvaluationTime { slot, coverage, .. }: EvaluationTime<'_>,
     around: &TemplateEnvironment,
     tools: &TemplateFunctions<'_>,
 ) -> Result<BTreeMap<Labels, Alert>, String> {
@@ -229,14 +278,8 @@ fn active(
             builder.set(name, &text.expand(&data, tools));
         }
         let alert = Alert {
-            state: AlertState::Pending,
-            annotations: builder.build().map_err(|error| error.to_string())?,
-            value: sample.value.float(),
-            active_at: slot,
-            fired_at: None,
-            resolved_at: None,
-            last_sent_at: None,
-            keep_firing_since: None,
+            evidence: coverage.map(|coverage| coverage.evidence_for(&rule.tree, &sample.labels, slot)),
+            ..Alert::pending(builder.build().map_err(|error| error.to_string())?, sample.value.float(), slot)
         };
         if found.insert(labels, alert).is_some() {
             return Err("vector contains metrics with the same labelset after applying alert labels".into());
@@ -249,7 +292,7 @@ fn active(
 fn advance(
     alerts: &mut BTreeMap<Labels, Alert>,
     found: BTreeMap<Labels, Alert>,
-    slot: i64,
+    EvaluationTime { slot, coverage, .. }: EvaluationTime<'_>,
     hold: i64,
     keep_firing: i64,
 ) {
@@ -258,6 +301,7 @@ fn advance(
         match alerts.get_mut(&labels) {
             Some(known) if known.state != AlertState::Inactive => {
                 (known.value, known.annotations) = (new.value, new.annotations);
+                new.evidence.into_iter().for_each(|evidence| known.confirm(evidence));
             }
             _ => drop(alerts.insert(labels, new)),
         }
@@ -266,6 +310,10 @@ fn advance(
         if holding.contains(labels) {
             alert.keep_firing_since = None;
         } else {
+            let is_active = alert.state != AlertState::Inactive;
+            if is_active && coverage.is_some_and(|coverage| !alert.accept_absence(coverage, slot)) {
+                return true;
+            }
             let mut keeps = false;
             if alert.state == AlertState::Firing && keep_firing > 0 {
                 let since = *alert.keep_firing_since.get_or_insert(slot);
@@ -326,10 +374,10 @@ fn alert_series(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(Labels, S
 fn due(
     rule: &Rule,
     alerts: &mut BTreeMap<Labels, Alert>,
-    moment: EvaluationTime,
+    moment: EvaluationTime<'_>,
     interval: i64,
 ) -> Vec<OutgoingAlert> {
-    let EvaluationTime { slot, resend_delay } = moment;
+    let EvaluationTime { slot, resend_delay, .. } = moment;
     let mut notices = Vec::new();
     for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.state != AlertState::Pending) {
         let resolved_since =
@@ -346,6 +394,7 @@ fn due(
             expr: rule.expr.clone(),
             evaluated_at: slot,
             owner: None,
+            evidence: alert.evidence.clone(),
         });
     }
     notices

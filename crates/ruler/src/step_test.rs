@@ -37,7 +37,7 @@ impl Bench {
             .iter()
             .map(|(text, value)| Sample { labels: labels(text), value: SampleValue::Float(*value) })
             .collect();
-        let moment = EvaluationTime { slot: minute * 60_000, resend_delay: 60_000 };
+        let moment = EvaluationTime { slot: minute * 60_000, resend_delay: 60_000, coverage: None };
         let rule = &self.group.rules[0];
         let done =
             step(&self.group, rule, &self.state, moment, &result, &self.around, &TemplateQueryResults::new());

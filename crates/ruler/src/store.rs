@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use engine::distribute::RegionMask;
 use model::seam::{RejectReason, WriteBatch, WriteOrigin};
 use model::{Failure, Labels, LabelsBuilder, TenantId, stale_nan};
 
@@ -17,6 +18,20 @@ use crate::step::OutgoingAlert;
 use crate::templates::TemplateEnvironment;
 
 type Samples = Vec<(Labels, SampleValue)>;
+
+/// What the samples of one write have in common.
+#[derive(Clone, Copy)]
+pub(crate) struct Stamp {
+    timestamp: i64,
+    /// The regions that a global rule could not read.
+    missing: RegionMask,
+}
+
+impl From<i64> for Stamp {
+    fn from(timestamp: i64) -> Self {
+        Self { timestamp, missing: RegionMask::default() }
+    }
+}
 
 /// What a rule writes.
 struct Writing {
@@ -38,6 +53,7 @@ impl RunningGroup {
     ) -> usize {
         let timestamp = due.slot - self.group.query_offset;
         self.evaluated_at.store(due.slot, Ordering::Relaxed);
+        let mut missing = RegionMask::default();
         let (mut notices, mut writing) = (Vec::new(), Vec::with_capacity(computed.len()));
         for RuleResult { index, at, took, outcome } in computed {
             let (samples, ended) = (Vec::new(), Vec::new());
@@ -45,26 +61,27 @@ impl RunningGroup {
             match outcome {
                 Err(error) => one.error = error,
                 Ok(outcome) => {
+                    missing = missing.union(outcome.state.coverage.mask());
                     self.rules[index].lock().0 = outcome.state;
-                    let told = outcome.notices.into_iter();
-                    notices.extend(told.map(|notice| self.outgoing(notice, around)));
+                    notices.extend(outcome.notices.into_iter().map(|notice| self.outgoing(notice, around)));
                     (one.samples, one.ended) = (outcome.samples, outcome.ended);
                     one.error = outcome.error.unwrap_or_default();
                 }
             }
             writing.push(one);
         }
-        let told = async {
+        let stamp = Stamp { timestamp, missing };
+        let sent = async {
             if !notices.is_empty() {
                 self.shared.alerts.send(notices).await;
             }
         };
         let written = async {
-            self.write_all(&mut writing, timestamp, due.is_begun).await;
-            self.end_all_of(&mut writing, timestamp).await;
+            self.write_all(&mut writing, stamp, due.is_begun).await;
+            self.end_all_of(&mut writing, stamp).await;
         };
-        // The slot is done when both are: an end that nobody was told of is found once only.
-        futures::join!(told, written);
+        // The slot is done when both are: a resolved alert is found only once.
+        futures::join!(sent, written);
         let mut count = 0;
         for Writing { index, at, took, samples, error, .. } in writing {
             count += if error.is_empty() { samples.len() } else { 0 };
@@ -103,16 +120,16 @@ impl RunningGroup {
     }
 
     /// Stores the samples, and notes the series that rules have now.
-    async fn write_all(&self, writing: &mut [Writing], timestamp: i64, is_begun: bool) {
+    async fn write_all(&self, writing: &mut [Writing], stamp: Stamp, is_begun: bool) {
         let all: Vec<&(Labels, SampleValue)> = writing.iter().flat_map(|one| &one.samples).collect();
         if all.is_empty() {
             return;
         }
-        let together = self.write(&all, timestamp, is_begun).await;
+        let together = self.write(&all, stamp, is_begun).await;
         for one in writing.iter_mut().filter(|one| !one.samples.is_empty()) {
             let outcome = match &together {
                 Ok(None) => Ok(None),
-                Ok(Some(_)) => self.write(&one.samples.iter().collect::<Vec<_>>(), timestamp, is_begun).await,
+                Ok(Some(_)) => self.write(&one.samples.iter().collect::<Vec<_>>(), stamp, is_begun).await,
                 Err(failure) => Err(failure.clone()),
             };
             match outcome {
@@ -132,12 +149,12 @@ impl RunningGroup {
     }
 
     /// Stores staleness markers for series that rules do not give any more.
-    async fn end_all_of(&self, writing: &mut [Writing], timestamp: i64) {
+    async fn end_all_of(&self, writing: &mut [Writing], stamp: Stamp) {
         let ended: Vec<Labels> = writing.iter().flat_map(|one| one.ended.iter().cloned()).collect();
         if ended.is_empty() {
             return;
         }
-        let outcome = self.end(&ended, timestamp).await;
+        let outcome = self.end(&ended, stamp).await;
         for one in writing.iter_mut().filter(|one| !one.ended.is_empty()) {
             match &outcome {
                 Ok(()) => {
@@ -155,10 +172,10 @@ impl RunningGroup {
     pub(crate) async fn write(
         &self,
         samples: &[&(Labels, SampleValue)],
-        timestamp: i64,
+        stamp: Stamp,
         is_begun: bool,
     ) -> Result<Option<String>, Failure> {
-        let report = self.shared.sink.write(batch(&self.group.tenant, samples, timestamp)).await?;
+        let report = self.shared.sink.write(batch(&self.group.tenant, samples, stamp)).await?;
         let counts = |reason: &RejectReason| !is_begun || *reason != RejectReason::DuplicateTimestamp;
         let rejected: u64 = report.rejected.iter().filter(|(reason, _)| counts(reason)).map(|(_, n)| n).sum();
         let first = report.first_reasons.first().cloned().unwrap_or_default();
@@ -166,11 +183,11 @@ impl RunningGroup {
     }
 
     /// Stores staleness markers. Where a series goes on elsewhere, its sample stays.
-    pub(crate) async fn end(&self, series: &[Labels], timestamp: i64) -> Result<(), Failure> {
+    pub(crate) async fn end(&self, series: &[Labels], stamp: Stamp) -> Result<(), Failure> {
         let markers: Samples =
             series.iter().map(|labels| (labels.clone(), SampleValue::Float(stale_nan()))).collect();
         let markers: Vec<&(Labels, SampleValue)> = markers.iter().collect();
-        let report = self.shared.sink.write(batch(&self.group.tenant, &markers, timestamp)).await?;
+        let report = self.shared.sink.write(batch(&self.group.tenant, &markers, stamp)).await?;
         let expected = [RejectReason::DuplicateTimestamp, RejectReason::OutOfOrder, RejectReason::TooOld];
         let other = report.rejected.iter().find(|(reason, _)| !expected.contains(reason));
         match other {
@@ -183,7 +200,8 @@ impl RunningGroup {
 }
 
 /// A batch with one sample a series.
-pub(crate) fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], timestamp: i64) -> WriteBatch {
+pub(crate) fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], stamp: Stamp) -> WriteBatch {
+    let Stamp { timestamp, missing } = stamp;
     let mut batch = WriteBatch { origin: WriteOrigin::Rule, ..WriteBatch::new(tenant.clone()) };
     for (labels, value) in samples {
         match value {
@@ -192,6 +210,10 @@ pub(crate) fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], times
                 batch.push(labels, [], [(timestamp, Arc::clone(histogram))]);
             }
         }
+    }
+    if !missing.is_empty() {
+        batch.starts = vec![missing.to_start(); batch.samples.len()];
+        batch.histogram_starts = vec![missing.to_start(); batch.histograms.len()];
     }
     batch
 }

@@ -161,6 +161,7 @@ impl RunningGroup {
         let mut roster = self.shared.roster.subscribe();
         let me = self.shared.board.me();
         let (mut count, mut skipped) = (0u64, 0u64);
+        let mut sets = self.rule_sets();
         loop {
             loop {
                 let wait = slot - clock.now_ms();
@@ -190,7 +191,7 @@ impl RunningGroup {
                     }
                     tracing::debug!(group = %self.group.name, slot, "evaluation started");
                     self.resume_unread().await;
-                    self.evaluate(DueEvaluation { slot, until, is_begun, claimed }).await;
+                    self.evaluate(DueEvaluation { slot, until, is_begun, claimed }, &mut sets).await;
                     known = self.end_slot(known).await;
                     count += 1;
                     // Not after the first: the alerts may depend on series that rules only just begin to write.
@@ -211,12 +212,15 @@ impl RunningGroup {
             let next = slot + interval;
             // Those that come while others are made up for are so, too; and one that takes long now and then leaves no gap.
             let behind = if next < present + CATCH_UP * interval { CATCH_UP } else { BEHIND };
+            // A region that is slow now is slow for the past too, and alerts must be about the present.
+            let waited = clock.monotonic().saturating_sub(claimed).as_millis() as i64;
+            let behind = if !sets.is_empty() && waited > interval / 4 { 0 } else { behind };
             slot = next.max(self.group.slot_before(clock.now_ms()) - behind * interval);
             self.count_missed((slot - next) / interval);
         }
     }
 
-    fn count_missed(&self, slots: i64) {
+    pub(crate) fn count_missed(&self, slots: i64) {
         if slots > 0 {
             // Positive.
             self.shared.metrics.missed.get_or_create(&self.label).inc_by(slots.unsigned_abs());

@@ -178,7 +178,10 @@ tests:
 fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Result<()> {
     let (world, [ap, eu, mut us], frontend) = World::new()?;
     let is_standby = |node: &Node| Ok(metric(node, "isobar_alerting_region_standby")? > 0.0);
-    wait(&mut us, "us is the standby", is_standby)?;
+    // A region is also on standby until it has evaluated its rules.
+    let has_ranks =
+        |us: &Node| Ok(is_standby(us)? && !is_standby(&eu)? && strict_alert(&eu)?["health"] == "ok");
+    wait(&mut us, "us is the standby", has_ranks)?;
     ensure!(call(&eu, "", "POST", "/api/v2/silences", &silence_of(&[("job", "muted")]))?.0 == 200);
     // The maintenance of a region mutes no global alert.
     ensure!(call(&frontend, "", "POST", "/api/v2/silences", &silence_of(&[("__region__", "eu")]))?.0 == 200);
@@ -205,7 +208,7 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
         set_errors(&[&ap, &us], job, value, 0)?;
     }
     world.wait_sent(&mut us, ("c", "firing"), [0, 1])?;
-    world.wait_sent(&mut us, ("b", "resolved"), [0, 1])?;
+    ensure!(world.sent("b", "resolved") == [0, 0], "it rests on eu");
     ensure!(strict_alert(&us)?["state"] == "firing");
     let (_, report) = call(&frontend, "", "POST", "/api/v2/silences", &silence_of(&[("job", "c")]))?;
     ensure!(
@@ -217,9 +220,40 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     wait(&mut eu, "the silence reaches eu", |node| {
         Ok(node.get("/api/v2/alerts?filter=job%3Dc")?.1.contains("suppressed"))
     })?;
+    wait(&mut us, "b is resolved once all regions have new samples", |us| {
+        for (job, value) in [("a", 2.0), ("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
+            set_errors(&[&ap, &eu, us], job, value, 0)?;
+        }
+        Ok(world.sent("b", "resolved") != [0, 0])
+    })?;
     let sent =
         [("a", "firing"), ("c", "firing"), ("muted", "firing"), ("strict", "firing"), ("strict", "resolved")]
             .map(|(job, status)| world.sent(job, status));
     ensure!(sent == [[1, 0], [0, 1], [0, 0], [1, 0], [0, 0]], "{sent:?}");
     Ok(())
+}
+
+#[test]
+fn an_alert_that_rests_on_a_lost_region_resolves_when_that_region_is_retired() -> Result<()> {
+    let (world, [ap, mut eu, us], _frontend) = World::new()?;
+    us.kill()?;
+    set_errors(&[&ap], "b", 9.0, 0)?;
+    set_errors(&[&eu], "b", 0.0, 0)?;
+    world.wait_sent(&mut eu, ("b", "firing"), [1, 0])?;
+    ap.kill()?;
+    wait(&mut eu, "the alert is unconfirmed", |node| {
+        Ok(metric(node, "isobar_rule_unconfirmed_alerts")? == 1.0)
+    })?;
+    let rule = eu.api("/api/v1/rules?own=true&rule_name[]=Errors")?["groups"][0]["rules"][0].take();
+    ensure!(
+        rule["state"] == "firing" && rule["lastError"].to_string().contains("without [ap, us]"),
+        "{rule}"
+    );
+    ensure!(world.sent("b", "resolved") == [0, 0]);
+
+    let (file, entry) =
+        (world.dir.path().join("eu.yml"), listed("ap", &world.proxy.client_address(3)?, "timeout: 10s"));
+    std::fs::write(&file, std::fs::read_to_string(&file)?.replace(&format!("{entry}, "), ""))?;
+    eu.signal("HUP")?;
+    world.wait_sent(&mut eu, ("b", "resolved"), [1, 0])
 }

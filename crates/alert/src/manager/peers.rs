@@ -7,6 +7,7 @@ use model::{Failure, TenantId};
 use serde::{Deserialize, Serialize};
 
 use super::Alerting;
+use crate::standby::Standby;
 use crate::state::SharedState;
 
 /// The global alerts of this region.
@@ -14,8 +15,8 @@ use crate::state::SharedState;
 pub struct GlobalAlerts {
     /// The names of their rules.
     pub names: BTreeSet<String>,
-    /// How long their notifications wait for another region, ms.
-    pub standby_delay: i64,
+    /// Whether their notifications wait for another region.
+    pub standby: Standby,
 }
 
 /// What a region responds to another.
@@ -25,6 +26,9 @@ pub struct PeerResponse {
     pub version: String,
     /// Omitted if the other region has this version.
     pub state: Option<Arc<SharedState>>,
+    /// See [`Standby::is_catching_up`]. Earlier versions do not state it.
+    #[serde(default)]
+    pub is_catching_up: bool,
 }
 
 impl Alerting {
@@ -39,17 +43,34 @@ impl Alerting {
         if names.is_empty() || self.tenant.as_ref().is_some_and(|tenant| *tenant != owner) {
             return Ok(PeerResponse::default());
         }
+        let is_catching_up = self.with_global(|global| global.standby.is_catching_up);
         self.shared
-            .with_core(move |_, core, _| {
-                let state = core.state.shared(&names, |silence| {
-                    silence.tenant.as_ref().map_or(is_operator, |tenant| tenant == owner.as_str())
-                });
+            .with_core(move |_, core, now| {
+                let state = core.state.shared(
+                    &names,
+                    |silence| silence.tenant.as_ref().map_or(is_operator, |tenant| tenant == owner.as_str()),
+                    now,
+                );
                 let version = crate::encoding::hash(
                     serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?,
                 );
-                Ok(PeerResponse { state: (version != known).then(|| Arc::new(state)), version })
+                Ok(PeerResponse {
+                    state: (version != known).then(|| Arc::new(state)),
+                    version,
+                    is_catching_up,
+                })
             })
             .await
+    }
+
+    /// Since when this node has held the lease and seen the quorum without interruption, ms.
+    pub fn running_since(&self) -> i64 {
+        self.shared.quorum.lock().running_since(self.shared.clock.now_ms())
+    }
+
+    /// Forgets what regions other than these have found about global alerts.
+    pub async fn retain_findings(&self, regions: BTreeSet<String>) -> Result<(), Failure> {
+        self.change(move |_, core, _| core.state.retain_findings(&regions)).await
     }
 
     /// Takes over the notifications and silences of another region.

@@ -27,6 +27,7 @@ pub(crate) fn alert(summary: &str, ends_at: i64) -> Alert {
         timeout: false,
         expiry: crate::Expiry::Unknown,
         owner: None,
+        evidence: None,
         generator_url: "http://prom/graph?g0.expr=up".into(),
     }
 }

@@ -13,14 +13,14 @@ const RECOVERY: i64 = 60_000;
 
 /// The latest period in which this node has seen the quorum without interruption, ms.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct QuorumSpan {
+pub struct QuorumSpan {
     since: i64,
     until: i64,
 }
 
 impl QuorumSpan {
     /// The cluster has its quorum at `now`.
-    pub(crate) fn extend(&mut self, now: i64) {
+    pub fn extend(&mut self, now: i64) {
         if now.abs_diff(self.until) > GAP {
             self.since = now;
         }
@@ -30,6 +30,11 @@ impl QuorumSpan {
     /// Whether the quorum was seen just now.
     pub(crate) fn is_current(self, now: i64) -> bool {
         now.abs_diff(self.until) <= GAP
+    }
+
+    /// When it began; `now` if it is over.
+    pub fn running_since(self, now: i64) -> i64 {
+        if self.is_current(now) { self.since } else { now }
     }
 
     /// Whether the rule of a held alert has had its time to resend it.
@@ -42,7 +47,8 @@ impl QuorumSpan {
 
 impl State {
     /// Ends the alerts that were not resent in time, and records that.
-    pub(crate) fn expire(&mut self, config: &Config, quorum: QuorumSpan, now: i64) {
+    pub fn expire(&mut self, config: &Config, quorum: QuorumSpan, now: i64) {
+        self.running_since = quorum.running_since(now);
         let is_over = |alert: &Alert| match alert.expiry {
             _ if alert.ends_at > now => false,
             Expiry::Held => quorum.outlasts(alert),

@@ -1,5 +1,6 @@
 //! Flushes due groups: decides which notifications to send and records their outcomes.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::inhibit::InhibitSources;
@@ -71,7 +72,8 @@ impl State {
     ) -> Vec<Notification> {
         let due = self.timers.iter().filter(|(_, next)| **next <= now).map(|(id, _)| id.clone());
         let mut due: Vec<GroupId> = due.collect();
-        let held = self.postpone_held(&mut due, now, is_held);
+        let disputed = self.disputed_alerts(&due, now);
+        let held = self.postpone_held(&mut due, &disputed, now, is_held);
         if due.is_empty() {
             return Vec::new();
         }
@@ -90,29 +92,41 @@ impl State {
     }
 
     /// Returns the fingerprints of the held alerts in `due`. Their groups wait unless another alert fires there, because a
-    /// notification without the held ones would report the group as resolved.
+    /// notification without the held ones would report the group as resolved. The same goes for `disputed` alerts.
     fn postpone_held(
         &mut self,
         due: &mut Vec<GroupId>,
+        disputed: &BTreeMap<GroupId, BTreeSet<u64>>,
         now: i64,
         is_held: &dyn Fn(&Alert) -> bool,
     ) -> BTreeSet<u64> {
-        let mut fingerprints = BTreeSet::new();
+        let notified = LazyCell::new(|| self.notified_as_firing());
+        let is_old_news = |fingerprint: &u64, alert: &Alert| {
+            self.awaits_evaluation(alert, now) && !notified.contains(fingerprint)
+        };
+        let (mut fingerprints, mut waiting) = (BTreeSet::new(), Vec::new());
         due.retain(|id| {
             let alerts = self.groups.get(id).into_iter().flat_map(|group| &group.alerts);
-            let (held, others): (Vec<_>, Vec<_>) = alerts.partition(|(_, alert)| is_held(alert));
-            fingerprints.extend(held.iter().map(|(fingerprint, _)| **fingerprint));
+            let (held, others): (Vec<_>, Vec<_>) =
+                alerts.partition(|(fingerprint, alert)| is_held(alert) || is_old_news(fingerprint, alert));
+            let mut held: BTreeSet<u64> = held.into_iter().map(|(fingerprint, _)| *fingerprint).collect();
+            held.extend(disputed.get(id).into_iter().flatten());
 
-            let waits = !held.is_empty() && others.iter().all(|(_, alert)| alert.is_resolved(now));
-            if waits {
-                self.timers.insert_unrecorded(id.clone(), now + HOLD_CHECK);
-            }
+            let has_ended = |(fingerprint, alert): &(&u64, &Alert)| {
+                alert.is_resolved(now) || self.is_overruled(**fingerprint, now)
+            };
+            let waits = !held.is_empty() && others.iter().all(has_ended);
+            fingerprints.append(&mut held);
+            waiting.extend(waits.then(|| id.clone()));
             !waits
         });
+        for id in waiting {
+            self.timers.insert_unrecorded(id, now + HOLD_CHECK);
+        }
         fingerprints
     }
 
-    /// Fingerprints of the alerts in `due` that are silenced or inhibited.
+    /// Fingerprints of the alerts in `due` that are silenced, inhibited, or known to have ended in another region.
     fn muted(&mut self, config: &Config, due: &[GroupId], now: i64) -> BTreeSet<u64> {
         let silences = self.silence_index(now);
         let sources = InhibitSources::new(config, &self.alerts, now);
@@ -122,7 +136,10 @@ impl State {
                 || silences.muting(&alert.labels, owner, now).next().is_some()
         };
         let alerts = due.iter().filter_map(|id| self.groups.get(id)).flat_map(|group| &group.alerts);
-        alerts.filter(|(_, alert)| is_muted(alert)).map(|(fingerprint, _)| *fingerprint).collect()
+        alerts
+            .filter(|(fingerprint, alert)| is_muted(alert) || self.is_overruled(**fingerprint, now))
+            .map(|(fingerprint, _)| *fingerprint)
+            .collect()
     }
 
     fn flush_group(
@@ -184,11 +201,6 @@ impl State {
     fn tell(&mut self, due: &Due<'_>, receiver: &str, integration: &Integration, deadline: i64) -> Decision {
         let Due { route, alerts, now, .. } = due;
         let now = *now;
-        let (resolved, firing): (Vec<&Alert>, Vec<&Alert>) =
-            alerts.iter().partition(|alert| alert.is_resolved(now));
-        let set =
-            |alerts: &[&Alert]| alerts.iter().map(|alert| alert.fingerprint()).collect::<BTreeSet<u64>>();
-        let (firing, resolved) = (set(&firing), set(&resolved));
         let key = LogKey {
             group: due.key.clone(),
             receiver: receiver.to_owned(),
@@ -198,6 +210,15 @@ impl State {
             return Decision::Busy;
         }
         let (known, repeat) = (self.log.get(&key), route.timers.repeat);
+        let alerts: Vec<&Alert> =
+            alerts.iter().filter(|alert| !self.is_too_old_to_notify(alert, known, now)).collect();
+        let (resolved, firing): (Vec<&Alert>, Vec<&Alert>) =
+            alerts.iter().partition(|alert| alert.is_resolved(now));
+        // A repeat says that the incident is still going on.
+        let repeat = if firing.iter().any(|alert| self.is_confirmed(alert)) { repeat } else { i64::MAX };
+        let set =
+            |alerts: &[&Alert]| alerts.iter().map(|alert| alert.fingerprint()).collect::<BTreeSet<u64>>();
+        let (firing, resolved) = (set(&firing), set(&resolved));
         let Some(reason) = reason(known, &firing, &resolved, integration.send_resolved, repeat, now) else {
             return Decision::Knows;
         };
@@ -207,7 +228,7 @@ impl State {
         let message = known.filter(|_| reason != NotifyReason::First).map(|known| known.message.clone());
         let message = message.unwrap_or_default();
         // The entry must outlive the next flush, which would otherwise not report resolved alerts.
-        let expires_at = now + 2 * repeat.max(route.timers.interval);
+        let expires_at = now + 2 * route.timers.repeat.max(route.timers.interval);
         let entry = LogEntry { firing, resolved, at: now, expires_at, message: message.clone() };
         if !integration.send_resolved && entry.firing.is_empty() {
             // It does not want to know, but it counts as told.
@@ -215,7 +236,7 @@ impl State {
             return Decision::Knows;
         }
         self.intents.insert(key.clone(), NotificationIntent { entry, deadline });
-        let wanted = alerts.iter().filter(|alert| integration.send_resolved || !alert.is_resolved(now));
+        let wanted = alerts.into_iter().filter(|alert| integration.send_resolved || !alert.is_resolved(now));
         Decision::Tell(Box::new(Notification {
             key,
             group: due.id.clone(),

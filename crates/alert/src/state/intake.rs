@@ -1,6 +1,6 @@
 //! Intake of alerts: which ones fit into the table, and which ones change their record.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use model::Labels;
 
@@ -141,10 +141,15 @@ impl State {
     }
 }
 
+fn regions(alert: &Alert) -> Option<&BTreeSet<String>> {
+    alert.evidence.as_ref().map(|evidence| &evidence.regions)
+}
+
 /// Sets the expiry of `new`, which follows `known`. Returns whether the record of `known` serves the next lease holder as well.
 fn renew(known: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
     let is_same = (&known.annotations, known.starts_at, known.timeout, &known.generator_url)
         == (&new.annotations, new.starts_at, new.timeout, &new.generator_url)
+        && regions(new) == regions(known)
         && new.ends_at >= known.ends_at
         && new.validity() / 2 <= known.validity();
     match (known.expiry, new.expiry) {

@@ -8,6 +8,7 @@
 mod clock_rewind;
 mod expiry;
 mod failover;
+mod findings;
 mod flush;
 mod inhibit;
 mod intake;
@@ -27,7 +28,7 @@ use std::sync::Arc;
 
 use model::Labels;
 
-pub(crate) use expiry::QuorumSpan;
+pub use expiry::QuorumSpan;
 pub use flush::Notification;
 pub(crate) use inhibit::InhibitSources;
 pub use intake::Overflow;
@@ -101,7 +102,11 @@ pub struct State {
     /// Who was told what, by number.
     pub journal: TrackedMap<u64, Arc<Delivery>>,
     /// How long notifications of global alerts wait for another region, ms.
-    pub(crate) standby_delay: i64,
+    pub standby_delay: i64,
+    /// What other regions have found about global alerts, by fingerprint and region.
+    findings: TrackedMap<(u64, String), findings::Finding>,
+    /// Since when this node has held the lease and seen the quorum without interruption, ms.
+    running_since: i64,
 }
 
 /// Why an alert is not told of.
@@ -285,7 +290,11 @@ impl State {
         self.silences.retain(|_, silence| silence.ends_at + SILENCE_RETENTION > now);
         // Sheds the silences that have expired since it was built.
         self.index.reset();
-        self.log.retain(|_, entry| entry.expires_at > now);
+        // A global alert is not repeated while it is unconfirmed, which does not make it news again.
+        let is_open = |key: &LogKey, entry: &LogEntry| {
+            peers::is_global_group(key) && !entry.firing.is_disjoint(&grouped)
+        };
+        self.log.retain(|key, entry| entry.expires_at > now || is_open(key, entry));
         // One that was not taken is tried again with the same key, unless nobody is told of the group any more.
         self.intents.retain(|_, intent| intent.entry.expires_at > now);
         self.clean_journal(now);

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use model::scope::{GLOBAL, SCOPE_LABEL};
 use serde::{Deserialize, Serialize};
 
+use super::findings::Findings;
 use super::log::reason;
 use super::{GroupId, LogEntry, LogKey, State, group_key};
 use crate::{Alert, Config, Route, Silence};
@@ -22,31 +23,37 @@ const RECHECK: i64 = 1_000;
 pub struct SharedState {
     log: Vec<(LogKey, LogEntry)>,
     silences: Vec<Arc<Silence>>,
+    /// Earlier versions have none.
+    #[serde(default)]
+    findings: Findings,
 }
 
 /// When a group became due, ms, and its alerts at that time.
 pub(super) type DueAlerts = (i64, BTreeMap<u64, Alert>);
 
-fn is_global_group(key: &LogKey) -> bool {
+pub(super) fn is_global_group(key: &LogKey) -> bool {
     key.group.contains(&format!("{SCOPE_LABEL}=\"{GLOBAL}\""))
 }
 
 impl State {
-    /// The log of global groups, and the visible silences that may match a global alert with one of these names.
-    pub(crate) fn shared(
+    /// The log of global groups, the state of their alerts, and the visible silences that may match a global alert with one of these names.
+    pub fn shared(
         &self,
         names: &BTreeSet<String>,
         is_visible: impl Fn(&Silence) -> bool,
+        now: i64,
     ) -> SharedState {
         let log = self.log.iter().filter(|(key, _)| is_global_group(key));
         SharedState {
             log: log.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
             silences: self.shared_silences(names, is_visible),
+            findings: self.own_findings(now),
         }
     }
 
     /// Takes over what is newer in `region`. Returns the number of silences for which there is no room.
-    pub(crate) fn merge(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
+    pub fn merge(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
+        self.merge_findings(region, &peer.findings, now);
         for (key, entry) in &peer.log {
             if is_global_group(key) && entry.expires_at > now && self.is_superseded_by(key, entry, now) {
                 self.log.insert(key.clone(), entry.clone());
@@ -56,14 +63,21 @@ impl State {
     }
 
     fn is_superseded_by(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
-        let firing = |fingerprint: &u64| self.alerts.get(fingerprint).filter(|alert| !alert.is_resolved(now));
+        let firing = |fingerprint: &u64| {
+            self.alerts
+                .get(fingerprint)
+                .filter(|alert| !alert.is_resolved(now) && !self.is_overruled(*fingerprint, now))
+        };
         // This region has yet to evaluate the alert's end, and would report it as firing again.
-        let is_behind = entry.resolved.iter().filter_map(firing).any(|alert| alert.updated_at < entry.at);
+        let is_behind = entry.resolved.iter().filter_map(firing).any(|alert| alert.confirmed_at() < entry.at);
         // Regions with different alerts in one group would otherwise overwrite each other's entries forever.
         let is_covered =
             |id: &u64| entry.firing.contains(id) || entry.resolved.contains(id) || firing(id).is_none();
-        !is_behind
-            && self.log.get(key).is_none_or(|own| own.at < entry.at && own.firing.iter().all(is_covered))
+        let Some(own) = self.log.get(key) else { return !is_behind };
+        // During a partition, the other region has closed the group without knowing of an alert. That must be notified again.
+        let is_closed_wrongly = entry.firing.is_empty()
+            && own.firing.iter().filter_map(firing).any(|alert| alert.confirmed_at() >= entry.at);
+        own.at < entry.at && (is_closed_wrongly || !is_behind && own.firing.iter().all(is_covered))
     }
 
     /// The alerts with which a due global group is flushed; `None` while it waits for another region.
@@ -77,6 +91,7 @@ impl State {
     ) -> Option<DueAlerts> {
         let group = self.groups.get_mut(id)?;
         let (at, due) = group.deferred.take().unwrap_or_else(|| (now, group.alerts.clone()));
+        let group = self.groups.get(id)?;
         let is_logged = |alerts: &BTreeMap<u64, Alert>, since: i64| {
             let unmuted = alerts.keys().filter(|fingerprint| !muted.contains(fingerprint));
             let (resolved, firing): (BTreeSet<u64>, BTreeSet<u64>) =
@@ -107,13 +122,17 @@ impl State {
         if is_logged(&group.alerts, newest) {
             return Some((at, group.alerts.clone()));
         }
-        if !(at..at + self.standby_delay).contains(&now)
-            || due.keys().all(|one| muted.contains(one))
-            || is_logged(&due, i64::MIN)
-        {
+        if due.keys().all(|one| muted.contains(one)) || is_logged(&due, i64::MIN) {
             return Some((at.min(now), due));
         }
-        group.deferred = Some((at, due));
+        if !(at..at + self.standby_delay).contains(&now) {
+            // Of the state before the wait, only a page that would otherwise be lost is still worth sending.
+            let mut alerts = group.alerts.clone();
+            let is_page = |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_confirmed(alert);
+            alerts.extend(due.into_iter().filter(is_page));
+            return Some((at.min(now), alerts));
+        }
+        self.groups.get_mut(id)?.deferred = Some((at, due));
         self.timers.insert_unrecorded(id.clone(), now + RECHECK);
         None
     }

@@ -1,6 +1,6 @@
 //! Encoding of the persisted state, as JSON so that later versions can add fields.
 //!
-//! There is one record per alert, silence, group timer and delivery, and records of the last and the in-flight notification
+//! There is one record per alert, silence, group timer, delivery and finding of another region, and records of the last and the in-flight notification
 //! per receiver and group.
 
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::findings::Finding;
 use super::tracked_map::TrackedMap;
 use super::{GroupId, LogEntry, LogKey, NotificationIntent, State};
 use crate::encoding::{hash, labels};
@@ -20,6 +21,7 @@ pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);
 /// both.
 const ALERT: &str = "alert/";
 const DELIVERY: &str = "delivery/";
+const FINDING: &str = "finding/";
 const KNOWN: &str = "known/";
 const SENDING: &str = "sending/";
 const SILENCE: &str = "silence/";
@@ -59,6 +61,10 @@ impl State {
         for (number, delivery) in self.journal.changes() {
             push(&mut all, format!("{DELIVERY}{number:016x}"), delivery);
         }
+        for (key, value) in self.findings.changes() {
+            let id = format!("{FINDING}{:016x}/{}", key.0, key.1);
+            push(&mut all, id, value.map(|value| KeyedRecord { key, value }));
+        }
         for (key, value) in self.log.changes() {
             let id = log_key(&key);
             push(&mut all, format!("{KNOWN}{id}"), value.map(|value| KeyedRecord { key, value }));
@@ -81,6 +87,7 @@ impl State {
     pub fn remembered(records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> (Self, Vec<String>) {
         let (mut alerts, mut silences, mut journal) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (mut log, mut intents, mut timers) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut findings = BTreeMap::new();
         let mut errors = Vec::new();
         for (key, value) in records {
             let name = String::from_utf8_lossy(&key);
@@ -96,6 +103,9 @@ impl State {
                         })
                     })
                 }
+                FINDING => read(&value, |known: KeyedRecord<(u64, String), Finding>| {
+                    findings.insert(known.key, known.value);
+                }),
                 KNOWN => read(&value, |known: KeyedRecord<LogKey, LogEntry>| {
                     log.insert(known.key, known.value);
                 }),
@@ -125,6 +135,8 @@ impl State {
             intents: TrackedMap::known(intents),
             journal: TrackedMap::known(journal),
             standby_delay: 0,
+            findings: TrackedMap::known(findings),
+            running_since: 0,
         };
         (state, errors)
     }

@@ -66,6 +66,7 @@ fn alert(text: &str, minute: i64, ends: i64) -> Alert {
         timeout: false,
         expiry: Expiry::Unknown,
         owner: None,
+        evidence: None,
         generator_url: String::new(),
     }
 }

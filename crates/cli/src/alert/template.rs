@@ -87,6 +87,7 @@ fn render(
             timeout: false,
             expiry: alert::Expiry::Unknown,
             owner: None,
+            evidence: None,
             generator_url: text_of(&one["generatorURL"]),
         })
     };

@@ -298,7 +298,7 @@ impl<'a> Bench<'a> {
         let spec = &self.groups[group];
         let result =
             self.engine.instant(&self.data, &spec.rules[rule].expr, time - spec.query_offset, every)?;
-        let moment = EvaluationTime { slot: time, resend_delay: 0 };
+        let moment = EvaluationTime { slot: time, resend_delay: 0, coverage: None };
         let mut answers = TemplateQueryResults::new();
         let outcome = loop {
             let state = &self.states[group].rules[rule];

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::cluster::RemoteLeaseHolder;
 use self::inbox::Inbox;
+pub(super) use self::regions::GlobalGroups;
 use self::senders::{ClientsByConfig, Senders};
 use self::state_store::ReplicatedStateStore;
 
@@ -92,7 +93,12 @@ impl Alerting {
     }
 
     /// Shares the notifications of global alerts with the other regions, until the node stops.
-    pub(super) fn follow_regions(&self, federation: Arc<query::Federation>, registry: &mut Registry) {
+    pub(super) fn follow_regions(
+        &self,
+        federation: Arc<query::Federation>,
+        rules: Arc<GlobalGroups>,
+        registry: &mut Registry,
+    ) {
         let standby: prometheus_client::metrics::gauge::Gauge = Default::default();
         registry.register(
             "isobar_alerting_region_standby",
@@ -102,6 +108,7 @@ impl Alerting {
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(regions::follow(
             self.served(),
             federation,
+            rules,
             standby,
         )));
     }
@@ -110,7 +117,7 @@ impl Alerting {
     pub(super) fn set_global_alerts(&self, names: BTreeSet<String>) {
         self.alerting.with_global(|global| {
             if global.names != names {
-                *global = alert::GlobalAlerts { names, standby_delay: regions::STANDBY_DELAY };
+                *global = alert::GlobalAlerts { names, standby: alert::Standby::default() };
             }
         });
     }

@@ -32,7 +32,7 @@ use self::identity::{RuleFile, RuleFileAliases};
 pub(super) use self::quorum_alert::NAME as QUORUM_ALERT;
 use self::stored::StoredRuleGroups;
 use super::agreement::digest;
-use super::alerting::{self, Alerting, external_url};
+use super::alerting::{self, Alerting, GlobalGroups, external_url};
 use super::availability::Availability;
 use super::restored::RestoreGuard;
 use super::roles::Roles;
@@ -77,6 +77,7 @@ pub(super) struct Rules {
     evaluates: bool,
     outside: Arc<Alertmanagers>,
     alerting: Alerting,
+    global_groups: Arc<GlobalGroups>,
     /// The default tenant.
     pub(super) tenant: TenantId,
     options: ParseOptions,
@@ -223,8 +224,7 @@ impl Rules {
         let external_url = external_url(flags);
         let alerting = Alerting::new(flags, roles.alert, may_alert, duties.clone(), &clock, registry);
         let options = frontend.config().parser;
-        alerting.follow_regions(Arc::clone(&federation), registry);
-        let queries = Arc::new(queries::RuleQueries::new(frontend, federation, registry));
+        let queries = Arc::new(queries::RuleQueries::new(frontend, Arc::clone(&federation), registry));
         let limits = ruler::notifier::Limits { capacity: flags.alert_queue, batch: flags.alert_batch };
         let outside = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
         restored.install(&alerting.served(), &outside);
@@ -255,11 +255,24 @@ impl Rules {
             summary: Mutex::default(),
             files: tokio::sync::Mutex::default(),
         });
+        let global_groups = Arc::new(GlobalGroups::new(&running.rules));
+        alerting.follow_regions(federation, Arc::clone(&global_groups), registry);
         tokio::spawn(Running::follow(Arc::downgrade(&running), duties));
         let config_dir =
             flags.config_path().as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
         let evaluates = roles.rule;
-        Ok(Self { running, board, evaluates, outside, alerting, tenant, options, external_url, config_dir })
+        Ok(Self {
+            running,
+            board,
+            evaluates,
+            outside,
+            alerting,
+            global_groups,
+            tenant,
+            options,
+            external_url,
+            config_dir,
+        })
     }
 
     /// The configuration in force, as nodes compare it.
@@ -336,6 +349,7 @@ impl Rules {
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
         self.running.stored.limits.store(Arc::clone(&prepared.alerting.limits));
         let global = prepared.files.groups.iter().filter(|group| group.scope != RuleScope::Local);
+        self.global_groups.set(global.clone().cloned().collect());
         let alerts = global.flat_map(|group| group.rules.iter()).filter(|rule| rule.is_alerting());
         self.alerting.set_global_alerts(alerts.map(|rule| rule.name.clone()).collect());
         self.alerting.apply(prepared.alerting);
@@ -385,6 +399,9 @@ impl ruler::AlertSink for AlertForwarder {
             updated_at: notice.evaluated_at,
             timeout: false,
             owner: notice.owner.map(|tenant| tenant.to_string()),
+            evidence: notice.evidence.map(|ruler::Evidence { at, regions, missing, is_current, .. }| {
+                Box::new(alert::Evidence { at, regions, missing, is_current })
+            }),
             expiry: if notice.ends_at > notice.evaluated_at {
                 alert::Expiry::Held
             } else {

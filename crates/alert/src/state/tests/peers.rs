@@ -16,7 +16,9 @@ fn regions() -> [Bench; 2] {
 }
 
 fn sync(from: &Bench, to: &mut Bench, minute: i64) {
-    let sent = serde_json::to_vec(&from.state.shared(&["A".to_owned()].into(), |_| true)).unwrap();
+    let sent =
+        serde_json::to_vec(&from.state.shared(&["A".to_owned()].into(), |_| true, START + minute * MINUTE))
+            .unwrap();
     assert_eq!(to.state.merge("other", &serde_json::from_slice(&sent).unwrap(), START + minute * MINUTE), 0);
 }
 

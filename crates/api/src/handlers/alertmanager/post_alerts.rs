@@ -30,6 +30,8 @@ pub(crate) struct PostedAlert {
     updated_at: Option<String>,
     /// Likewise.
     owner: Option<String>,
+    /// Likewise.
+    evidence: Option<Box<alert::Evidence>>,
     generator_url: Option<String>,
 }
 
@@ -45,6 +47,10 @@ impl Fields for PostedAlert {
             "updatedat" | "owner" => {
                 let field = if name == "owner" { &mut self.owner } else { &mut self.updated_at };
                 *field = map.next_value::<serde_json::Value>()?.as_str().map(str::to_owned);
+                return Ok(());
+            }
+            "evidence" => {
+                self.evidence = serde_json::from_value(map.next_value()?).ok();
                 return Ok(());
             }
             _ => return skip(map),
@@ -96,6 +102,7 @@ impl PostedAlert {
             generator_url,
             // The operator's, unless the request has a tenant: `Alerting::take` then sets that.
             owner: if from_rules { self.owner.clone() } else { Some(model::TenantId::ANONYMOUS.to_owned()) },
+            evidence: self.evidence.clone().filter(|_| from_rules),
             // Earlier versions do not mark the requests of clients, but those have no `updatedAt`.
             expiry: if from_rules && (1..ends_at).contains(&updated_at) {
                 Expiry::Held

@@ -49,6 +49,9 @@ struct Posted<'a> {
     generator_url: &'a str,
     /// Earlier versions ignore it.
     owner: Option<&'a str>,
+    /// Likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    evidence: Option<&'a alert::Evidence>,
 }
 
 /// Sends alerts to the node that does the alerting. Fails with [`model::Code::Invalid`] when it rejects the request as a whole.
@@ -63,6 +66,7 @@ pub(super) async fn send(there: &RemoteLeaseHolder, alerts: &[Alert]) -> Result<
             updated_at: time::format_rfc3339(alert.updated_at),
             generator_url: &alert.generator_url,
             owner: alert.owner.as_deref(),
+            evidence: alert.evidence.as_deref(),
         })
         .collect();
     let body = serde_json::to_vec(&posted).map_err(|error| Failure::internal(error.to_string()))?;

@@ -223,6 +223,7 @@ mod tests {
             generator_url: String::new(),
             expiry: alert::Expiry::Held,
             owner: None,
+            evidence: None,
         }
     }
 

@@ -1,20 +1,46 @@
 //! Polls the other regions for the notifications and silences of global alerts, while this node holds the alerting lease.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use alert::{Alerting, PeerResponse};
+use alert::{Alerting, PeerResponse, Standby};
 use anyhow::{Context as _, Result, ensure};
 use http::{Method, StatusCode};
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use query::{Federation, Region};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a notification waits for each region ahead of this one, ms: enough for a delivery and a slow poll.
-pub(super) const STANDBY_DELAY: i64 = 15_000;
-const MAX_STANDBY_DELAY: i64 = 45_000;
+
+/// The global rule groups of this cluster, whichever nodes evaluate them.
+pub(in crate::role) struct GlobalGroups {
+    manager: Weak<ruler::Manager>,
+    groups: Mutex<Vec<ruler::Group>>,
+}
+
+impl GlobalGroups {
+    pub(in crate::role) fn new(manager: &Arc<ruler::Manager>) -> Self {
+        Self { manager: Arc::downgrade(manager), groups: Mutex::default() }
+    }
+
+    pub(in crate::role) fn set(&self, mut groups: Vec<ruler::Group>) {
+        groups.retain(|group| group.rules.iter().any(ruler::Rule::is_alerting));
+        *self.groups.lock() = groups;
+    }
+
+    /// Whether each has been evaluated for a time from `since` on, ms.
+    fn are_evaluated_since(&self, since: i64) -> bool {
+        let Some(manager) = self.manager.upgrade() else { return false };
+        self.groups.lock().iter().all(|group| {
+            manager.has_evaluated_since(group, since).unwrap_or_else(|error| {
+                tracing::warn!(group = %group.name, %error, "failed to read a global group's progress; this region stays on standby");
+                false
+            })
+        })
+    }
+}
 
 #[derive(Default)]
 struct PeerRegion {
@@ -33,6 +59,7 @@ impl PeerRegion {
             ensure!(response.status().is_success(), "HTTP status {}", response.status());
             latest = serde_json::from_slice(response.body())?;
         }
+        self.last.is_catching_up = latest.is_catching_up;
         if latest.version != self.last.version {
             self.last = latest;
         }
@@ -58,18 +85,25 @@ impl PeerRegion {
     }
 }
 
-/// Never ends. Regions rank by name, which all agree on however they order their lists.
-pub(super) async fn follow(alerting: Alerting, federation: Arc<Federation>, standby: Gauge) {
+/// Never ends.
+pub(super) async fn follow(
+    alerting: Alerting,
+    federation: Arc<Federation>,
+    groups: Arc<GlobalGroups>,
+    gauge: Gauge,
+) {
     let (mut peers, mut logged) = (BTreeMap::<String, PeerRegion>::new(), None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let has_rules = alerting.with_global(|global| !global.names.is_empty());
         if !has_rules || !alerting.is_here() {
-            // A new lease holder first learns what other regions have sent.
-            alerting.with_global(|global| global.standby_delay = if has_rules { STANDBY_DELAY } else { 0 });
-            standby.set(0);
+            let standby =
+                if has_rules { Standby::default() } else { Standby { delay: 0, ..Standby::default() } };
+            alerting.with_global(|global| global.standby = standby);
+            gauge.set(0);
             continue;
         }
+
         let own = federation.listed_self().map(|region| region.name);
         let mut polls = Vec::new();
         for region in federation.regions() {
@@ -78,19 +112,27 @@ pub(super) async fn follow(alerting: Alerting, federation: Arc<Federation>, stan
             }
         }
         peers = futures::future::join_all(polls).await.into_iter().collect();
-        let active = peers.iter().filter(|(_, peer)| !peer.is_failing && peer.last.state.is_some());
-        let ahead: Vec<String> = active
-            .map(|(name, _)| name.clone())
-            .filter(|name| own.as_ref().is_none_or(|own| name < own))
-            .collect();
-        alerting.with_global(|global| {
-            global.standby_delay = (STANDBY_DELAY * ahead.len() as i64).min(MAX_STANDBY_DELAY)
+        let evaluating = peers.iter().filter(|(_, peer)| peer.is_failing || peer.last.state.is_some());
+        if let Err(error) =
+            alerting.retain_findings(evaluating.clone().map(|(name, _)| name.clone()).collect()).await
+        {
+            tracing::warn!(%error, "failed to forget the global alerts of retired regions; will retry");
+        }
+
+        let is_catching_up = !groups.are_evaluated_since(alerting.running_since());
+        let active = evaluating
+            .filter(|(_, peer)| !peer.is_failing)
+            .map(|(name, peer)| (name.as_str(), peer.last.is_catching_up));
+        let ahead = alerting.with_global(|global| {
+            global.standby = global.standby.after_poll(own.as_deref(), is_catching_up, active);
+            global.standby.ahead.clone()
         });
-        standby.set(i64::from(!ahead.is_empty()));
+        gauge.set(i64::from(!ahead.is_empty()));
         if logged.as_ref() != Some(&ahead) {
             match ahead.first() {
                 Some(region) => tracing::info!(
                     region,
+                    is_catching_up,
                     "another region sends the notifications of global alerts; this one is on standby"
                 ),
                 None => tracing::info!("this region sends the notifications of global alerts"),

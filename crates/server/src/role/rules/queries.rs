@@ -1,5 +1,6 @@
 //! Runs the queries of rules and aggregations on the query frontend.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use query::{Federation, Frontend, MissingRegions, Options, RawSelection, Value};
-use ruler::{LastSample, RuleScope, Sample, vector};
+use query::{Federation, Frontend, MissingRegions, Options, Provenance, RawSelection, Value};
+use ruler::{Coverage, LastSample, RegionalResult, RuleScope, Sample, vector};
 
 #[derive(Clone)]
 pub(super) struct RuleQueries {
@@ -38,24 +39,54 @@ impl RuleQueries {
         }
     }
 
-    async fn evaluate(&self, tenant: &TenantId, expr: &str, time: i64) -> Result<Vec<Sample>, Failure> {
+    async fn evaluate(&self, tenant: &TenantId, expr: &str, time: i64) -> RegionalResult {
+        let provenance = Provenance::new(self.federation.listed_self().map(|region| region.name));
         // Always collected, to count every missing region by name.
-        let lacks = MissingRegions::new(true);
+        let lacks = MissingRegions::new(true).with_provenance(provenance.clone());
         let options = Options { lacks: Some(lacks.clone()), ..Options::of(tenant.clone()) };
         let outcome = self.frontend.instant(expr, time, &options).await;
         let (missing, warnings) = (lacks.regions(), lacks.list().join("; "));
         for region in &missing {
             self.missing.get_or_create(&[("region", region.clone())]).inc();
         }
+
+        let coverage = self.coverage(&lacks, &provenance);
         if !missing.is_empty()
-            && (self.scope != RuleScope::Partial || missing.len() >= self.federation.regions().len())
+            && (self.scope != RuleScope::Partial || missing.len() >= coverage.regions.len())
         {
-            return Err(Failure::unavailable(warnings, Duration::from_secs(5)));
+            return (Err(Failure::unavailable(warnings, Duration::from_secs(5))), coverage);
         }
         if !warnings.is_empty() {
             tracing::warn!(expr, warnings, "a global rule was evaluated with warnings");
         }
-        vector(outcome?.value)
+        (outcome.map_err(Failure::from).and_then(|result| vector(result.value)), coverage)
+    }
+
+    fn coverage(&self, lacks: &MissingRegions, provenance: &Provenance) -> Coverage {
+        let all = self.federation.regions();
+        let mut regions: Vec<String> = all.iter().map(|region| region.name.clone()).collect();
+        regions.sort();
+        // A copy's series have the label of their original, by which alerts know them.
+        let with_originals = |names: Vec<String>| -> BTreeSet<String> {
+            let originals = all
+                .iter()
+                .filter(|region| names.contains(&region.name))
+                .filter_map(|region| region.label.clone());
+            originals.chain(names.iter().cloned()).collect()
+        };
+
+        let unavailable = with_originals(lacks.regions());
+        let mut missing = unavailable.clone();
+        missing.extend(provenance.regions_missing_from_recordings(&regions));
+        let degraded = &with_originals(lacks.incomplete_regions()) - &missing;
+        missing.extend(degraded.iter().cloned());
+        Coverage {
+            with_data: provenance.regions_with_data(&regions),
+            regions,
+            unavailable,
+            degraded,
+            missing,
+        }
     }
 }
 
@@ -74,6 +105,15 @@ impl ruler::Queries for RuleQueries {
         time: i64,
         _rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
+        Box::pin(async move { self.evaluate(tenant, expr, time).await.0 })
+    }
+
+    fn instant_over_regions<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+        expr: &'a str,
+        time: i64,
+    ) -> BoxFuture<'a, RegionalResult> {
         Box::pin(self.evaluate(tenant, expr, time))
     }
 
@@ -83,13 +123,6 @@ impl ruler::Queries for RuleQueries {
         exprs: Vec<&'a str>,
         time: i64,
     ) -> BoxFuture<'a, Vec<ruler::TimedQueryResult>> {
-        if self.scope != RuleScope::Local {
-            let timed = |expr| async move {
-                let began = tokio::time::Instant::now();
-                (self.evaluate(tenant, expr, time).await, began.elapsed())
-            };
-            return Box::pin(futures::future::join_all(exprs.into_iter().map(timed)));
-        }
         Box::pin(async move {
             let answers = self.frontend.instants(&exprs, time, &Options::of(tenant.clone())).await;
             let of = |value: Result<Value, query::QueryError>| vector(value?);

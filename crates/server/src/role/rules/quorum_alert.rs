@@ -189,6 +189,7 @@ impl Watcher {
                 generator_url: link.clone(),
                 expiry: Expiry::Unknown,
                 owner: owner.map(|tenant| tenant.to_string()),
+                evidence: None,
             };
             self.alerting.served().take_built_in(alert).await;
         }
@@ -208,6 +209,7 @@ impl Watcher {
             expr: alert.generator_url,
             evaluated_at: now,
             owner: alert.owner.and_then(|name| TenantId::new(&name).ok()),
+            evidence: None,
         };
         let notices: Vec<OutgoingAlert> =
             self.alerting.served().rule_alerts().await.into_iter().map(notice).collect();
@@ -236,6 +238,7 @@ fn notice(quorum: &Quorum, external_labels: &Labels, now: i64) -> OutgoingAlert 
         expr: String::new(),
         evaluated_at: now,
         owner: Some(TenantId::anonymous()),
+        evidence: None,
     }
 }
 

@@ -1,0 +1,206 @@
+//! What the rules of other regions have found about global alerts, and what that means for this region's notifications.
+//!
+//! Regions that evaluate the same rules may see different regions. Whichever has the better evidence decides:
+//!
+//! | here | in another region | result |
+//! |---|---|---|
+//! | firing | resolved later, with all regions that it rests on here | it is muted until it is confirmed again |
+//! | resolved, or unknown | firing, on a region that was missing here | its group is not reported as resolved |
+//!
+//! Findings are persisted, so those of a region that has become unreachable still count.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{ALERT_RETENTION, GroupId, LogEntry, State};
+use crate::alert::{Alert, Evidence, fingerprint};
+
+/// The state of a global alert in one region. Times in ms.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Finding {
+    Firing {
+        since: i64,
+        /// [`Evidence::regions`].
+        regions: BTreeSet<String>,
+        /// The [hashes](group_hash) of its groups.
+        groups: Vec<u64>,
+        /// Set by the receiving region once it has resolved the alert on evidence that is at least as complete.
+        #[serde(default)]
+        is_overruled: bool,
+    },
+    Resolved {
+        at: i64,
+        /// [`Evidence::missing`].
+        missing: BTreeSet<String>,
+    },
+}
+
+/// A region's findings by the fingerprints of the alerts.
+pub(super) type Findings = BTreeMap<u64, Finding>;
+
+fn group_hash((route, labels): &GroupId) -> u64 {
+    fingerprint(&labels.with("__route__", route))
+}
+
+impl Alert {
+    /// The evaluation that resolved it. An alert that has merely expired has none.
+    fn resolving_evidence(&self, now: i64) -> Option<&Evidence> {
+        self.evidence.as_deref().filter(|evidence| self.is_resolved(now) && evidence.at >= self.ends_at)
+    }
+}
+
+impl Finding {
+    fn overrules(&self, alert: &Alert, now: i64) -> bool {
+        let (Self::Resolved { at, missing }, Some(evidence)) = (self, &alert.evidence) else { return false };
+        !alert.is_resolved(now) && *at > evidence.at && missing.is_disjoint(&evidence.regions)
+    }
+
+    /// Whether it is firing, and `alert` has been resolved since with all the regions that it rests on.
+    fn is_overruled_by(&self, alert: &Alert, now: i64) -> bool {
+        let (Self::Firing { since, regions, .. }, Some(evidence)) = (self, alert.resolving_evidence(now))
+        else {
+            return false;
+        };
+        evidence.at > *since && evidence.missing.is_disjoint(regions)
+    }
+
+    /// Whether both are the same finding of the other region.
+    fn is_same_report(&self, other: &Self) -> bool {
+        match (self, other) {
+            (
+                Self::Firing { since, regions, groups, .. },
+                Self::Firing { since: a, regions: b, groups: c, .. },
+            ) => (since, regions, groups) == (a, b, c),
+            _ => self == other,
+        }
+    }
+}
+
+impl State {
+    /// This region's findings.
+    pub(super) fn own_findings(&self, now: i64) -> Findings {
+        let mut groups: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for (id, group) in self.groups.iter().filter(|(id, _)| model::scope::is_global(&id.1)) {
+            let hash = group_hash(id);
+            group.alerts.keys().for_each(|fingerprint| groups.entry(*fingerprint).or_default().push(hash));
+        }
+        let findings = self.alerts.iter().filter_map(|(fingerprint, alert)| {
+            let finding = if alert.is_resolved(now) {
+                Finding::Resolved {
+                    at: alert.ends_at,
+                    missing: alert.resolving_evidence(now)?.missing.clone(),
+                }
+            } else {
+                let evidence = alert.evidence.as_ref().filter(|_| !self.is_overruled(*fingerprint, now))?;
+                let groups = groups.remove(fingerprint).unwrap_or_default();
+                Finding::Firing {
+                    since: alert.starts_at,
+                    regions: evidence.regions.clone(),
+                    groups,
+                    is_overruled: false,
+                }
+            };
+            Some((*fingerprint, finding))
+        });
+        findings.collect()
+    }
+
+    /// Replaces the findings of `region`.
+    pub(super) fn merge_findings(&mut self, region: &str, findings: &Findings, now: i64) {
+        // The other region forgets a resolved alert, which this one may go on resending for days.
+        let alerts = &self.alerts;
+        self.findings.retain(|(fingerprint, from), known| {
+            from != region
+                || findings.contains_key(fingerprint)
+                || alerts.get(fingerprint).is_some_and(|alert| known.overrules(alert, now))
+        });
+        for (fingerprint, finding) in findings {
+            let key = (*fingerprint, region.to_owned());
+            if self.findings.get(&key).is_none_or(|known| !known.is_same_report(finding)) {
+                self.findings.insert(key, finding.clone());
+            }
+        }
+        self.overrule_findings(now);
+    }
+
+    /// Forgets the findings of regions that have been retired, or no longer evaluate global rules.
+    pub fn retain_findings(&mut self, regions: &BTreeSet<String>) {
+        self.findings.retain(|(_, region), _| regions.contains(region));
+    }
+
+    /// Marks the firing findings that this region knows better, before it forgets its resolved alert.
+    fn overrule_findings(&mut self, now: i64) {
+        let alerts = &self.alerts;
+        self.findings.change(
+            |(fingerprint, _), finding| {
+                matches!(finding, Finding::Firing { is_overruled: false, .. })
+                    && alerts.get(fingerprint).is_some_and(|alert| finding.is_overruled_by(alert, now))
+            },
+            |finding| {
+                if let Finding::Firing { is_overruled, .. } = finding {
+                    *is_overruled = true;
+                }
+            },
+        );
+    }
+
+    /// Whether the alert fires here only because this region has missed its end.
+    pub(super) fn is_overruled(&self, fingerprint: u64, now: i64) -> bool {
+        let of_alert = self
+            .findings
+            .range((fingerprint, String::new())..)
+            .take_while(|((other, _), _)| *other == fingerprint);
+        let mut findings = of_alert.map(|(_, finding)| finding);
+        self.alerts
+            .get(&fingerprint)
+            .is_some_and(|alert| findings.any(|finding| finding.overrules(alert, now)))
+    }
+
+    /// For each of `due`, the alerts that another region knows to be firing although they do not fire here.
+    pub(super) fn disputed_alerts(&mut self, due: &[GroupId], now: i64) -> BTreeMap<GroupId, BTreeSet<u64>> {
+        let global: BTreeMap<u64, &GroupId> =
+            due.iter().filter(|id| model::scope::is_global(&id.1)).map(|id| (group_hash(id), id)).collect();
+        let mut disputed: BTreeMap<GroupId, BTreeSet<u64>> = BTreeMap::new();
+        if global.is_empty() {
+            return disputed;
+        }
+        self.overrule_findings(now);
+        for ((fingerprint, _), finding) in self.findings.iter() {
+            let Finding::Firing { groups, is_overruled: false, .. } = finding else { continue };
+            if self.alerts.get(fingerprint).is_none_or(|alert| alert.is_resolved(now))
+                || self.is_overruled(*fingerprint, now)
+            {
+                for id in groups.iter().filter_map(|hash| global.get(hash)) {
+                    disputed.entry((*id).clone()).or_default().insert(*fingerprint);
+                }
+            }
+        }
+        disputed
+    }
+
+    /// Whether an evaluation has confirmed the alert since this region's last outage, and none has failed to. True for local alerts.
+    pub(super) fn is_confirmed(&self, alert: &Alert) -> bool {
+        alert
+            .evidence
+            .as_ref()
+            .is_none_or(|evidence| evidence.is_current && evidence.at >= self.running_since)
+    }
+
+    /// Whether the alert was valid only before this region's last outage, and its rule has not been evaluated since.
+    pub(super) fn awaits_evaluation(&self, alert: &Alert, now: i64) -> bool {
+        alert.evidence.is_some()
+            && !alert.is_resolved(now)
+            && alert.ends_at <= now
+            && alert.updated_at < self.running_since
+    }
+
+    /// Whether the alert is news to the receiver with the log entry `known`, but so old that other regions would have forgotten its end.
+    pub(super) fn is_too_old_to_notify(&self, alert: &Alert, known: Option<&LogEntry>, now: i64) -> bool {
+        let is_old = alert.evidence.as_ref().is_some_and(|evidence| now - evidence.at > ALERT_RETENTION);
+        is_old
+            && !alert.is_resolved(now)
+            && !self.is_confirmed(alert)
+            && known.is_none_or(|entry| !entry.firing.contains(&alert.fingerprint()))
+    }
+}

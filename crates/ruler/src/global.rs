@@ -1,0 +1,21 @@
+//! The evaluation of global rules, whose results may lack regions.
+//!
+//! | module | job |
+//! |---|---|
+//! | `evidence` | which regions an evaluation saw, and which an alert rests on |
+//! | `outages` | regions that have returned, but may still be receiving their backlog |
+//! | `evaluate` | one rule at one evaluation time |
+//! | `schedule` | the rules of a group, none of which waits for a region that only another reads |
+//! | `records` | firing alerts in the coordination store, for the node that resumes the group |
+
+mod evaluate;
+mod evidence;
+mod outages;
+mod records;
+mod schedule;
+#[cfg(test)]
+mod simulation;
+
+pub use self::evidence::{Coverage, Evidence};
+pub use self::outages::Outages;
+pub(crate) use self::schedule::RuleSet;

@@ -1,0 +1,127 @@
+//! Evaluates one global rule at one evaluation time, without any effect yet.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use model::Failure;
+use model::seam::BoxFuture;
+use parking_lot::Mutex;
+
+use super::{Coverage, Outages};
+use crate::group::{DueEvaluation, RuleResult, RunningGroup};
+use crate::rule::Rule;
+use crate::sample::Sample;
+use crate::step::{AlertState, Outcome, RuleState, VALID_PERIODS, without_result};
+use crate::templates::TemplateEnvironment;
+
+impl RunningGroup {
+    pub(super) async fn evaluate_global_rule(
+        &self,
+        index: usize,
+        due: DueEvaluation,
+        around: &TemplateEnvironment,
+    ) -> RuleResult {
+        let (shared, rule) = (&self.shared, &self.group.rules[index]);
+        let (started, at) = (shared.clock.monotonic(), shared.clock.now_ms());
+        shared.metrics.evaluations.get_or_create(&self.label).inc();
+        let mut before = self.rules[index].lock().0.clone();
+        before.last_slot = due.slot;
+
+        let outcome = match self.query_regions(rule, due, &mut before.outages).await {
+            Ok((samples, coverage)) => {
+                let outcome = self.outcome(rule, &before, due, around, (&samples, Some(&coverage))).await;
+                outcome.map(|outcome| (outcome, coverage))
+            }
+            Err(failure) => Err(failure.message),
+        };
+        let mut outcome = match outcome {
+            Ok((mut outcome, coverage)) => {
+                outcome.state.coverage = coverage;
+                outcome
+            }
+            Err(error) => self.failed_outcome(rule, before, due, error),
+        };
+
+        // An alert must not expire on arrival because its query took long.
+        let period = self.group.interval.max(shared.settings.resend_delay);
+        for notice in outcome.notices.iter_mut().filter(|notice| notice.ends_at > notice.evaluated_at) {
+            notice.ends_at = notice.ends_at.max(shared.clock.now_ms() + (VALID_PERIODS - 1) * period);
+        }
+        let took = shared.clock.monotonic().saturating_sub(started);
+        shared.metrics.duration.observe(took.as_secs_f64());
+        RuleResult { index, at, took, outcome: Ok(outcome) }
+    }
+
+    /// The result of the rule's expression. Regions that have returned count as missing until they have caught up.
+    async fn query_regions(
+        &self,
+        rule: &Rule,
+        due: DueEvaluation,
+        outages: &mut Outages,
+    ) -> Result<(Vec<Sample>, Coverage), Failure> {
+        let time = due.slot - self.group.query_offset;
+        let (attempts, noted) = (AtomicUsize::new(0), Mutex::new(&mut *outages));
+        let attempt = || -> BoxFuture<'_, _> {
+            Box::pin(async {
+                attempts.fetch_add(1, Ordering::Relaxed);
+                let (result, coverage) =
+                    self.queries.instant_over_regions(&self.group.tenant, &rule.expr, time).await;
+                noted.lock().note(
+                    &coverage.unavailable,
+                    time - self.group.interval,
+                    self.shared.clock.now_ms(),
+                );
+                Ok((result?, coverage))
+            })
+        };
+        let (samples, mut coverage) = self.persist(due.until, None, attempt).await?;
+        if attempts.into_inner() > 1 && self.is_in_outage(due.slot).await {
+            return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
+        }
+
+        let lagging = self.lagging_regions(rule, outages, &coverage.regions, time).await;
+        coverage.degraded.retain(|region| !lagging.contains(region));
+        coverage.missing.extend(lagging);
+        Ok((samples, coverage))
+    }
+
+    /// The alerts keep their state.
+    fn failed_outcome(
+        &self,
+        rule: &Rule,
+        mut state: RuleState,
+        due: DueEvaluation,
+        error: String,
+    ) -> Outcome {
+        // The failure may hide an outage of any region.
+        let now = self.shared.clock.now_ms();
+        let active = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive);
+        for evidence in active.filter_map(|alert| alert.evidence.as_ref()) {
+            state.outages.note(&evidence.regions, evidence.at - self.group.query_offset, now);
+        }
+        state.coverage = Coverage::default();
+        without_result(&self.group, rule, state, self.evaluation_time(due, None), error)
+    }
+}
+
+impl RuleState {
+    /// What the rule's last evaluation lacked, for the operator; empty if it was complete.
+    pub(crate) fn describe_coverage(&self) -> String {
+        let Coverage { regions, missing, .. } = &self.coverage;
+        if missing.is_empty() {
+            return String::new();
+        }
+        let (missing, seen): (Vec<&str>, Vec<&str>) =
+            regions.iter().map(String::as_str).partition(|name| missing.contains(*name));
+        let mut text = format!(
+            "partial result: with [{}], without [{}] (unavailable or catching up)",
+            seen.join(", "),
+            missing.join(", ")
+        );
+        let unconfirmed = self.alerts.values().filter(|alert| alert.is_unconfirmed()).count();
+        if unconfirmed > 0 {
+            text += &format!("; alerts that cannot resolve without them: {unconfirmed}");
+        }
+        text
+    }
+}

@@ -1,0 +1,57 @@
+//! A deterministic simulation of the protocol between regions: eu and us evaluate the same global rules over eu, us and za,
+//! while links fail in one direction or become slow, and regions stop and return before their senders' backlog.
+//!
+//! Real: the ruler, the PromQL engine, the merge of recorded series, and the alerting state with its records. Simulated: time,
+//! the network, storage, the fan-out of queries, and the loop that polls the other region.
+
+mod invariants;
+mod region;
+mod world;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::region::Process;
+use self::world::{END, EVALUATORS, SECOND, World};
+
+/// Runs one seed, and returns the world with all notifications.
+fn simulate(seed: u64) -> Arc<World> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let world = Arc::new(World::new(seed));
+        let mut processes: [Option<Process>; 2] = [None, None];
+        while world.now() < END {
+            for (region, process) in EVALUATORS.into_iter().zip(&mut processes) {
+                match (world.is_up(region, world.now()), process.is_some()) {
+                    (true, false) => *process = Some(Process::start(&world, region).await),
+                    (false, true) => *process = None,
+                    _ => {}
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(SECOND.unsigned_abs())).await;
+        }
+        world
+    })
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the environment selects the seeds")]
+fn no_page_is_lost_and_no_resolution_is_false() {
+    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let first = number("ISOBAR_SIM_SEED").or(number("ISOBAR_SIM_FIRST")).unwrap_or(0);
+    let count = number("ISOBAR_SIM_SEED").map(|_| 1).or(number("ISOBAR_SIM_SEEDS")).unwrap_or(16);
+    let mut seen = invariants::Tally::default();
+    for seed in first..first + count {
+        let world = simulate(seed);
+        if let Err(error) = invariants::check(&world, &mut seen) {
+            panic!("seed {seed}: {error}\n{}", world.describe());
+        }
+    }
+    assert!(count < 16 || seen.has_all_situations(), "{seen:?}");
+}
+
+#[test]
+fn the_same_seed_sends_the_same_notifications() {
+    assert_eq!(simulate(3).describe(), simulate(3).describe());
+}
