@@ -10,6 +10,8 @@ mod history;
 mod size_limit;
 #[path = "import/support.rs"]
 mod support;
+#[path = "import/thanos.rs"]
+mod thanos;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt as _;

@@ -15,8 +15,7 @@ pub(super) const WINDOW_MS: i64 = 2 * super::HOUR_MS;
 /// The most windows of a chunk or a remote read: about a century.
 const MAX_WINDOWS: i64 = 500_000;
 
-pub(super) const NOTHING_SELECTED: &str =
-    "the source has no samples that match --match, --start, --end and --source.tenant";
+pub(super) const NOTHING_SELECTED: &str = "the source has no samples that match --match, --start, --end and --source.tenant, or they are all in skipped blocks";
 
 /// Takes the samples of one series in a window, and the work of the plan that they account for.
 pub(super) type Emit<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
