@@ -9,6 +9,8 @@ mod global_rules;
 mod links;
 #[path = "regions/mistakes.rs"]
 mod mistakes;
+#[path = "regions/pairs.rs"]
+mod pairs;
 #[path = "regions/pushdown.rs"]
 mod pushdown;
 #[path = "regions/shapes.rs"]

@@ -27,6 +27,7 @@ function draw({ regions }) {
   ]));
   return [
     ...regions.filter((region) => !region.available).map(away),
+    ...regions.flatMap(({ name, warnings }) => warnings.map((warning) => note("warn", `Region ${name}: ${warning}.`))),
     card(counted(regions.length, "region"), table(["Region", "State", "Kind", "Required", "#Requests", "#Failed", "#Sent", "#Received", "#Digest age"], regionRows)),
     card("Endpoints", table(["Region", "URL", "Probe"], endpointRows)),
     el("p", { class: "hint" }, "In a shell: ", el("code", {}, "isobar federation status")),

@@ -2,10 +2,11 @@
 //!
 //! Series of different regions differ in the label [`REGION_LABEL`], which is added on read. Pushdown by the table of
 //! `engine::distribute` is therefore as exact over regions as over nodes. Regions that give their series the same label, or
-//! none, are replicas of each other: their series are transferred raw and merged by sample.
+//! none, are replicas of each other: their series are transferred raw and merged ([`replicas`]).
 
 pub(crate) mod config;
 pub(crate) mod digests;
+mod download;
 mod external;
 pub(crate) mod foreign;
 mod gate;
@@ -18,6 +19,7 @@ pub(crate) mod missing_regions;
 pub(crate) mod provenance;
 pub(crate) mod region_label;
 pub(crate) mod regions;
+pub(crate) mod replicas;
 pub(crate) mod serve;
 pub(crate) mod tenancy;
 pub(crate) mod transport;
@@ -35,6 +37,7 @@ use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, Shard
 
 use crate::distributed::lookup::{LOOKUP, Lookup};
 use digests::Digests;
+use foreign::Store;
 use gate::{Gate, RequestClass};
 use local::LocalRegion;
 use missing_regions::Warnings;
@@ -65,9 +68,20 @@ pub struct Region {
     gate: Arc<Gate>,
     /// Its series as they are stored, for who wants them so.
     pub raw: Arc<dyn SeriesSource>,
+    /// The same, if it is another store.
+    store: Option<Arc<Store>>,
 }
 
 impl Region {
+    /// Reads the configuration of another store, and describes what makes results here differ from its own. `lookback_ms`
+    /// is the lookback delta of queries here.
+    pub async fn inspect(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
+        match &self.store {
+            Some(store) => store.inspect(tenant, lookback_ms).await,
+            None => Vec::new(),
+        }
+    }
+
     fn label_pair(&self) -> Option<(String, String)> {
         Some((REGION_LABEL.to_owned(), self.label.clone()?))
     }

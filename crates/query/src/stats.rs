@@ -86,7 +86,7 @@ impl NetworkStats {
 pub struct RegionCost {
     /// Bytes of the fragments for it.
     pub fragment_bytes: u64,
-    /// Bytes of its partials.
+    /// Bytes of its partials or, for another store, of its responses.
     pub partial_bytes: u64,
     /// How long they were waited for.
     pub waited: std::time::Duration,

@@ -113,8 +113,15 @@ pub(crate) async fn alerting_state(State(state): SharedState, params: Params) ->
 /// Each region with its endpoints, which are tried now.
 pub(crate) async fn status(State(state): SharedState, params: Params) -> Response {
     let (regions, tenant) = (state.federation.regions(), params.tenant());
-    let links = futures::future::join_all(regions.iter().map(|region| region.link.status(&tenant))).await;
-    let one = |(region, link): (&Region, LinkStatus)| {
+    let lookback_ms = state.frontend.config().lookback_ms;
+    let inspections = regions.iter().map(|region| async {
+        // First, since it can show that the endpoints are not replicas.
+        let warnings = region.inspect(&tenant, lookback_ms).await;
+        (region.link.status(&tenant).await, warnings)
+    });
+    let links = futures::future::join_all(inspections.collect::<Vec<_>>()).await;
+
+    let one = |(region, (link, warnings)): (&Region, (LinkStatus, Vec<String>))| {
         let endpoints = link.endpoints.iter().map(|(url, outcome)| match outcome {
             Ok(time) => json!({"url": url, "seconds": time.as_secs_f64()}),
             Err(error) => json!({"url": url, "error": error}),
@@ -132,6 +139,7 @@ pub(crate) async fn status(State(state): SharedState, params: Params) -> Respons
             "sentBytes": link.sent_bytes,
             "receivedBytes": link.received_bytes,
             "digestAgeSeconds": digest_age.map(|age| age.as_secs_f64()),
+            "warnings": warnings,
         })
     };
     let all = json!({"regions": regions.iter().zip(links).map(one).collect::<Vec<_>>()});

@@ -40,6 +40,7 @@ fn draw(regions: &[Value]) -> String {
             .to_owned();
     }
     let (mut rows, mut endpoints) = (Vec::new(), Vec::new());
+    let mut warnings = String::new();
     for region in regions {
         let name = text(region, "name").to_owned();
         let bytes = |key: &str| size(region[key].as_u64().unwrap_or(0));
@@ -55,6 +56,9 @@ fn draw(regions: &[Value]) -> String {
             bytes("receivedBytes"),
             region["digestAgeSeconds"].as_f64().map_or("-".to_owned(), |age| format!("{age:.0} s old")),
         ]);
+        for warning in list(region, "warnings").iter().filter_map(Value::as_str) {
+            warnings.push_str(&format!("warning: region {name}: {warning}\n"));
+        }
         for endpoint in list(region, "endpoints") {
             let outcome = match endpoint["seconds"].as_f64() {
                 Some(seconds) => format!("responded in {:.1} ms", seconds * 1e3),
@@ -65,5 +69,5 @@ fn draw(regions: &[Value]) -> String {
         }
     }
     let head = ["REGION", "STATE", "KIND", "REQUIRED", "REQUESTS", "FAILED", "SENT", "RECEIVED", "DIGEST"];
-    format!("{}\n{}", table(&head, &rows), table(&["REGION", "ENDPOINT", "PROBE"], &endpoints))
+    format!("{}\n{}{warnings}", table(&head, &rows), table(&["REGION", "ENDPOINT", "PROBE"], &endpoints))
 }

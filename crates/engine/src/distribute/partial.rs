@@ -161,6 +161,20 @@ impl Partial {
         }
     }
 
+    /// Has `merge` add each raw series to the one with the same labels and a lower order, instead of interleaving their samples.
+    pub fn merge_replicas(&mut self, merge: fn(&mut SeriesData, SeriesData)) {
+        for series in self.raw_series_mut() {
+            series.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
+            series.dedup_by(|(_, other), (_, preferred)| {
+                let is_replica = other.labels == preferred.labels;
+                if is_replica {
+                    merge(preferred, std::mem::take(other));
+                }
+                is_replica
+            });
+        }
+    }
+
     /// Joins the partial of another place, for the same parts.
     ///
     /// # Errors

@@ -116,12 +116,13 @@ pub(crate) enum FanOutResponse {
 
 /// What became of asking one place.
 enum Outcome {
-    Given(FanOutResponse),
-    /// To be asked again, by a fresh placement.
-    Again {
-        shards: Vec<ShardId>,
-        why: String,
+    Given {
+        response: FanOutResponse,
+        /// What was read from another store to evaluate it here.
+        store_bytes: u64,
     },
+    /// To be asked again, by a fresh placement.
+    Again { shards: Vec<ShardId>, why: String },
     /// A region that the response lacks.
     Omitted,
 }
@@ -225,13 +226,14 @@ impl FanOut<'_> {
             between.fragments += u64::from(sent > 0);
             between.fragment_bytes += sent;
             match outcome? {
-                Outcome::Given(given) => {
+                Outcome::Given { response: given, store_bytes } => {
                     if let FanOutResponse::Bytes(bytes, shard) = &given {
                         between.partial_bytes += bytes.len() as u64;
                         if let Some(region) = self.reader.region(*shard) {
                             let cost = between.regions.entry(region).or_default();
                             cost.fragment_bytes += sent;
-                            cost.partial_bytes += bytes.len() as u64;
+                            cost.partial_bytes +=
+                                if store_bytes > 0 { store_bytes } else { bytes.len() as u64 };
                             cost.waited += began.elapsed();
                         }
                         self.budget.charge(bytes.len() as u64)?;
@@ -281,15 +283,9 @@ impl FanOut<'_> {
         let sent = bytes.len() as u64;
         let outcome = match tokio::time::timeout_at(deadline, self.reader.fragment(node, bytes)).await {
             Ok(Ok(mut bytes)) => {
-                if let Some(region) = region_of(self.reader, &shards)
-                    && let (Some(lines), Some(warnings)) = (Warnings::split_off(&mut bytes), self.warnings)
-                {
-                    lines.lines().for_each(|line| warnings.add(&format!("region {region}: {line}")));
-                }
-                Ok(Outcome::Given(FanOutResponse::Bytes(
-                    bytes,
-                    shards.first().copied().unwrap_or(ShardId(0)),
-                )))
+                let store_bytes = self.take_report(&shards, &mut bytes);
+                let response = FanOutResponse::Bytes(bytes, shards.first().copied().unwrap_or(ShardId(0)));
+                Ok(Outcome::Given { response, store_bytes })
             }
             Ok(Err(failure)) if snapshot::is_passing(&failure) => {
                 let why = match region_of(self.reader, &shards) {
@@ -375,7 +371,7 @@ impl FanOut<'_> {
         if has_left(self.reader, shards, &given) {
             return Ok(Outcome::Again { shards: shards.to_vec(), why: "a shard has left this node".into() });
         }
-        given.map(Outcome::Given)
+        given.map(|response| Outcome::Given { response, store_bytes: 0 })
     }
 }
 

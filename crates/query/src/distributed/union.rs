@@ -13,6 +13,7 @@ use model::seam::{
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 
 use super::lookup::series_bytes;
+use crate::federation::replicas;
 
 /// Label sets that take several times as long as it takes to start a thread.
 const WORTH_THREADS: usize = 512;
@@ -93,6 +94,7 @@ impl SeriesSource for Union {
             projection: if shared.is_empty() { projection.clone() } else { Projection::default() },
             current: None,
             shared,
+            are_replicas: self.overlapping && self.of_regions,
             held: HashMap::new(),
         }))
     }
@@ -208,6 +210,8 @@ struct UnionIter<'a> {
     current: Option<Box<dyn SeriesIter + 'a>>,
     /// Series that several shards have: they are held back and come, merged, at the end.
     shared: HashSet<Labels>,
+    /// Whether those shards are regions that replicate each other, instead of holding parts of a series.
+    are_replicas: bool,
     held: HashMap<Labels, SeriesData>,
 }
 
@@ -228,6 +232,7 @@ impl SeriesIter for UnionIter<'_> {
             }
             self.request.budget.charge(16 * out.stamps.len() as u64)?;
             match self.held.get_mut(&out.labels) {
+                Some(held) if self.are_replicas => replicas::merge(held, std::mem::take(out)),
                 Some(held) => held.join(out),
                 None => {
                     self.held.insert(out.labels.clone(), std::mem::take(out));

@@ -63,7 +63,7 @@ pub struct RegionConfig {
     pub kind: StoreKind,
     /// When it evaluates aggregations, unless it is Isobar.
     pub pushdown: StorePushdown,
-    /// URLs of its nodes, of which one is asked and the others when that does not answer.
+    /// URLs of its nodes, of which one is queried and the others when that does not respond. All of a [pair](Self::is_pair) are queried.
     pub endpoints: Vec<Secret>,
     /// How to connect and authenticate.
     pub http: HttpConfig,
@@ -79,4 +79,11 @@ pub struct RegionConfig {
     pub digest_max_age: Duration,
     /// If enabled, a Prometheus is read without its replica label, as its remote write is stored.
     pub ha: model::seam::HaConfig,
+}
+
+impl RegionConfig {
+    /// Whether its endpoints are replicas that scrape independently, and so have different samples.
+    pub fn is_pair(&self) -> bool {
+        self.kind == StoreKind::Prometheus && self.endpoints.len() > 1
+    }
 }

@@ -2,7 +2,6 @@
 //! matches selectors against stored series, which lack them. So selectors are translated on the way there,
 //! and applied again to the response.
 
-use model::seam::HaConfig;
 use model::{Labels, METRIC_NAME, MatchOp, Matcher};
 
 /// The external labels of a store; `None` where it does not show its configuration, so that any label may be one.
@@ -40,18 +39,6 @@ impl ExternalLabels {
             Labels::from_pairs(pairs.filter(|(_, value)| !value.is_empty())).ok()
         };
         Self(golang::yaml::parse(yaml).ok().and_then(read))
-    }
-
-    /// The labels that deduplication of HA pairs keeps, and those that it removes.
-    pub(super) fn split_replica(self, ha: &HaConfig) -> (Self, Labels) {
-        match &self.0 {
-            Some(all) if ha.enabled => {
-                let kept = ha.without_replica(all);
-                let removed = all.filtered(|name| kept.get(name).is_none());
-                (Self(Some(kept)), removed)
-            }
-            _ => (self, Labels::empty()),
-        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {

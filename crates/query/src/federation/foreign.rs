@@ -1,36 +1,41 @@
 //! Reads regions through Prometheus's own APIs. Series from stores other than Isobar are evaluated here too, so every query
 //! returns the same result as over Isobar regions.
+//!
+//! A [`Store`] has one [`Server`], or one for each replica of a Prometheus pair. Each read goes to all of them ([`pair`]),
+//! through a [`Session`], and their results are merged.
 
+mod coverage;
+mod json;
+mod lookups;
+mod pair;
 mod pushdown;
+mod raw;
+mod server;
+mod session;
+mod thanos;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
-use http::{HeaderValue, Method};
 use model::seam::{
-    BoxFuture, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardReader,
+    BoxFuture, QueryBudget, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardReader,
 };
-use model::{
-    Code, Exemplar, Failure, Labels, LabelsBuilder, Matcher, MetricKind, MetricMetadata, ShardId, TenantId,
-    TimeRange,
-};
+use model::{Code, Failure, Labels, Matcher, MetricMetadata, ShardId, TenantId, TimeRange};
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use self::raw::MergedSeries;
+use self::server::Server;
+use self::session::Session;
 use super::config::StoreKind;
-use super::external::{ExternalLabels, matches};
-use super::link::{Link, RegionRequest};
+use super::identity::Identity;
+use super::link::Link;
+use super::missing_regions::REPLICA_NOT_READ;
+use crate::distributed::union::distinct_metadata;
 use crate::{Frontend, RegionTransport, Warnings};
 
-/// The form that all stores take.
-const FORM: &str = "application/x-www-form-urlencoded";
-/// For how long the external labels of a Prometheus are used before they are read again.
-const EXTERNAL_LABELS_AGE: Duration = Duration::from_secs(10);
 /// Between two log lines with warnings that no response has a place for.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -64,21 +69,6 @@ pub(super) struct Reader {
     pub(super) store: Arc<Store>,
 }
 
-/// A store that is asked over HTTP. Reading blocks: queries compute on threads of their own.
-#[derive(Clone)]
-pub(crate) struct Store {
-    link: Arc<Link>,
-    kind: StoreKind,
-    runtime: Handle,
-    /// Gets the store's warnings; without it they are logged.
-    warnings: Option<Warnings>,
-    logged: Arc<Mutex<Option<Instant>>>,
-    /// With when they were read.
-    external: Arc<Mutex<Option<(Instant, ExternalLabels)>>>,
-    /// Whether it evaluates as Prometheus 3 does, and when that was checked.
-    is_compatible: Arc<Mutex<Option<(Instant, bool)>>>,
-}
-
 impl ShardReader for Reader {
     fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
@@ -101,132 +91,48 @@ impl ShardReader for Reader {
     }
 }
 
-/// What Prometheus's API answers.
-#[derive(Deserialize)]
-struct Answer<T> {
-    data: T,
-    /// VictoriaMetrics: some of its parts did not answer.
-    #[serde(default, rename = "isPartial")]
-    is_partial: bool,
-    warnings: Option<Vec<String>>,
-}
-
-#[derive(Deserialize)]
-struct Configuration {
-    yaml: String,
-}
-
-#[derive(Deserialize)]
-struct Matrix {
-    result: Vec<ResultSeries>,
-}
-
-#[derive(Deserialize)]
-struct ResultSeries {
-    metric: BTreeMap<String, String>,
-    #[serde(default)]
-    values: Vec<(f64, String)>,
-    #[serde(default)]
-    histograms: Vec<serde::de::IgnoredAny>,
-    /// These two instead, in the result of an instant query.
-    value: Option<(f64, String)>,
-    histogram: Option<serde::de::IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-struct WithExemplars {
-    #[serde(rename = "seriesLabels")]
-    series: BTreeMap<String, String>,
-    exemplars: Vec<OneExemplar>,
-}
-
-#[derive(Deserialize)]
-struct OneExemplar {
-    labels: BTreeMap<String, String>,
-    value: String,
-    timestamp: f64,
-}
-
-#[derive(Deserialize)]
-struct Described {
-    #[serde(rename = "type")]
-    kind: String,
-    help: String,
-    #[serde(default)]
-    unit: String,
-}
-
-fn broken(error: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Unavailable, format!("failed to parse the response: {error}"))
-}
-
-fn is_plain(name: &str) -> bool {
-    model::relabel::NameScheme::Legacy.is_valid_label_name(name)
-}
-
-/// A selector as the API reads it.
-fn selector(matchers: &[Matcher]) -> String {
-    let one = |matcher: &Matcher| {
-        let name =
-            if is_plain(matcher.name()) { matcher.name().to_owned() } else { golang::quote(matcher.name()) };
-        format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
-    };
-    format!("{{{}}}", matchers.iter().map(one).collect::<Vec<_>>().join(","))
-}
-
-fn ms(seconds: f64) -> i64 {
-    (seconds * 1_000.0).round() as i64
-}
-
-fn seconds(ms: i64) -> String {
-    format!("{}.{:03}", ms.div_euclid(1_000), ms.rem_euclid(1_000))
+/// A store that is read over HTTP. Reading blocks: queries compute on threads of their own.
+#[derive(Clone)]
+pub(crate) struct Store {
+    /// To the region as a whole.
+    link: Arc<Link>,
+    /// In order of preference.
+    servers: Arc<[Server]>,
+    identity: Arc<Identity>,
+    runtime: Handle,
+    /// Gets the store's warnings; without it they are logged.
+    warnings: Option<Warnings>,
+    logged: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Store {
-    /// Must be called inside a runtime.
-    pub(super) fn new(link: Arc<Link>, kind: StoreKind) -> Self {
+    /// `replicas` has a link for each server of a pair, and is empty for other stores. Must be called inside a runtime.
+    pub(super) fn new(link: Arc<Link>, replicas: Vec<Arc<Link>>) -> Self {
+        let identity = Arc::clone(&link.identity);
+        let links = if replicas.is_empty() { vec![Arc::clone(&link)] } else { replicas };
+        let servers = links.into_iter().enumerate();
         Self {
+            servers: servers.map(|(position, link)| Server::new(link, position, &identity)).collect(),
             link,
-            kind,
+            identity,
             runtime: Handle::current(),
             warnings: None,
             logged: Arc::default(),
-            external: Arc::default(),
-            is_compatible: Arc::default(),
         }
     }
 
-    /// The external labels that its series are shown with.
-    fn external_labels(&self, tenant: &TenantId) -> Result<ExternalLabels, Failure> {
-        Ok(self.configured_labels(tenant)?.split_replica(&self.link.config.ha).0)
-    }
-
-    fn configured_labels(&self, tenant: &TenantId) -> Result<ExternalLabels, Failure> {
-        if self.kind != StoreKind::Prometheus {
-            return Ok(ExternalLabels::none());
-        }
-        if let Some((_, known)) =
-            self.external.lock().clone().filter(|(read, _)| read.elapsed() < EXTERNAL_LABELS_AGE)
-        {
-            return Ok(known);
-        }
-        let question =
-            RegionRequest { path: "/api/v1/status/config", optional: true, ..RegionRequest::default() };
-        let labels = match self.ask(tenant, &question) {
-            Ok(body) => serde_json::from_slice::<Answer<Configuration>>(&body)
-                .map_or(ExternalLabels(None), |answer| ExternalLabels::of_config(&answer.data.yaml)),
-            // It does not respond at all.
-            Err(failure) if failure.code == Code::Unavailable && !failure.message.contains("HTTP status") => {
-                return Err(failure);
-            }
-            Err(_) => ExternalLabels(None),
-        };
-        *self.external.lock() = Some((Instant::now(), labels.clone()));
-        Ok(labels)
+    fn kind(&self) -> StoreKind {
+        self.link.config.kind
     }
 
     pub(super) fn is_isobar(&self) -> bool {
-        self.kind.is_isobar()
+        self.kind().is_isobar()
+    }
+
+    /// See [`crate::Region::inspect`].
+    pub(super) async fn inspect(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
+        let inspections = self.servers.iter().map(|server| server.inspect(tenant, lookback_ms));
+        first_sorted(futures::future::join_all(inspections).await, 0)
     }
 
     fn may_log(&self) -> bool {
@@ -256,196 +162,90 @@ impl Store {
         }
     }
 
-    fn ask(&self, tenant: &TenantId, question: &RegionRequest<'_>) -> Result<Vec<u8>, Failure> {
-        self.runtime.block_on(self.link.ask(tenant, question))
-    }
-
-    /// The answer of a path of Prometheus's API, which is asked by a form or, where it takes none, by the query of its URL.
-    fn api<T: DeserializeOwned>(
+    /// What `read` returns for each server that is available, in order of preference. Fails if none is.
+    fn read_each<T>(
         &self,
         tenant: &TenantId,
-        (method, path): (Method, &str),
-        fields: &[(&str, String)],
-    ) -> Result<T, Failure> {
-        // A store that lacks some of its series says so by an error.
-        let whole = ("partial_response", "false".to_owned());
-        let fields = fields.iter().chain([&whole]);
-        let body = fields.map(|(name, value)| format!("{name}={}", golang::query_escape(value)));
-        let body = body.collect::<Vec<_>>().join("&");
-        let headers = vec![(CONTENT_TYPE, HeaderValue::from_static(FORM))];
-        let (path, body) = if method == Method::GET {
-            (format!("{path}?{body}"), String::new())
-        } else {
-            (path.to_owned(), body)
-        };
-        let answer = self.ask(
-            tenant,
-            &RegionRequest { method, path: &path, headers, body: body.into(), ..RegionRequest::default() },
-        )?;
-        let answer: Answer<T> = serde_json::from_slice(&answer).map_err(broken)?;
-        if answer.is_partial {
-            return Err(Failure::new(Code::Unavailable, "some parts of the store are unavailable"));
+        budget: &Arc<QueryBudget>,
+        read: impl AsyncFn(&Session<'_>) -> Result<T, Failure>,
+    ) -> Result<Vec<T>, Failure> {
+        budget.check()?;
+        let received_before = budget.received_bytes();
+        let outcomes = self.runtime.block_on(pair::read_all(&self.servers, tenant, async move |server| {
+            let profile = server.profile(tenant).await?;
+            let session = Session { store: self, server, profile, tenant, budget };
+            Ok((read(&session).await?, session.profile.external.0.is_some()))
+        }));
+        if let Some(warnings) = &self.warnings {
+            warnings.count_store_bytes(budget.received_bytes() - received_before);
         }
-        answer.warnings.iter().flatten().for_each(|text| self.warn(text));
-        Ok(answer.data)
+        budget.check()?;
+        self.identity.check().map_err(|error| Failure::new(Code::Unavailable, error))?;
+
+        let mut results = self.available(outcomes)?;
+        if results.len() > 1 && results.iter().any(|(_, has_known_labels)| !has_known_labels) {
+            // With an unknown replica label, the series of both would be counted.
+            results.truncate(1);
+            self.warn(&format!("{REPLICA_NOT_READ}: merging needs access to /api/v1/status/config"));
+        }
+        Ok(results.into_iter().map(|(result, _)| result).collect())
     }
 
-    /// The fields that ask about the series of `selectors` in `range`.
-    fn about(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Vec<(&'static str, String)> {
-        let mut fields: Vec<_> = selectors.iter().map(|matchers| ("match[]", selector(matchers))).collect();
-        let start = range.after.saturating_add(1);
-        if self.kind == StoreKind::VictoriaMetrics {
-            // Without a start after 1970 it looks at the last five minutes only.
-            fields.push(("start", seconds(start.max(1_000))));
-        } else if range.after > TimeRange::ALL.after {
-            fields.push(("start", seconds(start)));
-        }
-        if range.until < TimeRange::ALL.until {
-            fields.push(("end", seconds(range.until)));
-        }
-        fields
-    }
-
-    /// The label names that the series of `selectors` are stored with.
-    fn stored_names(
-        &self,
-        request: &SelectRequest,
-        selectors: &[Vec<Matcher>],
-    ) -> Result<Vec<String>, Failure> {
-        self.api(&request.tenant, (Method::POST, "/api/v1/labels"), &self.about(selectors, request.range))
-    }
-
-    /// By remote read: with staleness markers and native histograms.
-    fn read(&self, request: &SelectRequest) -> Result<Vec<SeriesData>, Failure> {
-        let (external, replica) =
-            self.configured_labels(&request.tenant)?.split_replica(&self.link.config.ha);
-        let matchers = external.widened(&request.matchers);
-        let body = formats::remote_read::request(request.range, &matchers).map_err(broken)?;
-        let headers = vec![
-            (CONTENT_TYPE, HeaderValue::from_static(formats::remote_read::SAMPLES_CONTENT_TYPE)),
-            (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
-        ];
-        let path = "/api/v1/read";
-        let question = RegionRequest {
-            method: Method::POST,
-            path,
-            headers,
-            body: body.into(),
-            ..RegionRequest::default()
-        };
-        let answer = self.ask(&request.tenant, &question)?;
-        let batch = formats::remote_read::series(&answer, self.link.common.max_answer).map_err(broken)?.batch;
-        let mut builder = LabelsBuilder::new();
-        let mut all = Vec::with_capacity(batch.series.len());
-        for series in batch.series.iter() {
-            let mut labels = batch.labels(series, &mut builder).map_err(broken)?;
-            for (name, value) in &replica {
-                if labels.get(name) == Some(value) {
-                    labels = labels.without(name);
+    /// The results among the `outcomes` of all servers, with a warning for each replica that is unavailable.
+    fn available<T>(&self, outcomes: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
+        let mut results = Vec::new();
+        let mut errors = Vec::new();
+        for (server, outcome) in self.servers.iter().zip(outcomes) {
+            match outcome {
+                Ok(result) => results.push(result),
+                Err(failure) if failure.code == Code::Unavailable && self.servers.len() > 1 => {
+                    errors.push(format!("{}: {}", server.url(), failure.message));
                 }
+                Err(failure) => return Err(failure),
             }
-            if !matches(&request.matchers, &labels) {
-                continue;
-            }
-            let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
-            let histograms =
-                &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
-            let mut data = SeriesData { labels, ..SeriesData::default() };
-            let mut histograms = histograms.iter().peekable();
-            for sample in samples {
-                while let Some((at, histogram)) = histograms.next_if(|(at, _)| *at < sample.timestamp) {
-                    put_histogram(&mut data, *at, histogram);
-                }
-                data.stamps.push(sample.timestamp);
-                data.values.push(sample.value);
-            }
-            histograms.for_each(|(at, histogram)| put_histogram(&mut data, *at, histogram));
-            all.push(data);
         }
-        Ok(all)
-    }
 
-    /// By the samples of a range selector. Thanos leaves out where series end.
-    fn query(&self, request: &SelectRequest) -> Result<Vec<SeriesData>, Failure> {
-        let TimeRange { after, until } = request.range;
-        let text = format!("{}[{}ms]", selector(&request.matchers), until.saturating_sub(after));
-        let fields = [("query", text), ("time", seconds(until))];
-        let matrix: Matrix = self.api(&request.tenant, (Method::POST, "/api/v1/query"), &fields)?;
-        let series = matrix.result.into_iter().map(|found| {
-            if !found.histograms.is_empty() {
-                let why = "the store has native histograms, which its API cannot return exactly";
-                return Err(Failure::new(Code::Unimplemented, why));
-            }
-            let mut data = SeriesData {
-                labels: Labels::from_pairs(&found.metric).map_err(broken)?,
-                ..SeriesData::default()
-            };
-            for (time, value) in found.values {
-                let stamp = ms(time);
-                // Older versions give the sample at the very beginning too.
-                if request.range.contains(stamp) {
-                    data.stamps.push(stamp);
-                    let value = model::number::parse_float(&value).map_err(broken)?;
-                    // It stores no other NaN.
-                    let is_marker = self.kind == StoreKind::VictoriaMetrics && value.is_nan();
-                    data.values.push(if is_marker { model::stale_nan() } else { value });
-                }
-            }
-            Ok(data)
-        });
-        series.collect()
+        if results.is_empty() {
+            self.link.figures.failures.inc();
+            return Err(Failure::new(Code::Unavailable, errors.join("; ")));
+        }
+        for error in errors {
+            self.link.figures.replica_failures.inc();
+            self.warn(&format!("{REPLICA_NOT_READ}: {error}"));
+        }
+        Ok(results)
     }
 }
 
-fn put_histogram(data: &mut SeriesData, at: i64, histogram: &Arc<model::Histogram>) {
-    data.histograms.push((data.stamps.len() as u32, Arc::clone(histogram)));
-    data.stamps.push(at);
-    data.values.push(0.0);
-}
-
-struct Series(std::vec::IntoIter<SeriesData>);
-
-impl SeriesIter for Series {
-    fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
-        let next = self.0.next();
-        let is_one = next.is_some();
-        *out = next.unwrap_or_default();
-        Ok(is_one)
-    }
+/// The first `limit` (0 = all) distinct items of all `lists`.
+fn first_sorted<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
+    let all: BTreeSet<T> = lists.into_iter().flatten().collect();
+    all.into_iter().take(if limit == 0 { usize::MAX } else { limit }).collect()
 }
 
 impl SeriesSource for Store {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        request.budget.check()?;
-        let all = match self.kind {
-            StoreKind::Thanos | StoreKind::VictoriaMetrics => self.query(request)?,
-            _ => self.read(request)?,
-        };
-        let samples: usize = all.iter().map(|series| series.stamps.len()).sum();
-        request.budget.charge(16 * samples as u64)?;
-        Ok(Box::new(Series(all.into_iter())))
+        let replicas =
+            self.read_each(&request.tenant, &request.budget, async |session| match self.kind() {
+                StoreKind::Thanos => session.select_from_thanos(request).await,
+                StoreKind::VictoriaMetrics => session.select_by_query(request).await,
+                _ => session.select_by_remote_read(request).await,
+            })?;
+        Ok(Box::new(MergedSeries::new(replicas, request.range)))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let external = self.external_labels(&request.tenant)?;
-        let fields = self.about(&external.exact(&request.matchers), request.range);
-        let found: Vec<BTreeMap<String, String>> =
-            self.api(&request.tenant, (Method::POST, "/api/v1/series"), &fields)?;
-        let labels =
-            found.iter().map(|labels| Ok(external.added_to(Labels::from_pairs(labels).map_err(broken)?)));
-        labels.take(if limit == 0 { usize::MAX } else { limit }).collect()
+        let lists = self.read_each(&request.tenant, &request.budget, async |session| {
+            session.series(&request.matchers, request.range).await
+        })?;
+        Ok(first_sorted(lists, limit))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let external = self.external_labels(&request.tenant)?;
-        let mut names = self.stored_names(request, &external.exact(&request.matchers))?;
-        if !names.is_empty() {
-            names.extend(external.iter().map(|(name, _)| name.to_owned()));
-        }
-        names.sort_unstable();
-        names.dedup();
-        names.truncate(if limit == 0 { usize::MAX } else { limit });
-        Ok(names)
+        let lists = self.read_each(&request.tenant, &request.budget, async |session| {
+            session.label_names(request).await
+        })?;
+        Ok(first_sorted(lists, limit))
     }
 
     fn label_values(
@@ -454,63 +254,27 @@ impl SeriesSource for Store {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let mut values: Vec<String> = if is_plain(name) {
-            let path = format!("/api/v1/label/{name}/values");
-            let external = self.external_labels(&request.tenant)?;
-            let mut selectors = external.exact(&request.matchers);
-            let mut values: Vec<String> =
-                self.api(&request.tenant, (Method::GET, &path), &self.about(&selectors, request.range))?;
-            if let Some((_, value)) = external.iter().find(|(external, _)| *external == name) {
-                selectors.iter_mut().for_each(|selector| selector.push(Matcher::equal(name, "")));
-                if !self.stored_names(request, &selectors)?.is_empty() {
-                    values.push(value.to_owned());
-                }
-            }
-            values
-        } else {
-            // Such a name cannot stand in a path in a way that all stores know.
-            let found = self.series(request, 0)?;
-            found.iter().filter_map(|labels| labels.get(name).map(str::to_owned)).collect()
-        };
-        values.sort_unstable();
-        values.dedup();
-        values.truncate(if limit == 0 { usize::MAX } else { limit });
-        Ok(values)
+        let lists = self.read_each(&request.tenant, &request.budget, async |session| {
+            session.label_values(request, name).await
+        })?;
+        Ok(first_sorted(lists, limit))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let external = self.external_labels(&request.tenant)?;
-        let mut fields = self.about(&[], request.range);
-        fields.push(("query", selector(&external.widened(&request.matchers))));
-        // VictoriaMetrics has none, and says null.
-        let found: Option<Vec<WithExemplars>> =
-            self.api(&request.tenant, (Method::POST, "/api/v1/query_exemplars"), &fields)?;
-        let one = |found: OneExemplar| -> Result<Exemplar, Failure> {
-            let labels = Labels::from_pairs(&found.labels).map_err(broken)?;
-            let value = model::number::parse_float(&found.value).map_err(broken)?;
-            Ok(Exemplar { labels, value, timestamp: ms(found.timestamp) })
-        };
-        let series = found.into_iter().flatten().map(|WithExemplars { series, exemplars }| {
-            let exemplars = exemplars.into_iter().map(one).collect::<Result<_, _>>()?;
-            Ok(SeriesExemplars {
-                labels: external.added_to(Labels::from_pairs(&series).map_err(broken)?),
-                exemplars,
-            })
-        });
-        let series: Vec<SeriesExemplars> = series.collect::<Result<_, Failure>>()?;
-        Ok(series.into_iter().filter(|one| matches(&request.matchers, &one.labels)).collect())
+        let lists = self
+            .read_each(&request.tenant, &request.budget, async |session| session.exemplars(request).await)?;
+
+        // Replicas scrape mostly the same exemplars, so those of the first that has any are enough.
+        let mut by_series = BTreeMap::new();
+        for series in lists.into_iter().flatten() {
+            by_series.entry(series.labels.clone()).or_insert(series);
+        }
+        Ok(by_series.into_values().collect())
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        let fields: Vec<_> = family.map(|family| ("metric", family.to_owned())).into_iter().collect();
-        let found: BTreeMap<String, Vec<Described>> =
-            self.api(tenant, (Method::GET, "/api/v1/metadata"), &fields)?;
-        let all = found.into_iter().flat_map(|(family, described)| {
-            described.into_iter().map(move |Described { kind, help, unit }| {
-                let kind = (1..=7).map(MetricKind::from_number).find(|known| known.as_str() == kind);
-                MetricMetadata { family: family.clone(), kind: kind.unwrap_or_default(), help, unit }
-            })
-        });
-        Ok(all.collect())
+        let lists = self
+            .read_each(tenant, &QueryBudget::unlimited(), async |session| session.metadata(family).await)?;
+        Ok(distinct_metadata(lists.into_iter().flatten().collect()))
     }
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::HeaderMap;
+use model::Labels;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -13,6 +14,18 @@ use crate::headers::{CLUSTER, NAMED};
 
 /// For how long an endpoint that went back to an earlier cluster counts as a load balancer over both.
 const ALTERNATING_FOR: Duration = Duration::from_secs(10 * 60);
+
+/// For how long two regions count as the same Prometheus. Requests to them fail meanwhile, so it has to expire.
+const PROCESS_KNOWN_FOR: Duration = Duration::from_secs(30);
+
+/// What the status API of a Prometheus showed last. It is kept while the server is down.
+struct SeenPrometheus {
+    /// Its external labels, without the replica label.
+    labels: Labels,
+    /// Identifies its process.
+    process: Option<String>,
+    at: Instant,
+}
 
 /// What an endpoint said last. It is kept while the endpoint is down: that is when the others are used.
 #[derive(Clone, Copy)]
@@ -32,13 +45,19 @@ pub(super) type Identities = Arc<Mutex<Vec<Weak<Identity>>>>;
 pub(super) struct Identity {
     config: RegionConfig,
     seen: Mutex<BTreeMap<usize, Seen>>,
+    servers: Mutex<BTreeMap<usize, SeenPrometheus>>,
     all: Identities,
 }
 
 impl Identity {
     /// The region takes the place of an earlier one of its name in `all`.
     pub(super) fn new(config: &RegionConfig, all: &Identities) -> Arc<Self> {
-        let this = Arc::new(Self { config: config.clone(), seen: Mutex::default(), all: Arc::clone(all) });
+        let this = Arc::new(Self {
+            config: config.clone(),
+            seen: Mutex::default(),
+            servers: Mutex::default(),
+            all: Arc::clone(all),
+        });
         Self::forget(all, &config.name);
         all.lock().push(Arc::downgrade(&this));
         this
@@ -67,6 +86,38 @@ impl Identity {
         seen.previous = std::mem::replace(&mut seen.cluster, cluster);
     }
 
+    /// Notes the external `labels` of the Prometheus at endpoint `at`, and what identifies its `process`.
+    pub(super) fn note_prometheus(&self, at: usize, labels: Labels, process: Option<String>) {
+        self.servers.lock().insert(at, SeenPrometheus { labels, process, at: Instant::now() });
+    }
+
+    fn processes(&self) -> Vec<String> {
+        let servers = self.servers.lock();
+        let recent = servers.values().filter(|server| server.at.elapsed() < PROCESS_KNOWN_FOR);
+        recent.filter_map(|server| server.process.clone()).collect()
+    }
+
+    /// Fails unless all Prometheus servers are replicas of each other.
+    fn check_replicas(&self) -> Result<(), String> {
+        let servers = self.servers.lock();
+        let Some((first, expected)) = servers.first_key_value() else { return Ok(()) };
+        let Some((at, other)) = servers.iter().find(|(_, other)| other.labels != expected.labels) else {
+            return Ok(());
+        };
+        Err(format!(
+            "its endpoints {} and {} are not replicas: their external labels are {:?} and {:?}; list them as two \
+             regions, or set isobar.ha.replica_label",
+            self.url(*first),
+            self.url(*at),
+            expected.labels,
+            other.labels
+        ))
+    }
+
+    pub(super) fn config(&self) -> &RegionConfig {
+        &self.config
+    }
+
     /// The endpoints that have not responded yet.
     pub(super) fn unknown(&self) -> Vec<usize> {
         let seen = self.seen.lock();
@@ -78,12 +129,13 @@ impl Identity {
         self.seen.lock().values().find_map(|seen| Some((seen.cluster?, seen.is_named)))
     }
 
-    fn url(&self, at: usize) -> String {
+    pub(super) fn url(&self, at: usize) -> String {
         http_client::redact_url(self.config.endpoints[at].expose())
     }
 
     /// Fails when the region's results cannot be trusted.
     pub(super) fn check(&self) -> Result<(), String> {
+        self.check_replicas()?;
         let mut first = None;
         for (at, seen) in &*self.seen.lock() {
             if seen.alternated.is_some_and(|when| when.elapsed() < ALTERNATING_FOR) {
@@ -110,6 +162,10 @@ impl Identity {
         // A cluster that was restored from another's snapshot may have its id.
         let same_cluster =
             || matches!((self.cluster(), other.cluster()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));
-        a.name != b.name && a.label != b.label && same_access && same_cluster()
+        let same_process = || {
+            let others = other.processes();
+            self.processes().iter().any(|process| others.contains(process))
+        };
+        a.name != b.name && a.label != b.label && same_access && (same_cluster() || same_process())
     }
 }

@@ -11,13 +11,14 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, Method};
 use http_client::{OutboundRequest, OutboundResponse, Redactor, RequestClient, Secret};
-use model::seam::{BoxFuture, Clock};
+use model::seam::{BoxFuture, Clock, QueryBudget};
 use model::{Code, Failure, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{RegionConfig, StoreKind};
+use super::download::download;
 use super::identity::{Identities, Identity};
 use super::metrics::RegionCounters;
 use super::tenancy::Tenancy;
@@ -49,7 +50,7 @@ pub(super) struct Link {
     caller: RequestClient,
     pub(super) common: LinkContext,
     pub(super) redactor: Redactor,
-    identity: Arc<Identity>,
+    pub(super) identity: Arc<Identity>,
     /// Set once the first request has checked the endpoints that were still unknown.
     identified: OnceCell<()>,
     pub(super) figures: RegionCounters,
@@ -77,6 +78,8 @@ pub(super) struct RegionRequest<'a> {
     pub(super) all_tenants: bool,
     /// Whether the request and failure counters ignore it.
     pub(super) is_uncounted: bool,
+    /// Is charged for the response while it arrives.
+    pub(super) budget: Option<&'a Arc<QueryBudget>>,
     /// Gets those that a federation passes on.
     pub(super) warnings: Option<&'a Warnings>,
 }
@@ -184,7 +187,7 @@ impl Link {
         Ok(self.request(tenant, question).await?.body)
     }
 
-    async fn request(
+    pub(super) async fn request(
         &self,
         tenant: &TenantId,
         question: &RegionRequest<'_>,
@@ -348,8 +351,12 @@ impl Link {
             // Callers end it sooner, and say so in their words.
             timeout: self.config.timeout + PROBE_TIMEOUT,
         };
-        let reply = self.caller.call(call).await;
-        let reply = reply.map_err(|error| unavailable(self.redactor.redact(&error.to_string())))?;
+        let reply = match question.budget {
+            Some(budget) => download(&self.caller, call, budget).await,
+            None => self.caller.call(call).await.map_err(|error| unavailable(error.to_string())),
+        };
+        let reply = reply
+            .map_err(|failure| Failure { message: self.redactor.redact(&failure.message), ..failure })?;
         if reply.status == 200 && self.config.kind.is_isobar() {
             self.identity.note(at, &reply.headers);
         }

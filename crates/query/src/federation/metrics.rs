@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 
 type Label = [(&'static str, String); 1];
 
-const COUNTERS: [(&str, &str); 6] = [
+const COUNTERS: [(&str, &str); 7] = [
     ("isobar_region_requests", "Requests to a region"),
     ("isobar_region_failures", "Requests for which a region was not available or returned an error"),
     (
@@ -19,9 +19,11 @@ const COUNTERS: [(&str, &str); 6] = [
         "isobar_region_pushdown_fallbacks",
         "Query parts that a region could not evaluate, so that its raw series were fetched",
     ),
+    ("isobar_region_replica_failures", "Reads of a Prometheus pair that went on without one of its replicas"),
 ];
 
 /// The counters of one region.
+#[derive(Clone)]
 pub(super) struct RegionCounters {
     pub(super) requests: Counter,
     pub(super) failures: Counter,
@@ -29,10 +31,11 @@ pub(super) struct RegionCounters {
     pub(super) sent: Counter,
     pub(super) received: Counter,
     pub(super) fallbacks: Counter,
+    pub(super) replica_failures: Counter,
 }
 
 /// Those of all, in the order of [`COUNTERS`].
-pub(super) struct Metrics([Family<Label, Counter>; 6]);
+pub(super) struct Metrics([Family<Label, Counter>; 7]);
 
 fn label(region: &str) -> Label {
     [("region", region.to_owned())]
@@ -48,9 +51,9 @@ impl Metrics {
     }
 
     pub(super) fn of(&self, region: &str) -> RegionCounters {
-        let [requests, failures, hedges, sent, received, fallbacks] =
+        let [requests, failures, hedges, sent, received, fallbacks, replica_failures] =
             self.0.each_ref().map(|family| family.get_or_create(&label(region)).clone());
-        RegionCounters { requests, failures, hedges, sent, received, fallbacks }
+        RegionCounters { requests, failures, hedges, sent, received, fallbacks, replica_failures }
     }
 
     pub(super) fn forget(&self, region: &str) {

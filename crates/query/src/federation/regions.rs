@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use model::seam::{Clock, ShardReader};
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use super::config::{RegionConfig, StoreKind};
@@ -11,7 +12,7 @@ use super::foreign::{ForeignRegion, Store};
 use super::gate::{Gate, GateLimits};
 use super::identity::{Identities, Identity};
 use super::link::{Link, LinkContext};
-use super::metrics::Metrics;
+use super::metrics::{Metrics, RegionCounters};
 use super::tenancy::Tenancy;
 use super::version_fallback::VersionFallback;
 use crate::{Digests, Federation, Frontend, LocalCluster, Region, RegionTransport};
@@ -87,7 +88,7 @@ impl Regions {
     fn region(&self, config: &RegionConfig) -> Region {
         let figures = self.metrics.of(&config.name);
         let link = Link::new(config, &self.common, figures);
-        let store = Arc::new(Store::new(Arc::clone(&link), config.kind));
+        let store = Arc::new(Store::new(Arc::clone(&link), self.replica_links(&link)));
         let raw = self.foreign(Arc::clone(&store));
         let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
             true => Arc::new(VersionFallback { link: Arc::clone(&link), raw }),
@@ -113,8 +114,26 @@ impl Regions {
             required: config.required,
             link,
             gate,
+            store: (!config.kind.is_isobar()).then(|| Arc::clone(&store)),
             raw: store,
         }
+    }
+
+    /// A link for each server if `region` is a pair, so that each has its own timeout and circuit breaker.
+    fn replica_links(&self, region: &Link) -> Vec<Arc<Link>> {
+        if !region.config.is_pair() {
+            return Vec::new();
+        }
+        // The store checks the identity of the pair, and counts a failure only if no replica responds.
+        let common = LinkContext { identities: Identities::default(), ..self.common.clone() };
+        let counters = RegionCounters { failures: Counter::default(), ..region.figures.clone() };
+
+        let replicas = region.config.endpoints.iter().zip(1..).map(|(endpoint, number)| RegionConfig {
+            name: format!("{} (replica {number})", region.name()),
+            endpoints: vec![endpoint.clone()],
+            ..region.config.clone()
+        });
+        replicas.map(|config| Link::new(&config, &common, counters.clone())).collect()
     }
 
     fn foreign(&self, store: Arc<Store>) -> ForeignRegion {

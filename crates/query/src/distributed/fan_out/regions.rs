@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{FanOut, Outcome};
 use crate::error::QueryError;
+use crate::federation::missing_regions::Warnings;
 
 /// After waiting so long for regions, a query is the first to yield its memory.
 const STALL: Duration = Duration::from_secs(1);
@@ -23,6 +24,19 @@ pub(crate) fn has_regions(reader: &dyn ShardReader) -> bool {
 impl FanOut<'_> {
     fn may_omit(&self, shards: &[ShardId]) -> bool {
         self.lacks.is_some_and(|lacks| self.reader.may_lack(shards, lacks.asked()))
+    }
+
+    /// Takes the warnings off a region's `response` and passes them on. Returns the bytes that were read from another store.
+    pub(super) fn take_report(&self, shards: &[ShardId], response: &mut Vec<u8>) -> u64 {
+        let Some(region) = super::region_of(self.reader, shards) else { return 0 };
+        let Some((lines, store_bytes)) = Warnings::split_off(response) else { return 0 };
+        if let Some(warnings) = self.warnings {
+            lines.lines().for_each(|line| warnings.add(&format!("region {region}: {line}")));
+        }
+        if let Some(lacks) = self.lacks {
+            lacks.note_warnings(&region, &lines);
+        }
+        store_bytes
     }
 
     /// Until when the response for `shards` is waited for.

@@ -12,6 +12,7 @@ use super::region_join::RegionJoin;
 use super::{FanOut, FanOutRequest, FanOutResponse, Group};
 use crate::error::QueryError;
 use crate::federation::global_series::GlobalMetrics;
+use crate::federation::replicas;
 use crate::scheduler::pool::Permit;
 use crate::stats::NetworkStats;
 
@@ -114,7 +115,8 @@ fn finish(
     let mut moved = moved_for(&all);
     if let Some((raw, given)) = copied {
         // Merged, the copies are one place more.
-        let series = regions.join(raw.parts(), given, context)?;
+        let mut series = regions.join(raw.parts(), given, context)?;
+        series.merge_replicas(replicas::merge);
         moved.add(moved_for(&series));
         let source = raw.source(series).map_err(Failure::from)?;
         all.absorb(run(plan.parts(), &source, context, 0)?).map_err(Failure::from)?;

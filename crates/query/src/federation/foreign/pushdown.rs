@@ -1,17 +1,22 @@
 //! Sends simple aggregations to the query API of another store, which returns groups instead of raw series.
+//!
+//! Each replica of a pair evaluates them, and [`super::coverage`] chooses between the results.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use engine::EvalContext;
 use engine::distribute::{GroupValues, Part};
-use http::Method;
 use model::scope::REGION_LABEL;
-use model::{Code, Failure, Labels, METRIC_NAME, MatchOp, StepGrid, TenantId};
+use model::{Code, Failure, Labels, METRIC_NAME, MatchOp, Matcher, StepGrid};
 use promql::ast::{Aggregate, AggregateOp, Expr, ExprKind, Extended, Selector};
 use tokio::time::Instant;
 
-use super::{Matrix, ResultSeries, Store, broken, ms, seconds};
-use crate::{StoreKind, StorePushdown, Warnings};
+use super::Store;
+use super::coverage::{Coverage, choose_replicas, restrict_to_chosen, undecided_runs};
+use super::json::{invalid_response, selector};
+use super::session::Session;
+use crate::{StoreKind, StorePushdown};
 
 /// Range functions whose results for floats have not changed since Prometheus 3.0.
 const FUNCTIONS: [&str; 14] = [
@@ -35,12 +40,19 @@ const PROBE: &str = "count_over_time(vector(1)[2s:1s])";
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Marks the counts that `avg` needs beside the sums. One query returns both, so that they cover the same samples.
 const COUNT_LABEL: &str = "isobar_pushdown_count";
+/// With more runs of steps that no replica covers, the raw series of the whole range are fetched at once.
+const MAX_RAW_RUNS: usize = 8;
+/// The memory of one group at one step.
+const STEP_BYTES: u64 = 20;
 
-/// The only selector of an expression that a store may evaluate, and whether it depends on the lookback delta.
-fn only_selector(expr: &mut Expr) -> Option<(&mut Selector, bool)> {
+/// The only selector of an expression that a store may evaluate, and its range in ms. Without one, it depends on the
+/// lookback delta.
+fn only_selector(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)> {
     match &mut expr.kind {
-        ExprKind::Selector(selector) => Some((selector, true)),
-        ExprKind::Matrix(matrix) => Some((&mut matrix.selector, false)),
+        ExprKind::Selector(selector) => Some((selector, None)),
+        ExprKind::Matrix(matrix) if matrix.range_expr.is_none() => {
+            Some((&mut matrix.selector, Some(matrix.range_ms)))
+        }
         ExprKind::Paren(inner) => only_selector(inner),
         ExprKind::Call(call) if FUNCTIONS.contains(&call.function.name) => {
             only_selector(call.args.first_mut()?)
@@ -58,33 +70,77 @@ fn only_selector(expr: &mut Expr) -> Option<(&mut Selector, bool)> {
     }
 }
 
-/// The aggregation of `text`, its selector and whether that looks back, if a store may evaluate it.
-fn simple_aggregation(text: &str) -> Option<(Aggregate, Selector, bool)> {
+/// An aggregation that a store may evaluate.
+struct SimpleAggregation {
+    aggregate: Aggregate,
+    selector: Selector,
+    /// That of the selector, if it has one.
+    range_ms: Option<i64>,
+}
+
+fn simple_aggregation(text: &str) -> Option<SimpleAggregation> {
     use AggregateOp::{Avg, Count, Group, Max, Min, Sum};
     let expr = promql::parse(text, &promql::ParseOptions::ALL).ok()?;
     let ExprKind::Aggregate(aggregate) = &expr.kind else { return None };
     let mut inner = aggregate.expr.clone();
-    let (selector, looks_back) = only_selector(&mut inner)?;
+    let (selector, range_ms) = only_selector(&mut inner)?;
     // With one metric and no grouping by its name, it does not matter when an engine drops that name.
     let is_simple = [Sum, Avg, Min, Max, Count, Group].contains(&aggregate.op)
         && aggregate.grouping.iter().all(|name| name == REGION_LABEL || !name.starts_with("__"))
         && selector.matchers.iter().any(|one| one.name() == METRIC_NAME && one.op() == MatchOp::Equal)
         && selector.modifiers.at.is_none()
+        && selector.modifiers.offset_expr.is_none()
         && selector.extended == Extended::None;
-    is_simple.then(|| (Aggregate::clone(aggregate), selector.clone(), looks_back))
+    is_simple.then(|| SimpleAggregation {
+        aggregate: Aggregate::clone(aggregate),
+        selector: selector.clone(),
+        range_ms,
+    })
 }
 
-fn query_text(aggregate: &Aggregate) -> String {
-    let with = |op| Expr {
-        span: aggregate.expr.span,
-        kind: ExprKind::Aggregate(Box::new(Aggregate { op, ..aggregate.clone() })),
-    };
-    match aggregate.op {
-        AggregateOp::Avg => {
-            let (sum, count) = (with(AggregateOp::Sum), with(AggregateOp::Count));
-            format!(r#"{sum} or label_replace({count}, "{COUNT_LABEL}", "1", "", "")"#)
+/// One query for `values` and `counts`.
+fn with_counts(values: impl std::fmt::Display, counts: impl std::fmt::Display) -> String {
+    format!(r#"{values} or label_replace({counts}, "{COUNT_LABEL}", "1", "", "")"#)
+}
+
+impl SimpleAggregation {
+    /// The query for its groups over the series of `matchers`.
+    fn query(&self, matchers: &[Matcher]) -> String {
+        let mut aggregate = self.aggregate.clone();
+        if let Some((selector, _)) = only_selector(&mut aggregate.expr) {
+            selector.name.clear();
+            selector.matchers = matchers.to_vec();
         }
-        op => with(op).to_string(),
+        let with = |op| Expr {
+            span: aggregate.expr.span,
+            kind: ExprKind::Aggregate(Box::new(Aggregate { op, ..aggregate.clone() })),
+        };
+        match aggregate.op {
+            AggregateOp::Avg => with_counts(with(AggregateOp::Sum), with(AggregateOp::Count)),
+            op => with(op).to_string(),
+        }
+    }
+
+    /// The query for the scrapes and series of each target that go into it.
+    fn coverage_query(&self, matchers: &[Matcher], lookback_ms: i64) -> String {
+        let selector = selector(matchers);
+        let offset = match self.selector.modifiers.offset_ms {
+            0 => String::new(),
+            offset_ms => format!(" offset {offset_ms}ms"),
+        };
+        let samples =
+            format!("count_over_time({selector}[{}ms]{offset})", self.range_ms.unwrap_or(lookback_ms));
+        let series = if self.range_ms.is_some() { samples.clone() } else { format!("{selector}{offset}") };
+        with_counts(
+            format!("max by (job, instance) ({samples})"),
+            format!("count by (job, instance) ({series})"),
+        )
+    }
+
+    /// Those of `labels` that its groups have.
+    fn group_labels(&self, labels: &Labels) -> Labels {
+        let Aggregate { grouping, without, .. } = &self.aggregate;
+        labels.filtered(|name| grouping.iter().any(|listed| listed == name) != *without)
     }
 }
 
@@ -92,21 +148,31 @@ fn inexact(reason: &str) -> Failure {
     Failure::new(Code::Execution, reason)
 }
 
-fn group_values(mut series: ResultSeries, op: AggregateOp, grid: StepGrid) -> Result<GroupValues, Failure> {
-    if !series.histograms.is_empty() || series.histogram.is_some() {
-        return Err(inexact("the query API does not return native histograms exactly"));
-    }
-    let is_count = series.metric.remove(COUNT_LABEL).is_some() || op == AggregateOp::Count;
-    let (mut values, mut members) = (vec![None; grid.count], vec![0; grid.count]);
-    for (time, value) in series.values.into_iter().chain(series.value) {
-        let step = usize::try_from(ms(time).saturating_sub(grid.start) / grid.step).ok();
-        let step = step.filter(|step| *step < grid.count && grid.at(*step) == ms(time));
+fn inexact_histograms() -> Failure {
+    inexact("the query API does not return native histograms exactly")
+}
+
+/// One series of the result of [`SimpleAggregation::query`].
+fn group_values(
+    labels: &Labels,
+    floats: impl Iterator<Item = (i64, f64)>,
+    op: AggregateOp,
+    grid: StepGrid,
+) -> Result<GroupValues, Failure> {
+    let is_count = labels.get(COUNT_LABEL).is_some() || op == AggregateOp::Count;
+    let mut values = vec![None; grid.count];
+    let mut members = vec![0; grid.count];
+    for (time, value) in floats {
+        let step = usize::try_from(time.saturating_sub(grid.start) / grid.step).ok();
+        let step = step.filter(|step| *step < grid.count && grid.at(*step) == time);
         let step = step.ok_or_else(|| inexact("the store has aligned the query to other steps"))?;
-        let value = model::number::parse_float(&value).map_err(broken)?;
+        if op == AggregateOp::Avg && value.is_infinite() {
+            return Err(inexact("the sum for an average may have overflowed"));
+        }
         (values[step], members[step]) =
             if is_count { (None, value as u32) } else { (Some(value), u32::from(op != AggregateOp::Avg)) };
     }
-    Ok(GroupValues { labels: Labels::from_pairs(&series.metric).map_err(broken)?, values, members })
+    Ok(GroupValues { labels: labels.without(COUNT_LABEL), values, members })
 }
 
 impl Store {
@@ -117,19 +183,18 @@ impl Store {
         label: Option<&(String, String)>,
         context: &EvalContext,
     ) -> Result<Option<Vec<GroupValues>>, Failure> {
-        let (Some((aggregate, mut selector, looks_back)), Some((name, region))) =
-            (simple_aggregation(part.text()), label)
-        else {
+        let (Some(mut simple), Some((name, region))) = (simple_aggregation(part.text()), label) else {
             return Ok(None);
         };
-        let is_wanted = match (self.link.config.pushdown, self.kind) {
+        let is_wanted = match (self.link.config.pushdown, self.kind()) {
             (StorePushdown::Always, _)
             | (StorePushdown::Exact, StoreKind::Prometheus | StoreKind::Thanos) => true,
             // Most versions ignore the parameter lookback_delta.
-            (StorePushdown::Exact, StoreKind::Mimir) => !looks_back,
+            (StorePushdown::Exact, StoreKind::Mimir) => simple.range_ms.is_some(),
             _ => false,
         };
-        let is_selected = selector.matchers.iter().all(|one| one.name() != name || one.matches(region));
+        let is_selected =
+            simple.selector.matchers.iter().all(|one| one.name() != name || one.matches(region));
         if !is_wanted
             || !is_selected
             || context.features.type_and_unit_labels
@@ -137,98 +202,152 @@ impl Store {
         {
             return Ok(None);
         }
-        selector.matchers.retain(|one| one.name() != name);
-        match self.groups(aggregate, &selector, region, part.grid(), context) {
+
+        simple.selector.matchers.retain(|one| one.name() != name);
+        let mut groups = match self.groups(&simple, part.grid(), context) {
             Err(failure) if is_rejection(&failure) => {
                 self.note_fallback(&failure.message);
-                Ok(None)
+                return Ok(None);
             }
-            outcome => outcome.map(Some),
+            outcome => outcome?,
+        };
+        for group in &mut groups {
+            group.labels = simple.group_labels(&group.labels.with(REGION_LABEL, region));
         }
+        Ok(Some(groups))
     }
 
     fn groups(
         &self,
-        mut aggregate: Aggregate,
-        selector: &Selector,
-        region: &str,
+        simple: &SimpleAggregation,
         grid: StepGrid,
         context: &EvalContext,
     ) -> Result<Vec<GroupValues>, Failure> {
-        if self.link.config.pushdown == StorePushdown::Exact && !self.is_compatible(&context.tenant)? {
-            return Err(inexact(
-                "its PromQL differs from that of Prometheus 3; `pushdown: always` accepts that",
-            ));
+        let replicas = self.read_each(&context.tenant, &context.budget, async |session| {
+            session.aggregate(simple, grid, context.lookback_ms).await
+        })?;
+        let coverages: Vec<&Coverage> = replicas.iter().map(|(_, coverage)| coverage).collect();
+        let choices = choose_replicas(&coverages, grid.count);
+        let runs = undecided_runs(&choices);
+        if runs.len() > MAX_RAW_RUNS {
+            return Err(inexact("each of its replicas lacks samples that another has"));
         }
-        let (external, replica) =
-            self.configured_labels(&context.tenant)?.split_replica(&self.link.config.ha);
-        if external.0.is_none() {
-            return Err(inexact("its external labels cannot be read from /api/v1/status/config"));
-        }
-        if selector.matchers.iter().any(|one| replica.get(one.name()).is_some()) {
-            return Err(inexact("the query selects by the replica label"));
-        }
+
         let mut all = Vec::new();
-        for matchers in external.exact(&selector.matchers) {
-            if let Some((sent, _)) = only_selector(&mut aggregate.expr) {
-                (sent.name, sent.matchers) = (String::new(), matchers);
-            }
-            for series in self.evaluate(&context.tenant, query_text(&aggregate), grid, context.lookback_ms)? {
-                context.budget.charge(20 * grid.count as u64)?;
-                let group = group_values(series, aggregate.op, grid)?;
-                let labels = external.added_to(group.labels).with(REGION_LABEL, region);
-                let is_kept =
-                    |name: &str| aggregate.grouping.iter().any(|listed| listed == name) != aggregate.without;
-                let labels = labels.filtered(|name| is_kept(name) && replica.get(name) != labels.get(name));
-                all.push(GroupValues { labels, ..group });
-            }
+        for (replica, (groups, _)) in replicas.into_iter().enumerate() {
+            all.extend(groups.into_iter().filter_map(|group| restrict_to_chosen(group, replica, &choices)));
+        }
+        for run in runs {
+            all.append(&mut self.groups_from_raw_series(simple, grid, run, context)?);
         }
         Ok(all)
     }
 
-    fn evaluate(
+    /// The groups at some `steps` of `grid`, evaluated here over the merged series of all replicas.
+    fn groups_from_raw_series(
         &self,
-        tenant: &TenantId,
-        query: String,
+        simple: &SimpleAggregation,
+        grid: StepGrid,
+        steps: Range<usize>,
+        context: &EvalContext,
+    ) -> Result<Vec<GroupValues>, Failure> {
+        let query = simple.query(&simple.selector.matchers);
+        let expr = promql::parse(&query, &promql::ParseOptions::ALL)
+            .map_err(|error| Failure::internal(error.to_string()))?;
+        let run = StepGrid { start: grid.at(steps.start), count: steps.len(), ..grid };
+        let context = EvalContext { is_instant: false, steps: None, ..context.clone() };
+        let engine::Value::Matrix(matrix) = engine::evaluate(&expr, run, self, &context)?.value else {
+            return Err(Failure::internal("a range query returned no matrix"));
+        };
+
+        let to_group = |series: engine::Series| {
+            if !series.histograms.is_empty() {
+                return Err(inexact_histograms());
+            }
+            context.budget.charge(STEP_BYTES * grid.count as u64)?;
+            let floats = series.floats.iter().map(|point| (point.timestamp, point.value));
+            group_values(&series.labels, floats, simple.aggregate.op, grid)
+        };
+        matrix.into_iter().map(to_group).collect()
+    }
+}
+
+impl Session<'_> {
+    /// The groups of this server and, if it is one of a pair, what went into them.
+    async fn aggregate(
+        &self,
+        simple: &SimpleAggregation,
         grid: StepGrid,
         lookback_ms: i64,
-    ) -> Result<Vec<ResultSeries>, Failure> {
-        // Without the resolution, Thanos may read downsampled blocks.
-        let mut fields = vec![
-            ("query", query),
-            ("lookback_delta", format!("{lookback_ms}ms")),
-            ("max_source_resolution", "0s".to_owned()),
-        ];
-        let path = if grid.count == 1 {
-            fields.push(("time", seconds(grid.start)));
-            "/api/v1/query"
-        } else {
-            fields.extend([
-                ("start", seconds(grid.start)),
-                ("end", seconds(grid.end())),
-                ("step", format!("{}ms", grid.step)),
-            ]);
-            "/api/v1/query_range"
-        };
-        let warnings = Warnings::default();
-        let matrix: Matrix = Self { warnings: Some(warnings.clone()), ..self.clone() }.api(
-            tenant,
-            (Method::POST, path),
-            &fields,
-        )?;
-        // It may have dropped a group, for mixing floats and histograms, that other regions have too.
-        warnings.list().first().map_or(Ok(matrix.result), |warning| Err(inexact(warning)))
+    ) -> Result<(Vec<GroupValues>, Coverage), Failure> {
+        let profile = &self.profile;
+        if self.server.link.config.pushdown == StorePushdown::Exact && !self.is_compatible().await? {
+            return Err(inexact(
+                "its PromQL differs from that of Prometheus 3; `pushdown: always` accepts that",
+            ));
+        }
+        if profile.external.0.is_none() {
+            return Err(inexact("its external labels cannot be read from /api/v1/status/config"));
+        }
+        if simple.selector.matchers.iter().any(|one| profile.replica.get(one.name()).is_some()) {
+            return Err(inexact("the query selects by the replica label"));
+        }
+
+        let mut groups = Vec::new();
+        let mut coverage = Coverage::default();
+        for matchers in profile.external.exact(&simple.selector.matchers) {
+            for group in
+                self.query_groups(simple.query(&matchers), simple.aggregate.op, grid, lookback_ms).await?
+            {
+                let labels = profile.without_replica(&profile.external.added_to(group.labels));
+                groups.push(GroupValues { labels, ..group });
+            }
+            if self.store.servers.len() > 1 {
+                // Its result has values and counts, like that for an average.
+                let query = simple.coverage_query(&matchers, lookback_ms);
+                for target in self.query_groups(query, AggregateOp::Avg, grid, lookback_ms).await? {
+                    coverage.add(target);
+                }
+            }
+        }
+        Ok((groups, coverage))
     }
 
-    fn is_compatible(&self, tenant: &TenantId) -> Result<bool, Failure> {
-        if let Some((_, known)) = self.is_compatible.lock().filter(|(at, _)| at.elapsed() < PROBE_INTERVAL) {
-            return Ok(known);
+    async fn query_groups(
+        &self,
+        query: String,
+        op: AggregateOp,
+        grid: StepGrid,
+        lookback_ms: i64,
+    ) -> Result<Vec<GroupValues>, Failure> {
+        let parsed = self.evaluate(query, grid, vec![("lookback_delta", format!("{lookback_ms}ms"))]).await?;
+        if let Some(warning) = &parsed.promql_warning {
+            // It may have dropped a group, for mixing floats and histograms, that other regions have too.
+            return Err(inexact(warning));
         }
-        let second = StepGrid::instant(self.link.common.clock.now_ms() / 1_000 * 1_000);
-        let result = self.evaluate(tenant, PROBE.to_owned(), second, 1_000)?;
-        let is_compatible =
-            result.first().and_then(|series| series.value.as_ref()).is_some_and(|(_, value)| value == "2");
-        *self.is_compatible.lock() = Some((Instant::now(), is_compatible));
+
+        let mut groups = Vec::new();
+        for series in &parsed.data.result {
+            if series.has_histograms() {
+                return Err(inexact_histograms());
+            }
+            self.budget.charge(STEP_BYTES * grid.count as u64)?;
+            let labels = Labels::from_pairs(&series.metric).map_err(invalid_response)?;
+            groups.push(group_values(&labels, series.floats(), op, grid)?);
+        }
+        Ok(groups)
+    }
+
+    async fn is_compatible(&self) -> Result<bool, Failure> {
+        let known = *self.server.is_compatible.lock();
+        if let Some((_, is_compatible)) = known.filter(|(at, _)| at.elapsed() < PROBE_INTERVAL) {
+            return Ok(is_compatible);
+        }
+
+        let second = StepGrid::instant(self.server.link.common.clock.now_ms() / 1_000 * 1_000);
+        let groups = self.query_groups(PROBE.to_owned(), AggregateOp::Sum, second, 1_000).await?;
+        let is_compatible = groups.first().is_some_and(|group| group.values == [Some(2.0)]);
+        *self.server.is_compatible.lock() = Some((Instant::now(), is_compatible));
         Ok(is_compatible)
     }
 }
@@ -261,14 +380,13 @@ mod tests {
     }
 
     #[test]
-    fn histograms_and_other_steps_are_not_used() {
-        let read = |points: &str| {
-            let series = serde_json::from_str(&format!(r#"{{"metric": {{}}, {points}}}"#)).unwrap();
-            group_values(series, AggregateOp::Sum, StepGrid::range(1_500, 3_500, 2_000))
-        };
-        assert_eq!(read(r#""values": [[3.5, "7"]]"#).unwrap().values, [None, Some(7.0)]);
-        for points in [r#""values": [[2, "7"]]"#, r#""values": [[5.5, "7"]]"#, r#""histogram": [1.5, {}]"#] {
-            assert!(is_rejection(&read(points).unwrap_err()), "{points}");
+    fn other_steps_and_overflowing_averages_are_not_used() {
+        let grid = StepGrid::range(1_500, 3_500, 2_000);
+        let read = |op, point| group_values(&Labels::empty(), std::iter::once(point), op, grid);
+
+        assert_eq!(read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values, [None, Some(7.0)]);
+        for point in [(2_000, 7.0), (5_500, 7.0), (3_500, f64::INFINITY)] {
+            assert!(is_rejection(&read(AggregateOp::Avg, point).unwrap_err()), "{point:?}");
         }
     }
 }

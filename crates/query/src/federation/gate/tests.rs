@@ -107,6 +107,7 @@ fn two_regions(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
         gate: gate_to(name, &mock),
         link: mock,
         raw: Arc::new(MemorySource::new()),
+        store: None,
     };
     let federation = Arc::new(Federation::new(Arc::new(OneShard(Arc::new(MemorySource::new())))));
     federation

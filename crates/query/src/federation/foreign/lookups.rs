@@ -1,0 +1,177 @@
+//! Reads the series, labels, exemplars and metadata of one server, with its external labels.
+
+use std::collections::BTreeMap;
+
+use http::Method;
+use model::seam::{SelectRequest, SeriesExemplars};
+use model::{Exemplar, Failure, Labels, MatchOp, Matcher, MetricKind, MetricMetadata, TimeRange};
+use serde::Deserialize;
+
+use super::json::{QuotedFloat, invalid_response, is_legacy_name, ms, seconds, selector};
+use super::session::{Fields, Session};
+use crate::StoreKind;
+use crate::federation::external::matches;
+
+#[derive(Deserialize)]
+struct ExemplarsJson {
+    #[serde(rename = "seriesLabels")]
+    series: BTreeMap<String, String>,
+    exemplars: Vec<ExemplarJson>,
+}
+
+#[derive(Deserialize)]
+struct ExemplarJson {
+    labels: BTreeMap<String, String>,
+    value: QuotedFloat,
+    timestamp: f64,
+}
+
+#[derive(Deserialize)]
+struct MetadataJson {
+    #[serde(rename = "type")]
+    kind: String,
+    help: String,
+    #[serde(default)]
+    unit: String,
+}
+
+/// A label name as Prometheus reads it in a path.
+fn escape_name(name: &str) -> String {
+    if is_legacy_name(name) {
+        return name.to_owned();
+    }
+    let escape = |character: char| match character {
+        '_' => "__".to_owned(),
+        _ if character.is_ascii_alphanumeric() => character.to_string(),
+        _ => format!("_{:x}_", u32::from(character)),
+    };
+    format!("U__{}", name.chars().map(escape).collect::<String>())
+}
+
+impl Session<'_> {
+    /// The fields that select the series of `selectors` in `range`.
+    fn selection_fields(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Fields {
+        let mut fields: Fields = selectors.iter().map(|matchers| ("match[]", selector(matchers))).collect();
+        let start = range.after.saturating_add(1);
+        if self.store.kind() == StoreKind::VictoriaMetrics {
+            // Without a start after 1970 it looks at the last five minutes only.
+            fields.push(("start", seconds(start.max(1_000))));
+        } else if range.after > TimeRange::ALL.after {
+            fields.push(("start", seconds(start)));
+        }
+        if range.until < TimeRange::ALL.until {
+            fields.push(("end", seconds(range.until)));
+        }
+        fields
+    }
+
+    fn shown_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
+        let labels = Labels::from_pairs(stored).map_err(invalid_response)?;
+        Ok(self.profile.without_replica(&self.profile.external.added_to(labels)))
+    }
+
+    /// The label names that the series of `selectors` are stored with.
+    async fn stored_names(
+        &self,
+        selectors: &[Vec<Matcher>],
+        range: TimeRange,
+    ) -> Result<Vec<String>, Failure> {
+        Ok(self.call(Method::POST, "/api/v1/labels", self.selection_fields(selectors, range)).await?.data)
+    }
+
+    pub(super) async fn series(
+        &self,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Result<Vec<Labels>, Failure> {
+        let fields = self.selection_fields(&self.profile.external.exact(matchers), range);
+        let parsed =
+            self.call::<Vec<BTreeMap<String, String>>>(Method::POST, "/api/v1/series", fields).await?;
+        parsed.data.iter().map(|stored| self.shown_labels(stored)).collect()
+    }
+
+    pub(super) async fn label_names(&self, request: &SelectRequest) -> Result<Vec<String>, Failure> {
+        let external = &self.profile.external;
+        let mut names = self.stored_names(&external.exact(&request.matchers), request.range).await?;
+        if !names.is_empty() {
+            names.extend(external.iter().map(|(name, _)| name.to_owned()));
+        }
+        names.retain(|name| !self.profile.replica_names.contains(name));
+        Ok(names)
+    }
+
+    pub(super) async fn label_values(
+        &self,
+        request: &SelectRequest,
+        name: &str,
+    ) -> Result<Vec<String>, Failure> {
+        if !is_legacy_name(name) && self.store.kind() != StoreKind::Prometheus {
+            // Other stores have no common way to write such a name in a path.
+            let mut matchers = request.matchers.clone();
+            matchers.extend(Matcher::new(name, MatchOp::NotEqual, ""));
+            let series = self.series(&matchers, request.range).await?;
+            return Ok(series.iter().filter_map(|labels| labels.get(name).map(str::to_owned)).collect());
+        }
+
+        let external = &self.profile.external;
+        let mut selectors = external.exact(&request.matchers);
+        let path = format!("/api/v1/label/{}/values", escape_name(name));
+        let fields = self.selection_fields(&selectors, request.range);
+        let mut values: Vec<String> = self.call(Method::GET, &path, fields).await?.data;
+
+        if let Some((_, value)) = external.iter().find(|(external, _)| *external == name) {
+            selectors.iter_mut().for_each(|selector| selector.push(Matcher::equal(name, "")));
+            if !self.stored_names(&selectors, request.range).await?.is_empty() {
+                values.push(value.to_owned());
+            }
+        }
+        Ok(values)
+    }
+
+    pub(super) async fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
+        let mut fields = self.selection_fields(&[], request.range);
+        fields.push(("query", selector(&self.profile.external.widened(&request.matchers))));
+        // VictoriaMetrics has none, and returns null.
+        let parsed =
+            self.call::<Option<Vec<ExemplarsJson>>>(Method::POST, "/api/v1/query_exemplars", fields).await?;
+
+        let convert = |exemplar: ExemplarJson| -> Result<Exemplar, Failure> {
+            let labels = Labels::from_pairs(&exemplar.labels).map_err(invalid_response)?;
+            Ok(Exemplar { labels, value: exemplar.value.0, timestamp: ms(exemplar.timestamp) })
+        };
+        let mut all = Vec::new();
+        for ExemplarsJson { series, exemplars } in parsed.data.into_iter().flatten() {
+            let labels = self.shown_labels(&series)?;
+            if matches(&request.matchers, &labels) {
+                let exemplars = exemplars.into_iter().map(convert).collect::<Result<_, _>>()?;
+                all.push(SeriesExemplars { labels, exemplars });
+            }
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn metadata(&self, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+        let fields = Vec::from_iter(family.map(|family| ("metric", family.to_owned())));
+        let families: BTreeMap<String, Vec<MetadataJson>> =
+            self.call(Method::GET, "/api/v1/metadata", fields).await?.data;
+
+        let all = families.into_iter().flat_map(|(family, entries)| {
+            entries.into_iter().map(move |MetadataJson { kind, help, unit }| {
+                let kind = (1..=7).map(MetricKind::from_number).find(|known| known.as_str() == kind);
+                MetricMetadata { family: family.clone(), kind: kind.unwrap_or_default(), help, unit }
+            })
+        });
+        Ok(all.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_escaped_as_prometheus_expects() {
+        assert_eq!(escape_name("job_name"), "job_name");
+        assert_eq!(escape_name("k8s.pod_name/é"), "U__k8s_2e_pod__name_2f__e9_");
+    }
+}

@@ -1,0 +1,158 @@
+//! The requests of one read to one server: compressed, charged to the query's memory, and with their warnings passed on.
+
+use std::io::{BufReader, Read};
+use std::sync::Arc;
+
+use flate2::read::MultiGzDecoder;
+use http::header::{ACCEPT_ENCODING, CONTENT_TYPE};
+use http::{HeaderValue, Method};
+use http_client::OutboundResponse;
+use model::seam::QueryBudget;
+use model::{Code, Failure, StepGrid, TenantId};
+use serde::de::DeserializeOwned;
+
+use super::Store;
+use super::json::{Envelope, Matrix, invalid_response, seconds};
+use super::server::{Profile, Server};
+use crate::federation::download::{Charge, ChargingReader, is_gzipped};
+use crate::federation::link::RegionRequest;
+use crate::federation::missing_regions::{PROMQL_INFO, PROMQL_WARNING};
+
+/// The form that all stores take.
+const FORM: &str = "application/x-www-form-urlencoded";
+/// JSON is decompressed and charged in pieces of this size.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// The parameters of a request.
+pub(super) type Fields = Vec<(&'static str, String)>;
+
+pub(super) struct Session<'s> {
+    pub(super) store: &'s Store,
+    pub(super) server: &'s Server,
+    pub(super) profile: Arc<Profile>,
+    pub(super) tenant: &'s TenantId,
+    pub(super) budget: &'s Arc<QueryBudget>,
+}
+
+/// The `data` of a response.
+pub(super) struct Parsed<T> {
+    pub(super) data: T,
+    /// The first warning of the store's PromQL engine.
+    pub(super) promql_warning: Option<String>,
+    /// The length of the JSON, which is about the size of `data`.
+    pub(super) charge: Charge,
+}
+
+impl Session<'_> {
+    /// The response, and the charge for its body.
+    pub(super) async fn send(
+        &self,
+        request: RegionRequest<'_>,
+    ) -> Result<(OutboundResponse, Charge), Failure> {
+        let request = RegionRequest { budget: Some(self.budget), ..request };
+        let response = self.server.link.request(self.tenant, &request).await?;
+        let mut charge = Charge::new(self.budget);
+        charge.add(response.body.len())?;
+        Ok((response, charge))
+    }
+
+    /// Calls a path of Prometheus's API with a form or, for GET, with the query of the URL.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        mut fields: Fields,
+    ) -> Result<Parsed<T>, Failure> {
+        // A store that lacks some of its series then returns an error.
+        fields.push(("partial_response", "false".to_owned()));
+        let form = fields.iter().map(|(name, value)| format!("{name}={}", golang::query_escape(value)));
+        let form = form.collect::<Vec<_>>().join("&");
+        let (path, body) = if method == Method::GET {
+            (format!("{path}?{form}"), String::new())
+        } else {
+            (path.to_owned(), form)
+        };
+        let headers = vec![
+            (CONTENT_TYPE, HeaderValue::from_static(FORM)),
+            (ACCEPT_ENCODING, HeaderValue::from_static("gzip")),
+        ];
+        let request =
+            RegionRequest { method, path: &path, headers, body: body.into(), ..RegionRequest::default() };
+        let (response, _body_charge) = self.send(request).await?;
+
+        let mut charge = Charge::new(self.budget);
+        let envelope: Envelope<T> = parse(&response, &mut charge)?;
+        if envelope.is_partial {
+            return Err(Failure::new(Code::Unavailable, "some parts of the store are unavailable"));
+        }
+
+        let mut promql_warning = None;
+        for warning in envelope.warnings.into_iter().flatten() {
+            if warning.starts_with(PROMQL_WARNING) {
+                promql_warning.get_or_insert(warning);
+            } else if !warning.starts_with(PROMQL_INFO) {
+                // Thanos lists infos among its warnings.
+                self.store.warn(&warning);
+            }
+        }
+        Ok(Parsed { data: envelope.data, promql_warning, charge })
+    }
+
+    /// Has the store evaluate `query`, with further `fields`.
+    pub(super) async fn evaluate(
+        &self,
+        query: String,
+        grid: StepGrid,
+        mut fields: Fields,
+    ) -> Result<Parsed<Matrix>, Failure> {
+        // Without the resolution, Thanos may read downsampled blocks.
+        fields.extend([("query", query), ("max_source_resolution", "0s".to_owned())]);
+        if grid.count == 1 {
+            fields.push(("time", seconds(grid.start)));
+            return self.call(Method::POST, "/api/v1/query", fields).await;
+        }
+        fields.extend([
+            ("start", seconds(grid.start)),
+            ("end", seconds(grid.end())),
+            ("step", format!("{}ms", grid.step)),
+        ]);
+        self.call(Method::POST, "/api/v1/query_range", fields).await
+    }
+}
+
+/// Parses the JSON while it is decompressed, so that its text is never in memory as a whole.
+fn parse<T: DeserializeOwned>(response: &OutboundResponse, charge: &mut Charge) -> Result<T, Failure> {
+    let body = response.body.as_slice();
+    let reader: Box<dyn Read> =
+        if is_gzipped(response) { Box::new(MultiGzDecoder::new(body)) } else { Box::new(body) };
+    let mut reader = ChargingReader { reader, charge, failure: None };
+
+    let parsed = serde_json::from_reader(BufReader::with_capacity(PIECE_BYTES, &mut reader));
+    parsed.map_err(|error| reader.failure.unwrap_or_else(|| invalid_response(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use http::header::CONTENT_ENCODING;
+
+    use super::*;
+
+    #[test]
+    fn compressed_json_stops_at_the_memory_limit() {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        write!(encoder, "[{}0]", "0,".repeat(500_000)).unwrap();
+        let headers = [(CONTENT_ENCODING, HeaderValue::from_static("gzip"))].into_iter().collect();
+        let response = OutboundResponse { status: 200, headers, body: encoder.finish().unwrap() };
+
+        let enough = QueryBudget::new(2_000_000);
+        assert_eq!(parse::<Vec<u8>>(&response, &mut Charge::new(&enough)).unwrap().len(), 500_001);
+
+        let small = QueryBudget::new(100_000);
+        let failure = parse::<Vec<u8>>(&response, &mut Charge::new(&small)).unwrap_err();
+        assert_eq!(failure.code, Code::TooMany);
+        assert!(small.peak_bytes() <= 100_000 + PIECE_BYTES as u64);
+        assert_eq!(small.used_bytes(), 0);
+    }
+}

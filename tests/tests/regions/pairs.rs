@@ -1,0 +1,154 @@
+//! A Prometheus pair as one region, and other servers that hold the same series.
+
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use benches::http::{Client, encoded};
+use model::seam::{Clock as _, SystemClock};
+use serde_json::{Value, json};
+use tests::node::Node;
+use tests::peer::{Helper, of_prometheus3, start_prometheus};
+use tests::tier;
+use tests::wire::WriteRequest;
+
+use super::{asking, listed, metric, standalone_frontend, write_to};
+
+const INTERVAL_MS: i64 = 15_000;
+const SCRAPES: i64 = 200;
+
+struct Prometheus {
+    _process: Helper,
+    address: String,
+}
+
+fn prometheus_binary() -> Option<String> {
+    let binary = of_prometheus3("prometheus");
+    tier("peers", binary.as_ref().err().cloned()).then(|| binary.ok()).flatten()
+}
+
+fn start(binary: &str, dir: &Path, config: &str) -> Result<Prometheus> {
+    let (process, address) = start_prometheus(binary, dir, "--web.enable-lifecycle")?;
+    std::fs::write(dir.join("prometheus.yml"), config)?;
+    ensure!(Client::new(&address).request("POST", "/-/reload", &[], &[])?.0 == 200);
+    Ok(Prometheus { _process: process, address })
+}
+
+/// Writes a counter that grows by 10 a second for each target, without the scrapes of its gap. The server's clock is
+/// `skew_ms` behind, and it scrapes half as much later than the full interval.
+fn write_counters(server: &Prometheus, start_ms: i64, skew_ms: i64, gaps: [Range<i64>; 2]) -> Result<()> {
+    let mut request = WriteRequest::default();
+    for (instance, gap) in ["one", "two"].into_iter().zip(gaps) {
+        let times = (0..SCRAPES).filter(|n| !gap.contains(n)).map(|n| n * INTERVAL_MS + skew_ms / 2);
+        let samples: Vec<_> =
+            times.map(|time| (start_ms + time - skew_ms, 1e6 + time as f64 / 100.0)).collect();
+        let labels = [("__name__", "orders_total"), ("instance", instance), ("service.name", "shop")];
+        request = request.series(&labels, &samples, None);
+    }
+    write_to(&server.address, &request.body())
+}
+
+fn pair(a: &Prometheus, b: &Prometheus) -> String {
+    format!(
+        "{{name: eu, kind: prometheus, hedge_after: 20s, timeout: 1m, endpoints: ['http://{}', 'http://{}']}}",
+        a.address, b.address
+    )
+}
+
+fn response(frontend: &Node, path: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&frontend.get(path)?.1)?)
+}
+
+#[test]
+fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Result<()> {
+    let Some(binary) = prometheus_binary() else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let replica = |name| {
+        let config = format!("global: {{external_labels: {{cluster: eu, prometheus_replica: {name}}}}}");
+        start(&binary, &dir.path().join(name), &config)
+    };
+    let (a, b) = (replica("a")?, replica("b")?);
+
+    // From scrape 60 to 80, each replica misses another target.
+    let start_s = SystemClock::new().now_ms() / 1_000 - SCRAPES * 15;
+    write_counters(&a, start_s * 1_000, 0, [40..80, 120..160])?;
+    write_counters(&b, start_s * 1_000, 2_000, [0..0, 60..100])?;
+
+    let copies = [
+        listed("a", &a.address, "kind: prometheus"),
+        listed("b", &b.address, "kind: prometheus, copies_of: [a]"),
+    ];
+    let file = dir.path().join("copies.yml");
+    let regions = copies.join(", ");
+    std::fs::write(
+        &file,
+        format!("isobar: {{ha: {{enabled: true}}, federation: {{regions: [{regions}]}}}}"),
+    )?;
+    let of_copies = Node::start(
+        &dir.path().join("unused"),
+        &["--role=query", &format!("--config.file={}", file.display())],
+    )?;
+    let of_pair = standalone_frontend(dir.path(), &[pair(&a, &b)], &[])?;
+
+    let times = format!("start={}&end={}&step=20", start_s + 300, start_s + 2_900);
+    for frontend in [&of_pair, &of_copies] {
+        for (query, expected) in [
+            ("sum(rate(orders_total[2m]))", 19.0..=21.0),
+            ("sum(abs(rate(orders_total[2m])))", 19.0..=21.0),
+            ("avg(rate(orders_total[2m] offset 1m))", 9.5..=10.5),
+            ("sum(count_over_time(orders_total[2m]))", 14.0..=18.0),
+            ("count(orders_total)", 2.0..=2.0),
+        ] {
+            let data = frontend.api(&format!("/api/v1/query_range?{times}&query={}", encoded(query)))?;
+            let points = data["result"][0]["values"].as_array().into_iter().flatten();
+            let values: Vec<f64> = points.filter_map(|point| point[1].as_str()?.parse().ok()).collect();
+            ensure!(
+                values.len() == 131 && values.iter().all(|value| expected.contains(value)),
+                "{query}: {data}"
+            );
+        }
+    }
+    ensure!(metric(&of_pair, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
+    ensure!(of_pair.api("/api/v1/label/U__service_2e_name/values")? == json!(["shop"]));
+
+    let query = asking("orders_total{instance='one'}");
+    let before = response(&of_pair, &query)?;
+    drop(a);
+    let after = response(&of_pair, &query)?;
+    let labels = &before["data"]["result"][0]["metric"];
+    ensure!(labels["cluster"] == "eu" && labels["prometheus_replica"].is_null(), "{before}");
+    ensure!(before["warnings"].is_null() && after["data"]["result"][0]["metric"] == *labels, "{after}");
+    ensure!(after["warnings"][0].to_string().contains("a replica was not read"), "{after}");
+    ensure!(metric(&of_pair, "isobar_region_failures_total{region=\"eu\"}")? < 1.0);
+    Ok(())
+}
+
+#[test]
+fn servers_that_are_not_what_the_list_says_are_errors_and_warnings_are_passed_on() -> Result<()> {
+    let Some(binary) = prometheus_binary() else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let archive = start(&binary, &dir.path().join("archive"), "global: {external_labels: {cluster: us}}")?;
+    let config =
+        format!("remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true}}]", archive.address);
+    let eu = start(&binary, &dir.path().join("eu"), &config)?;
+
+    let twice = ["a", "b"].map(|name| listed(name, &eu.address, "kind: prometheus"));
+    for (regions, error) in
+        [(&[pair(&eu, &archive)][..], "are not replicas"), (&twice, "the same cluster as region")]
+    {
+        let (status, body) = standalone_frontend(dir.path(), regions, &[])?.get(&asking("sum(up)"))?;
+        ensure!(status == 503 && body.contains(error), "{status} {body}");
+    }
+
+    let frontend = standalone_frontend(dir.path(), &twice[..1], &["--query.lookback-delta=1m"])?;
+    let status = frontend.api("/api/v1/federation/status")?;
+    ensure!(status["regions"][0]["warnings"][0].to_string().contains("lookback delta is 5m"), "{status}");
+
+    ensure!(response(&frontend, &asking("up"))?["warnings"].is_null());
+    drop(archive);
+    for query in ["sum(up)", "up"] {
+        let response = response(&frontend, &asking(query))?;
+        ensure!(response["warnings"][0].to_string().contains("region a: "), "{query}: {response}");
+    }
+    Ok(())
+}
