@@ -27,7 +27,7 @@ pub(crate) mod retention;
 pub(crate) mod retention_holds;
 pub(crate) mod retention_record;
 pub(crate) mod retention_report;
-mod retention_rules;
+pub(crate) mod retention_rules;
 pub(crate) mod retention_state;
 pub(crate) mod scrub;
 mod size_limit;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use model::Matcher;
 use storage::{SelectorTable, SeriesFloors, SeriesSelector};
 
 use super::retention_holds::{self, HeldRule, Watermarks};
@@ -15,9 +16,47 @@ pub(crate) struct RetentionRules {
     replaced: Vec<(SelectorTable, i64)>,
 }
 
-fn with_default(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
+/// Marks a minimum. No series has this label, so a version without minimums ignores the rule.
+fn minimum_marker() -> Matcher {
+    Matcher::equal("__retention__", "minimum")
+}
+
+/// A rule that keeps the series of `selector` for at least `time` ms and shortens nothing, wherever it is in its table.
+pub fn minimum_retention(mut selector: SeriesSelector, time: i64) -> (SeriesSelector, i64) {
+    selector.matchers.push(minimum_marker());
+    (selector, time)
+}
+
+/// The series that a rule and a minimum both select; `None` if they are of different tenants.
+fn intersection(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<SeriesSelector> {
+    if rule.tenant.as_ref().zip(minimum.tenant.as_ref()).is_some_and(|(one, other)| one != other) {
+        return None;
+    }
+    let marker = minimum_marker();
+    let matchers = rule.matchers.iter().chain(&minimum.matchers).filter(|matcher| **matcher != marker);
+    let tenant = rule.tenant.clone().or_else(|| minimum.tenant.clone());
+    Some(SeriesSelector { tenant, matchers: matchers.cloned().collect() })
+}
+
+/// The rules in the order in which they apply, ending with the default. A minimum becomes an exception before each shorter rule.
+pub(crate) fn with_default(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
     let default = (SeriesSelector::default(), if default == 0 { i64::MAX } else { default });
-    rules.0.iter().cloned().chain([default]).collect()
+    let marker = minimum_marker();
+    let (minimums, plain): (Vec<_>, Vec<_>) =
+        rules.0.iter().cloned().partition(|(selector, _)| selector.matchers.contains(&marker));
+
+    let mut rows = Vec::new();
+    for (selector, time) in plain.into_iter().chain([default]) {
+        // A rule that waits for an aggregation already spares the output of rules.
+        if retention_holds::keys(&selector).next().is_none() {
+            let longer = minimums.iter().filter(|(_, least)| *least > time);
+            rows.extend(
+                longer.filter_map(|(minimum, least)| Some((intersection(&selector, minimum)?, *least))),
+            );
+        }
+        rows.push((selector, time));
+    }
+    rows
 }
 
 /// The shortest time that `new` may give a series that `old` keeps for longer.
@@ -120,7 +159,7 @@ impl RetentionRules {
 
 #[cfg(test)]
 mod tests {
-    use model::{Labels, Matcher, TenantId};
+    use model::{Labels, TenantId};
 
     use super::*;
     use crate::maintenance::retention_state::DAY_MS;
@@ -165,6 +204,33 @@ mod tests {
         assert_eq!(kept(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
         assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
         assert_eq!(rules.pending(DEFAULT), None);
+    }
+
+    #[test]
+    fn a_minimum_lengthens_shorter_retentions_at_once_and_shortens_none() {
+        let slo = SeriesSelector {
+            tenant: Some(TenantId::anonymous()),
+            matchers: vec![Matcher::equal("slo", "yes")],
+        };
+        let plain = table(&[("a", 400), ("b", 2)]);
+        let mut requested = plain.clone();
+        requested.0.push(minimum_retention(slo, 31 * DAY_MS));
+        let rules = RetentionRules { current: requested.clone(), replaced: Vec::new() };
+        let days = |default: i64, tenant: &TenantId, slo: &str| {
+            ["a", "b", "c"].map(|job| {
+                let labels = Labels::from_pairs([("job", job), ("slo", slo)]).unwrap();
+                rules.floors(default * DAY_MS, |time| time / DAY_MS).of(tenant, &labels)
+            })
+        };
+
+        let own = TenantId::anonymous();
+        assert_eq!(days(15, &own, "yes"), [400, 31, 31]);
+        assert_eq!(days(90, &own, "yes"), [400, 31, 90]);
+        assert_eq!(days(0, &own, "yes"), [400, 31, i64::MAX / DAY_MS]);
+        assert_eq!(days(15, &own, "no"), [400, 2, 15]);
+        assert_eq!(days(15, &TenantId::new("other").unwrap(), "yes"), [400, 2, 15]);
+        assert_eq!(shortened_to(&plain, &requested, DEFAULT), None);
+        assert!(shortened_to(&requested, &plain, DEFAULT).is_some());
     }
 
     #[test]

@@ -6,7 +6,7 @@ use futures::StreamExt as _;
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream};
 use model::{Failure, LogIndex, NodeId};
 use storage::transfer::Piece;
-use storage::{MetaWrite, SelectorTable, SeriesSelector, Subject};
+use storage::{MetaWrite, SelectorTable, Subject};
 use tokio::sync::mpsc;
 
 use super::Replication;
@@ -14,6 +14,7 @@ use crate::context::Context;
 use crate::data_dir::random;
 use crate::error::RETRY;
 use crate::maintenance::retention_holds::without_keys;
+use crate::maintenance::retention_rules::with_default;
 use crate::meta::Cluster;
 use crate::meta::restored::backup_owner_key;
 use crate::raft::command::Command;
@@ -80,11 +81,10 @@ impl Replication {
         const DAY_MS: i64 = 86_400_000;
         let Ok(cluster) = self.parts.context.cluster() else { return SelectorTable::default() };
         let now = self.agreed_clock().now_ms();
-        let floor =
-            |time: i64| if time == 0 || time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
+        let floor = |time: i64| if time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
 
-        let mut rules = self.parts.context.retention_rules.lock().0.clone();
-        rules.push((SeriesSelector::default(), cluster.settings.retention_ms().unwrap_or(0)));
+        let default = cluster.settings.retention_ms().unwrap_or(0);
+        let rules = with_default(&self.parts.context.retention_rules.lock(), default);
         SelectorTable(rules.into_iter().map(|(series, time)| (without_keys(&series), floor(time))).collect())
     }
 
