@@ -106,7 +106,7 @@ fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Resu
     configure(&node, dir.path(), "slo_files: [slos.yml]", &spec(&["fast", "slow", "blip"]))?;
     node.eventually(PATIENCE, "all rules are evaluated", |node| {
         let healthy = node.api("/api/v1/rules?type=alert")?.to_string().matches(r#""health":"ok""#).count();
-        Ok((healthy == 6).then_some(()))
+        Ok((healthy == 12).then_some(()))
     })?;
     ensure!(
         node.value("max_over_time(slo:current_burn_rate:ratio{sloth_slo='blip'}[1h]) > 14.4", None)?

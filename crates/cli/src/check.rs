@@ -178,8 +178,9 @@ fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env
         let dir = path.parent().unwrap_or(Path::new(""));
         let is_optional = |file: &Path| options.allow_missing_external_files && !is_below(file, dir);
         rule_files = check_named_files(&loaded, is_optional, &mut checked);
-        if let Err(error) = loaded.load_slos(&mut Vec::new(), parser) {
-            checked.fail(&error);
+        match loaded.check_slo_files(parser) {
+            Ok(warnings) => warnings.iter().for_each(|warning| checked.say(&format!("  WARNING: {warning}"))),
+            Err(error) => checked.fail(&error),
         }
         for file in loaded.isobar.ui.dashboard_files() {
             if let Err(error) = file.summary() {

@@ -52,6 +52,7 @@ pub use remote_write::RemoteWrite;
 use ruler::notifier::AlertingSection;
 pub use scrape_job::Global;
 pub use section::Problem;
+pub use slo_files::slo_file_warnings;
 pub use sources::ConfigSources;
 pub use ui::{DashboardConfigMaps, UiConfig};
 pub use watch::{fingerprint, reload_on_change};

@@ -4,32 +4,100 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use promql::ParseOptions;
-use ruler::{Group, RuleScope, SLO_ID_LABEL};
+use ruler::{Group, RuleScope, SLO_ID_LABEL, Slo, SloPeriod};
 
 use crate::LoadedConfig;
 
+/// The groups of SLOs by id, and what is suspicious about their files.
+#[derive(Default)]
+struct SloFiles {
+    paths: BTreeSet<PathBuf>,
+    groups: BTreeMap<String, Group>,
+    warnings: Vec<String>,
+}
+
+/// What is suspicious about the `slos` of one file.
+pub fn slo_file_warnings(slos: &[Slo], options: &ParseOptions) -> Vec<String> {
+    if slos.is_empty() {
+        return vec!["the file defines no SLO".to_owned()];
+    }
+    slos.iter().flat_map(|slo| slo.warnings(options)).collect()
+}
+
 impl LoadedConfig {
-    fn slo_groups(
+    /// The groups of one file or object.
+    fn read_slos(
         &self,
         file: &str,
         text: &str,
         scope: RuleScope,
         options: &ParseOptions,
-    ) -> Result<Vec<(String, Group)>, String> {
-        let slos = ruler::parse_slos(text, options).map_err(|errors| errors.join("; "))?;
-        slos.iter()
-            .map(|slo| Ok((slo.id(), slo.group(file, scope, self.rule_defaults(), options)?)))
-            .collect()
+    ) -> Result<SloFiles, String> {
+        let slos =
+            ruler::parse_slos(text, SloPeriod::default(), options).map_err(|errors| errors.join("; "))?;
+        let mut found = SloFiles::default();
+        for slo in &slos {
+            found.groups.insert(slo.id(), slo.group(file, scope, self.rule_defaults(), options)?);
+        }
+        found
+            .warnings
+            .extend(slo_file_warnings(&slos, options).iter().map(|warning| format!("{file}: {warning}")));
+        Ok(found)
     }
 
     /// Adds the SLOs of the object `title`, or none of them.
     pub fn add_slos(&mut self, title: &str, text: &str, options: &ParseOptions) -> Result<(), String> {
-        let groups = self.slo_groups(title, text, RuleScope::Local, options)?;
-        if let Some((id, other)) = groups.iter().find_map(|(id, _)| self.slo_objects.get_key_value(id)) {
+        let SloFiles { groups, warnings, .. } = self.read_slos(title, text, RuleScope::Local, options)?;
+        if let Some((id, other)) = groups.keys().find_map(|id| self.slo_objects.get_key_value(id)) {
             return Err(format!("the SLO {id} is also defined in {}", other.file));
         }
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         self.slo_objects.extend(groups);
         Ok(())
+    }
+
+    /// Whether it names SLO files or has SLO objects.
+    pub fn has_slos(&self) -> bool {
+        !(self.isobar.slo_files.is_empty() && self.slo_objects.is_empty())
+    }
+
+    /// Checks the SLO files, and returns what is suspicious about them. Blocks.
+    pub fn check_slo_files(&self, options: &ParseOptions) -> Result<Vec<String>, String> {
+        Ok(self.read_slo_files(options)?.warnings)
+    }
+
+    fn read_slo_files(&self, options: &ParseOptions) -> Result<SloFiles, String> {
+        let mut all = SloFiles::default();
+        for (pattern, scope) in &self.isobar.slo_files {
+            let paths = self
+                .sources
+                .glob(pattern)
+                .map_err(|error| format!("error retrieving SLO files for {pattern}: {error}"))?;
+            if paths.is_empty() {
+                if !discovery::glob::has_meta(pattern) {
+                    return Err(format!("the SLO file {pattern} does not exist"));
+                }
+                all.warnings.push(format!("no SLO file matches {pattern}"));
+            }
+
+            for path in paths {
+                let file = path.to_string_lossy().into_owned();
+                let found = self
+                    .sources
+                    .text(&path, crate::read)
+                    .and_then(|text| self.read_slos(&file, &text, *scope, options))
+                    .map_err(|error| format!("{file}: {error}"))?;
+                for (id, group) in found.groups {
+                    let other = all.groups.insert(id.clone(), group);
+                    if let Some(other) = other.filter(|other| other.file != file || other.scope != *scope) {
+                        return Err(format!("{file}: the SLO {id} is also defined in {}", other.file));
+                    }
+                }
+                all.warnings.extend(found.warnings);
+                all.paths.insert(path);
+            }
+        }
+        Ok(all)
     }
 
     /// Adds a group for each SLO to the ordinary `groups`, and returns the SLO files. Blocks.
@@ -38,32 +106,9 @@ impl LoadedConfig {
         groups: &mut Vec<Group>,
         options: &ParseOptions,
     ) -> Result<BTreeSet<PathBuf>, String> {
-        let (mut files, mut slos) = (BTreeSet::new(), BTreeMap::new());
-        for (pattern, scope) in &self.isobar.slo_files {
-            let paths = self
-                .sources
-                .glob(pattern)
-                .map_err(|error| format!("error retrieving SLO files for {pattern}: {error}"))?;
-            if paths.is_empty() && !discovery::glob::has_meta(pattern) {
-                return Err(format!("the SLO file {pattern} does not exist"));
-            }
-            for path in paths {
-                let file = path.to_string_lossy().into_owned();
-                let found = self
-                    .sources
-                    .text(&path, crate::read)
-                    .and_then(|text| self.slo_groups(&file, &text, *scope, options));
-                for (id, group) in found.map_err(|error| format!("{file}: {error}"))? {
-                    if let Some(other) = slos
-                        .insert(id.clone(), group)
-                        .filter(|other| other.file != file || other.scope != *scope)
-                    {
-                        return Err(format!("{file}: the SLO {id} is also defined in {}", other.file));
-                    }
-                }
-                files.insert(path);
-            }
-        }
+        let SloFiles { paths: files, groups: slos, warnings } = self.read_slo_files(options)?;
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+
         // Sloth's controller may still generate rules from the same objects.
         let mut recorded_in = BTreeMap::new();
         for group in &*groups {

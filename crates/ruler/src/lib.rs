@@ -51,7 +51,7 @@ pub use rule::{Defaults, Group, Rule, RuleKind};
 pub use sample::{Sample, SampleValue, vector};
 pub use scope::{RuleScope, check_global_names};
 pub use seam::{AlertSink, CoordinationStore, Queries, RegionalResult, SeriesVisitor, TimedQueryResult};
-pub use slo::{SLO_ID_LABEL, Slo, parse_slos};
+pub use slo::{SLO_ID_LABEL, SLO_RETENTION, Slo, SloPeriod, parse_slos};
 pub use step::{Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, step};
 pub use templates::{TemplateEnvironment, TemplateQueryResults, Text};
 pub use view::{AlertView, AlertingView, GroupView, Health, RuleView};

@@ -47,8 +47,8 @@ pub struct Group {
     pub(crate) batches: Vec<Batch>,
     /// Evaluated in place of the rules.
     pub(crate) aggregation: Option<Arc<crate::Aggregation>>,
-    /// The id of the SLO that it was expanded from.
-    pub(crate) slo: Option<String>,
+    /// How its past is computed, if it was expanded from an SLO.
+    pub(crate) slo: Option<Arc<crate::slo::History>>,
 }
 
 /// A rule.

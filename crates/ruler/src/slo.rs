@@ -1,58 +1,109 @@
-//! Service level objectives in Sloth's format. `file` reads them, `rules` expands each to a rule group, and `backfill` records
-//! the first period of a new one from stored samples.
+//! Service level objectives in Sloth's format.
+//!
+//! `file` reads them, and `indicator` and `counting` rewrite their queries so that these count exactly the stored events.
+//! `rules` and `alerts` expand each SLO to a rule group. `history` computes its past from stored samples, and `backfill` decides
+//! when.
 
+mod alerts;
 mod backfill;
+#[cfg(test)]
+mod budget_tests;
+mod counting;
 mod file;
+mod history;
+mod indicator;
 mod rules;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
 
-use promql::{Expr, ParseOptions, ValueType};
-use regex::Regex;
+use promql::ParseOptions;
 
 pub use file::parse_slos;
+pub(crate) use history::History;
+use indicator::Indicator;
 
 const MINUTE: i64 = 60_000;
-const DAY: i64 = 1_440 * MINUTE;
-const PERIOD_DAYS: i64 = 30;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
 
 /// The label that identifies the SLO of a series.
 pub const SLO_ID_LABEL: &str = "sloth_id";
 
-#[allow(clippy::expect_used, reason = "the pattern is a constant")]
-static WINDOW: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(r"\{\{ *\.window *\}\}").expect("a valid pattern"));
+/// How long the series of SLOs are kept at least, ms: the longest period, or a calendar month.
+pub const SLO_RETENTION: i64 = 31 * DAY;
 
 type Texts = BTreeMap<String, String>;
+
+/// The rolling time that an error budget covers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SloPeriod {
+    /// 7 days.
+    Week,
+    /// 28 days.
+    FourWeeks,
+    /// 30 days.
+    #[default]
+    Month,
+}
+
+impl SloPeriod {
+    /// The period that is `ms` long.
+    pub fn from_ms(ms: i64) -> Result<Self, &'static str> {
+        let known = [Self::Week, Self::FourWeeks, Self::Month];
+        known.into_iter().find(|period| period.ms() == ms).ok_or("the period must be 7d, 28d or 30d")
+    }
+
+    fn days(self) -> i64 {
+        match self {
+            Self::Week => 7,
+            Self::FourWeeks => 28,
+            Self::Month => 30,
+        }
+    }
+
+    fn ms(self) -> i64 {
+        self.days() * DAY
+    }
+
+    /// As in Sloth's names: `1w`, `4w` or `30d`.
+    fn window(self) -> String {
+        model::time::format_duration(self.ms())
+    }
+}
 
 /// A checked SLO.
 #[derive(Clone, Debug)]
 pub struct Slo {
     service: String,
     name: String,
+    description: String,
     /// In percent.
     objective: f64,
+    period: SloPeriod,
     labels: Texts,
-    indicator: Indicator,
+    /// With `{{.window}}`.
+    indicator: Indicator<String>,
     /// The page and the ticket, unless disabled.
-    alerts: [Option<BurnRateAlert>; 2],
-}
-
-/// Queries with `{{.window}}`.
-#[derive(Clone, Debug)]
-enum Indicator {
-    Events { errors: String, total: String },
-    Ratio(String),
+    alerts: [Option<AlertSettings>; 2],
+    no_data: Option<NoDataAlert>,
 }
 
 #[derive(Clone, Debug)]
-struct BurnRateAlert {
+struct AlertSettings {
     name: String,
     labels: Texts,
     annotations: Texts,
+}
+
+#[derive(Clone, Debug)]
+struct NoDataAlert {
+    settings: AlertSettings,
+    /// A service without a sample in this time has no data, ms.
+    window: i64,
+    /// Its `for`, ms.
+    hold: i64,
 }
 
 impl Slo {
@@ -60,18 +111,22 @@ impl Slo {
     pub fn id(&self) -> String {
         format!("{}-{}", self.service, self.name)
     }
-}
 
-/// A query of an indicator for one window.
-fn query(template: &str, window: &str, options: &ParseOptions) -> Result<Expr, String> {
-    if !WINDOW.is_match(template) {
-        return Err("the query must contain {{.window}}".into());
-    }
-    let expr =
-        promql::parse(&WINDOW.replace_all(template, window), options).map_err(|error| error.to_string())?;
-    if expr.value_type() == ValueType::Vector {
-        Ok(expr)
-    } else {
-        Err("the query must return an instant vector".into())
+    /// What is valid, but may not be what its author meant.
+    pub fn warnings(&self, options: &ParseOptions) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.objective <= 1.0 {
+            warnings.push(format!(
+                "objective is a percentage, so {} lets almost every event fail; write 99.9 for 99.9 %",
+                self.objective
+            ));
+        }
+        // An invalid query is an error of `rules`.
+        if let Ok((_, findings)) = self.indicator.normalized("5m", options) {
+            let guards = findings.inventing_guards.iter();
+            warnings
+                .extend(guards.map(|guard| format!("`{guard}` is ignored, since it would count as events")));
+        }
+        warnings.into_iter().map(|warning| format!("SLO {}: {warning}", self.id())).collect()
     }
 }

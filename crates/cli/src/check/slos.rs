@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use promql::ParseOptions;
-use ruler::{GroupSpec, RuleScope};
+use ruler::{GroupSpec, RuleScope, SloPeriod};
 
 /// Check SLO files in Sloth's format
 #[derive(Parser, Debug)]
@@ -53,12 +53,18 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
     if is_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+#[allow(clippy::print_stderr, reason = "this is the command line")]
 fn expand<'p>(
     file: &'p Path,
     defined_in: &mut BTreeMap<String, &'p Path>,
     parser: &ParseOptions,
 ) -> Result<Vec<GroupSpec>, Vec<String>> {
-    let slos = ruler::parse_slos(&config::read(file).map_err(|error| vec![error])?, parser)?;
+    let text = config::read(file).map_err(|error| vec![error])?;
+    let slos = ruler::parse_slos(&text, SloPeriod::default(), parser)?;
+    for warning in config::slo_file_warnings(&slos, parser) {
+        eprintln!("{} WARNING: {warning}", file.display());
+    }
+
     let groups = slos.iter().map(|slo| match defined_in.insert(slo.id(), file) {
         Some(other) => Err(format!("the SLO {} is also defined in {}", slo.id(), other.display())),
         None => slo.rules(RuleScope::Local, parser),

@@ -1,119 +1,237 @@
-//! Records the period before an SLO existed, on the node that evaluates its group.
+//! Keeps the past of an SLO up to date, on the node that evaluates its group.
 //!
-//! Only times without a value are written, so any node can repeat an interrupted backfill. The key `slo/GROUP` in the coordination
-//! store marks a finished one.
+//! The whole period is computed when the SLO is new or its queries or period have changed. The key `slo/GROUP` in the coordination
+//! store says for which of them that is done. After that, the last day is checked regularly for what evaluations have missed.
 
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use model::seam::{RejectReason, WriteBatch};
-use model::{Failure, Sample, StepGrid};
+use engine::Series;
+use model::seam::{BoxFuture, RejectReason, WriteBatch, WriteOrigin};
+use model::{Failure, Matcher, StepGrid, TimeRange};
 
-use super::rules::{ERRORS, EVENTS, LONG_WINDOWS, RATIO};
-use super::{DAY, MINUTE, PERIOD_DAYS, Slo};
-use crate::Rule;
+use super::history::{Change, Store, Update, Updated};
+use super::{DAY, History};
 use crate::group::RunningGroup;
 
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// The first and the longest time between two checks. They are frequent after a start, which may have ended an outage.
+const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(900));
+/// A check leaves counts alone that are off by less than this share, since each replacement costs a deletion.
+const CHECK_TOLERANCE: f64 = 1e-4;
+/// The value of the key in versions that recorded no revision.
+const DONE_WITHOUT_REVISION: [u8; 1] = [1];
+/// The value of the key while the history of other queries is being replaced.
+const REPLACING: &[u8] = b"replacing";
+
+/// The cluster during one backfill or check.
+struct Cluster<'g> {
+    running: &'g RunningGroup,
+    history: &'g History,
+    /// Whether samples were rejected as too old: the retention of a first SLO takes a moment to apply.
+    has_expired_samples: AtomicBool,
+}
+
+impl Store for Cluster<'_> {
+    fn evaluate<'a>(&'a self, expr: &'a str, grid: StepGrid) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
+        self.running.queries.range(&self.running.group.tenant, expr, grid)
+    }
+
+    fn read_local<'a>(
+        &'a self,
+        expr: &'a str,
+        grid: StepGrid,
+    ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
+        self.running.shared.queries.range(&self.running.group.tenant, expr, grid)
+    }
+
+    fn may_have_samples(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> BoxFuture<'_, Result<bool, Failure>> {
+        self.running.queries.may_have_samples(&self.running.group.tenant, selectors, range)
+    }
+
+    fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
+        let empty = WriteBatch::new(self.running.group.tenant.clone());
+        let mut batch = WriteBatch { backfill: true, origin: WriteOrigin::Rule, ..empty };
+        for (labels, samples) in change.series {
+            batch.push(&labels, samples, []);
+        }
+
+        let sink = &self.running.shared.sink;
+        Box::pin(async move {
+            let reports = match change.replaced {
+                Some(range) => sink.replace(batch, range).await?,
+                None => vec![sink.write(batch).await?],
+            };
+            for (reason, example) in reports.into_iter().flat_map(|report| report.examples) {
+                match reason {
+                    RejectReason::TooOld => self.has_expired_samples.store(true, Ordering::Relaxed),
+                    // An evaluation has written it meanwhile.
+                    RejectReason::DuplicateTimestamp => {}
+                    _ => return Err(Failure::invalid(example)),
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+impl<'g> Cluster<'g> {
+    fn new(running: &'g RunningGroup, history: &'g History) -> Self {
+        Self { running, history, has_expired_samples: AtomicBool::new(false) }
+    }
+
+    /// The last slot up to now.
+    fn present_slot(&self) -> i64 {
+        self.running.group.slot_before(self.running.shared.clock.now_ms())
+    }
+
+    /// Computes the whole period unless that is done. Returns false if it has to be repeated.
+    async fn backfill(&self) -> Result<bool, Failure> {
+        let (history, board) = (self.history, &self.running.shared.board);
+        let key = self.running.backfill_key();
+        let done = format!("{} {}", history.revision, history.period.window()).into_bytes();
+        let mut state = board.get(&key)?;
+        if state.as_ref() == Some(&done) {
+            return Ok(true);
+        }
+
+        let is_corrected = state.as_ref().is_some_and(|state| *state != DONE_WITHOUT_REVISION)
+            || history.has_other_revision(self, self.present_slot()).await?;
+        if is_corrected {
+            // Once the counts are replaced, nothing else tells a successor that the other series still need it.
+            if !board.change(key.clone(), state, Some(REPLACING.to_vec())).await? {
+                return Ok(false);
+            }
+            state = Some(REPLACING.to_vec());
+        }
+
+        let updated = self.compute_period(is_corrected).await?;
+        if self.has_expired_samples.load(Ordering::Relaxed) {
+            tracing::warn!(
+                slo = history.id,
+                "samples of an SLO were older than their retention; repeating its backfill"
+            );
+            return Ok(false);
+        }
+        tracing::info!(slo = history.id, samples = updated.samples, "the SLO is backfilled");
+        // The history of an empty cluster may yet be imported, so the next start looks again.
+        if !updated.has_inputs {
+            return Ok(true);
+        }
+        board.change(key, state, Some(done)).await
+    }
+
+    async fn compute_period(&self, is_corrected: bool) -> Result<Updated, Failure> {
+        let (history, group) = (self.history, &self.running.group);
+        let end = group.last_counted_time(self.present_slot());
+        let period = TimeRange { after: end - history.period.ms(), until: end };
+        let start = history.first_complete_time(self, period).await?;
+
+        tracing::info!(slo = history.id, is_corrected, "backfilling the budget of an SLO");
+        let mut updated = self.update_range(Update::EXACT_COUNTS, start, end).await;
+
+        // Evaluations until now have seen a part of the counts only.
+        let end = self.present_slot() - group.query_offset;
+        let rules = history.derived_rules(group);
+        for (position, rule) in rules.iter().enumerate() {
+            tracing::info!(
+                slo = history.id,
+                rule = rule.name,
+                "backfilling an SLO: rule {} of {}",
+                position + 1,
+                rules.len()
+            );
+            let update = if is_corrected { Update::Replace(rule) } else { Update::Fill(rule) };
+            updated.samples += self.update_range(update, start, end).await.samples;
+        }
+        Ok(updated)
+    }
+
+    /// Adds what the evaluations of the last day did not count: samples that arrived after them, long gaps, and their own gaps.
+    async fn check_last_day(&self) -> Result<(), Failure> {
+        let Some(slot) = self.running.last_slot() else { return Ok(()) };
+        let end = self.running.group.last_counted_time(slot);
+        let start =
+            self.history.first_complete_time(self, TimeRange { after: end - DAY, until: end }).await?;
+        let Updated { samples, .. } =
+            self.update_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
+        if samples > 0 {
+            tracing::info!(slo = self.history.id, samples, "corrected the recent counts of an SLO");
+        }
+        Ok(())
+    }
+
+    /// Goes back from `end` a day at a time, and retries until it succeeds.
+    async fn update_range(&self, update: Update<'_>, start: i64, mut end: i64) -> Updated {
+        let (shared, step) = (&self.running.shared, update.step());
+        let mut steps = DAY / step;
+        let mut backoff = BACKOFF.0;
+        let mut total = Updated::default();
+        while end - start >= step {
+            let grid = StepGrid::range(end - steps.min((end - start) / step) * step, end, step);
+            let turn = shared.backfill.lock().await;
+            let outcome = self.history.update(self, &self.running.group, update, grid).await;
+            drop(turn);
+
+            match outcome {
+                Ok(updated) => {
+                    total.has_inputs |= updated.has_inputs;
+                    total.samples += updated.samples;
+                    end = grid.start;
+                    backoff = BACKOFF.0;
+                }
+                Err(error) => {
+                    shared.metrics.backfill_failures.inc();
+                    tracing::warn!(slo = self.history.id, %error, "failed to backfill an SLO; retrying with a shorter range");
+                    tokio::time::sleep(backoff).await;
+                    steps = (steps / 2).max(12);
+                    backoff = (backoff * 2).min(BACKOFF.1);
+                }
+            }
+        }
+        total
+    }
+}
 
 impl RunningGroup {
     fn backfill_key(&self) -> String {
         format!("slo/{:032x}", self.group.hash())
     }
 
-    /// Backfills the group if it is a new SLO. Never ends.
+    /// Backfills and checks the group if it is an SLO. Never ends.
     pub(crate) async fn backfill_slo(&self) -> Infallible {
-        if let Some(slo) = &self.group.slo
-            && let Err(error) = Box::pin(self.backfill_once(slo)).await
-        {
-            tracing::warn!(slo, %error, "failed to access the state of an SLO's backfill; it is repeated at the next start");
+        let Some(history) = &self.group.slo else { return std::future::pending().await };
+        let mut is_backfilled = false;
+        let mut interval = CHECK_INTERVAL.0;
+        loop {
+            let cluster = Cluster::new(self, history);
+            let outcome = if is_backfilled {
+                Box::pin(cluster.check_last_day()).await
+            } else {
+                Box::pin(cluster.backfill()).await.map(|is_done| is_backfilled = is_done)
+            };
+            if let Err(error) = outcome {
+                self.shared.metrics.backfill_failures.inc();
+                tracing::warn!(slo = history.id, %error, "failed to backfill an SLO; will retry");
+            }
+
+            tokio::time::sleep(interval).await;
+            interval = (interval * 4).min(CHECK_INTERVAL.1);
         }
-        std::future::pending().await
     }
 
     /// An SLO that is removed and added again is new.
     pub(crate) async fn forget_backfill(&self) {
-        if let Some(slo) = &self.group.slo
-            && let Err(error) = self.shared.board.change(self.backfill_key(), Some(vec![1]), None).await
-        {
-            tracing::warn!(slo, %error, "failed to delete the state of a removed SLO");
+        let Some(history) = &self.group.slo else { return };
+        let (board, key) = (&self.shared.board, self.backfill_key());
+        let deleted = async { board.change(key.clone(), board.get(&key)?, None).await };
+        if let Err(error) = deleted.await {
+            tracing::warn!(slo = history.id, %error, "failed to delete the state of a removed SLO");
         }
-    }
-
-    async fn backfill_once(&self, slo: &str) -> Result<(), Failure> {
-        let (group, shared) = (&self.group, &self.shared);
-        if shared.board.get(&self.backfill_key())?.is_some() {
-            return Ok(());
-        }
-        // Each sample of a long window would read up to three days of raw samples, and only alerts use them.
-        let is_long =
-            |rule: &Rule| rule.name.strip_prefix(RATIO).is_some_and(|window| LONG_WINDOWS.contains(&window));
-        let rules: Vec<&Rule> =
-            group.rules.iter().filter(|rule| !rule.is_alerting() && !is_long(rule)).collect();
-        let own = Slo::selector(slo, group.scope);
-        // The same second of the minute for every node and region that continues it.
-        let end = group.slot_before(shared.clock.now_ms() / MINUTE * MINUTE) - group.query_offset;
-        let mut samples = 0;
-        for (at, rule) in rules.iter().enumerate() {
-            tracing::info!(slo, rule = rule.name, "backfilling an SLO: rule {} of {}", at + 1, rules.len());
-            let mut expr = format!("({}) unless on () {}{own}", rule.expr, rule.name);
-            if rule.tree.selectors().is_empty() {
-                // A constant must not reach back beyond the data.
-                expr.push_str(&format!(" and on () {RATIO}{PERIOD_DAYS}d{own}"));
-            }
-            samples += self.backfill_rule(rule, &expr, end).await;
-        }
-        tracing::info!(slo, samples, "the SLO is backfilled");
-        // The history of an empty cluster may yet be imported.
-        if samples > 0 {
-            shared.board.change(self.backfill_key(), None, Some(vec![1])).await?;
-        }
-        Ok(())
-    }
-
-    /// Newest first: in the other order, the lookback of written samples would hide the gap that follows them.
-    async fn backfill_rule(&self, rule: &Rule, expr: &str, mut end: i64) -> u64 {
-        let step = if [EVENTS, ERRORS].contains(&rule.name.as_str()) { MINUTE } else { 5 * MINUTE };
-        let (start, mut steps, mut backoff, mut samples) =
-            (end - PERIOD_DAYS * DAY, DAY / step, BACKOFF.0, 0);
-        while end > start {
-            match self.backfill_range(rule, expr, StepGrid::range(end - (steps - 1) * step, end, step)).await
-            {
-                Ok(written) => (end, backoff, samples) = (end - steps * step, BACKOFF.0, samples + written),
-                Err(error) => {
-                    self.shared.metrics.backfill_failures.inc();
-                    tracing::warn!(group = self.group.name, rule = rule.name, %error, "failed to backfill an SLO; retrying with a shorter range");
-                    tokio::time::sleep(backoff).await;
-                    (steps, backoff) = ((steps / 2).max(12), (backoff * 2).min(BACKOFF.1));
-                }
-            }
-        }
-        samples
-    }
-
-    async fn backfill_range(&self, rule: &Rule, expr: &str, grid: StepGrid) -> Result<u64, Failure> {
-        let (_turn, tenant) = (self.shared.backfill.lock().await, &self.group.tenant);
-        let mut batch = WriteBatch {
-            backfill: true,
-            origin: model::seam::WriteOrigin::Rule,
-            ..WriteBatch::new(tenant.clone())
-        };
-        for series in self.queries.range(tenant, expr, grid).await? {
-            let samples =
-                series.floats.iter().map(|point| Sample { timestamp: point.timestamp, value: point.value });
-            batch.push(&rule.recorded(&series.labels).map_err(Failure::invalid)?, samples, []);
-        }
-        if batch.series.is_empty() {
-            return Ok(0);
-        }
-        let mut report = self.shared.sink.write(batch).await?;
-        report
-            .examples
-            .retain(|reason, _| ![RejectReason::TooOld, RejectReason::DuplicateTimestamp].contains(reason));
-        report
-            .examples
-            .into_values()
-            .next()
-            .map_or(Ok(report.written.samples), |example| Err(Failure::invalid(example)))
     }
 }

@@ -6,22 +6,33 @@ use golang::Decoder;
 use golang::yaml::{self, Kind, Node, Version};
 use promql::ParseOptions;
 
-use super::{BurnRateAlert, Indicator, Slo, Texts};
+use super::alerts::NO_DATA_ALERT;
+use super::indicator::{Indicator, parse_query};
+use super::rules::NO_DATA_WINDOW;
+use super::{AlertSettings, MINUTE, NoDataAlert, Slo, SloPeriod, Texts};
 use crate::Text;
 
+/// The default `for` of the no-data alert, ms. It outlasts the first scrapes after an outage of the cluster itself.
+const NO_DATA_HOLD: i64 = 2 * MINUTE;
+
 /// Keys of the object, and their names in files.
-const CAMEL_CASE: [(&str, &str); 6] = [
+const CAMEL_CASE: [(&str, &str); 7] = [
     ("errorQuery", "error_query"),
     ("totalQuery", "total_query"),
     ("errorRatioQuery", "error_ratio_query"),
     ("pageAlert", "page_alert"),
     ("ticketAlert", "ticket_alert"),
+    ("noDataAlert", "no_data_alert"),
     ("sloPlugins", "slo_plugins"),
 ];
 
 /// The SLOs of all documents in `text`. Fails with every problem and its position.
-pub fn parse_slos(text: &str, options: &ParseOptions) -> Result<Vec<Slo>, Vec<String>> {
-    let mut reader = Reader { decoder: Decoder::new(false), options, ids: BTreeSet::new() };
+pub fn parse_slos(
+    text: &str,
+    default_period: SloPeriod,
+    options: &ParseOptions,
+) -> Result<Vec<Slo>, Vec<String>> {
+    let mut reader = Reader { decoder: Decoder::new(false), default_period, options, ids: BTreeSet::new() };
     let (mut slos, mut lines_before) = (Vec::new(), 0);
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
     for document in lines.chunk_by(|_, next| !next.starts_with("---")) {
@@ -65,6 +76,7 @@ impl std::ops::Index<&str> for Fields<'_> {
 
 struct Reader<'o> {
     decoder: Decoder,
+    default_period: SloPeriod,
     options: &'o ParseOptions,
     ids: BTreeSet<String>,
 }
@@ -104,8 +116,11 @@ impl Reader<'_> {
     }
 
     fn slo(&mut self, node: &Node, service: &str, mut labels: Texts) -> Option<Slo> {
-        let slo =
-            self.fields(node, "an SLO", &["name", "objective", "description", "labels", "sli", "alerting"]);
+        let slo = self.fields(
+            node,
+            "an SLO",
+            &["name", "objective", "period", "description", "labels", "sli", "alerting"],
+        );
         let name = self.name(&slo, "name");
         let objective = slo["objective"].float().filter(|percent| *percent > 0.0 && *percent < 100.0);
         if objective.is_none() {
@@ -117,16 +132,20 @@ impl Reader<'_> {
         let alerting = self.fields(
             &slo["alerting"],
             "alerting",
-            &["name", "labels", "annotations", "page_alert", "ticket_alert"],
+            &["name", "labels", "annotations", "page_alert", "ticket_alert", "no_data_alert"],
         );
         let alerts = ["page_alert", "ticket_alert"].map(|key| self.alert(&alerting, key));
+        let no_data = self.no_data_alert(&alerting["no_data_alert"], alerts.iter().any(Option::is_some));
         let slo = Slo {
             service: service.to_owned(),
             name,
+            description: self.decoder.text(&slo["description"]).trim().to_owned(),
+            period: self.period(&slo["period"]),
             objective: objective?,
             labels,
             indicator: indicator?,
             alerts,
+            no_data,
         };
         if !self.ids.insert(slo.id()) {
             self.decoder.error(node, format!("the SLO {} is defined twice", slo.id()));
@@ -145,6 +164,16 @@ impl Reader<'_> {
         name
     }
 
+    fn period(&mut self, node: &Node) -> SloPeriod {
+        if node.kind == Kind::Null {
+            return self.default_period;
+        }
+        SloPeriod::from_ms(self.decoder.duration(node)).unwrap_or_else(|error| {
+            self.decoder.error(node, error);
+            self.default_period
+        })
+    }
+
     fn labels(&mut self, node: &Node) -> Texts {
         let labels = self.decoder.texts(node);
         for name in labels.keys().filter(|name| name.is_empty() || name.starts_with("__")) {
@@ -153,7 +182,7 @@ impl Reader<'_> {
         labels
     }
 
-    fn indicator(&mut self, node: &Node) -> Option<Indicator> {
+    fn indicator(&mut self, node: &Node) -> Option<Indicator<String>> {
         let sli = self.fields(node, "sli", &["events", "raw"]);
         match ["events", "raw"].map(|key| sli[key].kind != Kind::Null) {
             [true, false] => {
@@ -177,13 +206,13 @@ impl Reader<'_> {
 
     fn query(&mut self, fields: &Fields<'_>, key: &str) -> String {
         let template = self.decoder.text(&fields[key]);
-        if let Err(error) = super::query(&template, "5m", self.options) {
+        if let Err(error) = parse_query(&template, "5m", self.options) {
             self.decoder.error(&fields[key], format!("{key}: {error}"));
         }
         template
     }
 
-    fn alert(&mut self, alerting: &Fields<'_>, key: &str) -> Option<BurnRateAlert> {
+    fn alert(&mut self, alerting: &Fields<'_>, key: &str) -> Option<AlertSettings> {
         let own = self.fields(&alerting[key], key, &["disable", "labels", "annotations"]);
         if self.decoder.bool(&own["disable"]) {
             return None;
@@ -193,9 +222,32 @@ impl Reader<'_> {
             self.decoder
                 .error(&alerting["name"], format!("alerting requires a name unless {key} is disabled"));
         }
+        Some(self.alert_settings(name, &[alerting, &own]))
+    }
+
+    /// An SLO whose other alerts are disabled gets this one only by naming it.
+    fn no_data_alert(&mut self, node: &Node, has_other_alerts: bool) -> Option<NoDataAlert> {
+        let own = self.fields(node, "no_data_alert", &["disable", "window", "for", "labels", "annotations"]);
+        if self.decoder.bool(&own["disable"]) || (node.kind == Kind::Null && !has_other_alerts) {
+            return None;
+        }
+
+        let mut duration = |key: &str, default: i64| {
+            if own[key].kind == Kind::Null { default } else { self.decoder.duration(&own[key]) }
+        };
+        let window = duration("window", NO_DATA_WINDOW);
+        let hold = duration("for", NO_DATA_HOLD);
+        if window <= 0 {
+            self.decoder.error(&own["window"], "window must be a positive duration");
+        }
+        Some(NoDataAlert { settings: self.alert_settings(NO_DATA_ALERT.to_owned(), &[&own]), window, hold })
+    }
+
+    /// The labels and annotations of later `levels` override those of earlier ones.
+    fn alert_settings(&mut self, name: String, levels: &[&Fields<'_>]) -> AlertSettings {
         let [labels, annotations] = ["labels", "annotations"].map(|kind| {
             let mut all = Texts::new();
-            for node in [&alerting[kind], &own[kind]] {
+            for node in levels.iter().map(|level| &level[kind]) {
                 let texts = if kind == "labels" { self.labels(node) } else { self.decoder.texts(node) };
                 for error in texts.values().filter_map(|text| Text::new(&name, text).err()) {
                     self.decoder.error(node, error);
@@ -204,6 +256,6 @@ impl Reader<'_> {
             }
             all
         });
-        Some(BurnRateAlert { name, labels, annotations })
+        AlertSettings { name, labels, annotations }
     }
 }

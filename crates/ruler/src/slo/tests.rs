@@ -20,7 +20,7 @@ slos:
 
 fn expand(text: &str) -> Result<String, String> {
     let options = ParseOptions::default();
-    let slos = parse_slos(text, &options).map_err(|errors| errors.join("\n"))?;
+    let slos = parse_slos(text, SloPeriod::default(), &options).map_err(|errors| errors.join("\n"))?;
     let rules: String =
         slos.iter().map(|slo| slo.rules(RuleScope::Local, &options).unwrap().to_yaml(0)).collect();
     crate::parse(&format!("groups:\n{rules}"), false, &options).unwrap();
@@ -44,6 +44,8 @@ fn errors_name_their_position() {
         ("page_alert", "page", "13:5: unknown field \"page\" in alerting"),
         ("name: Burn", "labels: {}", "12:5: alerting requires a name"),
         ("critical", "'{{ x'", "13:26: template"),
+        ("99.9", "99.9\n  period: 14d", "7:11: the period must be 7d, 28d or 30d"),
+        ("page_alert: {", "no_data_alert: {window: 0s, ", "13:29: window must be a positive duration"),
         ("shop", "a\"b", "2:10: service is required, and may contain only"),
         ("prometheus/v1", "v2", "1:1: expected `version: prometheus/v1`"),
     ] {
@@ -66,9 +68,73 @@ fn a_damaged_file_is_rejected_or_expands_to_valid_rules() {
 }
 
 #[test]
+fn a_period_has_the_names_and_limits_of_sloth() {
+    for (period, name, limit) in [("7d", "1w", "3.5"), ("4w", "4w", "5.6"), ("30d", "30d", "6")] {
+        let rules = expand(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
+        assert!(rules.contains(&format!("record: \"slo:sli_error:ratio_rate{name}\"")), "{rules}");
+        assert!(rules.contains(&format!("> {limit} * 0.001")), "{rules}");
+    }
+}
+
+#[test]
+fn the_no_data_alert_is_routed_like_the_most_urgent_other_one() {
+    let severities = |alerting: &str| {
+        let options = ParseOptions::default();
+        let text =
+            FILE.replace("page_alert: {labels: {severity: critical}}", &alerting.replace("; ", "\n    "));
+        let slo = parse_slos(&text, SloPeriod::default(), &options).unwrap().remove(0);
+        let rules = slo.rules(RuleScope::Local, &options).unwrap().rules;
+        let rule = rules.into_iter().find(|rule| rule.alert == "SLOMetricAbsent")?;
+        Some(rule.labels.into_values().collect::<Vec<_>>().join(" "))
+    };
+    let disabled = "page_alert: {disable: true}; ticket_alert: {disable: true}";
+
+    assert_eq!(severities("page_alert: {labels: {severity: a}}").unwrap(), "a page");
+    assert_eq!(severities("page_alert: {disable: true}; labels: {severity: b}").unwrap(), "b ticket");
+    assert_eq!(
+        severities("labels: {severity: b}; no_data_alert: {labels: {severity: c}}").unwrap(),
+        "c page"
+    );
+    assert_eq!(severities(&format!("{disabled}; no_data_alert: {{for: 0s}}")).unwrap(), "page");
+    assert_eq!(severities(disabled), None);
+    assert_eq!(severities("no_data_alert: {disable: true}"), None);
+}
+
+#[test]
+fn a_ratio_as_objective_and_a_guard_that_invents_events_are_warnings() {
+    let warnings = |from, to| {
+        let options = ParseOptions::default();
+        parse_slos(&FILE.replace(from, to), SloPeriod::default(), &options).unwrap()[0]
+            .warnings(&options)
+            .join("; ")
+    };
+
+    assert!(warnings("99.9", "0.999").starts_with("SLO shop-errors: objective is a percentage"));
+    assert!(
+        warnings("[{{.window}}]))", "[{{.window}}])) or vector(1)").contains("`or vector(1)` is ignored")
+    );
+    assert_eq!(warnings("# a comment", "or vector(0)"), "");
+}
+
+#[test]
+fn the_revision_depends_only_on_the_meaning_of_the_queries() {
+    let revision = |from, to| {
+        let options = ParseOptions::default();
+        parse_slos(&FILE.replace(from, to), SloPeriod::default(), &options).unwrap()[0]
+            .revision(&options)
+            .unwrap()
+    };
+
+    // It is stored: another value takes all recorded counts out of their budgets.
+    assert_eq!(revision("99.9", "99"), 423_249_520_154);
+    assert_eq!(revision("'500'", " '500' "), revision("99.9", "99"));
+    assert_ne!(revision("'500'", "'503'"), revision("99.9", "99"));
+}
+
+#[test]
 fn the_interval_divides_a_minute() {
     let options = ParseOptions::default();
-    let slo = parse_slos(FILE, &options).unwrap().remove(0);
+    let slo = parse_slos(FILE, SloPeriod::default(), &options).unwrap().remove(0);
     let interval = |interval| {
         slo.group("f", RuleScope::Global, Defaults { interval, query_offset: 0 }, &options).unwrap().interval
     };

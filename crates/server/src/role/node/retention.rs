@@ -10,7 +10,7 @@ use config::flags::ServeFlags;
 use ingest::Ingest;
 use model::seam::Clock;
 use model::watermark::Watermark;
-use model::{TenantId, size, time};
+use model::{MatchOp, Matcher, TenantId, size, time};
 use replication::{Replication, SelectorTable, SeriesSelector};
 
 use crate::role::rules::coordination::PREFIX;
@@ -40,7 +40,7 @@ pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<Strin
     time.into_iter().chain(limit.map(|limit| ("retention-size".to_owned(), limit))).collect()
 }
 
-/// The retention rules of the file.
+/// The retention rules of the file, and the minimum that its SLOs need.
 pub(in crate::role) fn rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let row = |mut rule: config::RetentionRule| {
         let watermarks =
@@ -48,7 +48,15 @@ pub(in crate::role) fn rules(loaded: &LoadedConfig, default_tenant: &TenantId) -
         rule.matchers.extend(watermarks);
         (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms)
     };
-    SelectorTable(loaded.isobar.retention_rules(default_tenant).into_iter().map(row).collect())
+    let mut rows: Vec<_> = loaded.isobar.retention_rules(default_tenant).into_iter().map(row).collect();
+
+    if loaded.has_slos()
+        && let Ok(of_slo) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
+    {
+        let series = SeriesSelector { tenant: Some(default_tenant.clone()), matchers: vec![of_slo] };
+        rows.push(replication::minimum_retention(series, ruler::SLO_RETENTION));
+    }
+    SelectorTable(rows)
 }
 
 /// Logs the retention at startup: the `requested` one, which the cluster may not have applied yet, or else the cluster's.

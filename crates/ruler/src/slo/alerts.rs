@@ -1,0 +1,169 @@
+//! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid indicator.
+
+use promql::ast::Selector;
+
+use super::counting::{presence, selector_text};
+use super::rules::{ABSENT, INVALID, RATIO, texts};
+use super::{AlertSettings, MINUTE, NoDataAlert, SLO_ID_LABEL, Slo, SloPeriod, Texts};
+use crate::{RuleScope, RuleSpec};
+
+/// Pyrra's name for it.
+pub(super) const NO_DATA_ALERT: &str = "SLOMetricAbsent";
+const INVALID_ALERT: &str = "SLOIndicatorInvalid";
+/// The `for` of [`INVALID_ALERT`], ms.
+const INVALID_HOLD: i64 = 15 * MINUTE;
+
+const SEVERITY_LABEL: &str = "sloth_severity";
+const SEVERITIES: [&str; 2] = ["page", "ticket"];
+/// For each severity, the pairs of windows that must both exceed a burn rate.
+const WINDOWS: [[[&str; 2]; 2]; 2] = [[["5m", "1h"], ["30m", "6h"]], [["2h", "1d"], ["6h", "3d"]]];
+
+const SERVICE: &str = "{{ $labels.sloth_service }}";
+const NAME: &str = "{{ $labels.sloth_slo }}";
+
+impl SloPeriod {
+    /// The limits for [`WINDOWS`]. They are Sloth's: built in for 28 and 30 days, and from its example for 7.
+    fn burn_rate_limits(self) -> [[f64; 2]; 2] {
+        match self {
+            Self::Week => [[13.44, 3.5], [1.4, 0.98]],
+            Self::FourWeeks => [[13.44, 5.6], [2.8, 28.0 / 30.0]],
+            Self::Month => [[14.4, 6.0], [3.0, 1.0]],
+        }
+    }
+}
+
+/// A template that expands to `text`.
+fn literal(text: &str) -> String {
+    if text.contains("{{") { format!("{{{{ {} }}}}", golang::quote(text)) } else { text.to_owned() }
+}
+
+impl Slo {
+    /// `traffic` has samples as long as the service reports.
+    pub(super) fn alerting_rules(&self, scope: RuleScope, traffic: &[Selector]) -> Vec<RuleSpec> {
+        let own = self.matchers(scope);
+        let mut rules: Vec<RuleSpec> = (0..SEVERITIES.len())
+            .filter_map(|severity| self.burn_rate_rule(severity, &own, traffic))
+            .collect();
+        if let Some(alert) = self.no_data.as_ref().filter(|_| !traffic.is_empty()) {
+            rules.push(self.no_data_rule(alert, &own, traffic));
+        }
+        rules.extend(self.invalid_rule(&own));
+        rules
+    }
+
+    /// The labels and runbook of the first of `severities` that is enabled, for an alert that is to reach the same people.
+    fn routed_like(&self, severities: [usize; 2], name: &str) -> Option<AlertSettings> {
+        let (severity, alert) =
+            severities.into_iter().find_map(|severity| Some((severity, self.alerts[severity].as_ref()?)))?;
+        let mut labels = texts(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
+        labels.extend(alert.labels.clone());
+        let mut annotations = alert.annotations.clone();
+        annotations.retain(|name, _| name.starts_with("runbook"));
+        Some(AlertSettings { name: name.to_owned(), labels, annotations })
+    }
+
+    /// The `settings` override the default `severity` and `annotations`.
+    fn alerting_rule(
+        &self,
+        settings: &AlertSettings,
+        severity: &str,
+        mut annotations: Texts,
+        expr: String,
+    ) -> RuleSpec {
+        let url = format!("{{{{ $externalURL }}}}/slos?slo={SLO_ID_LABEL}%3D{}", self.id());
+        annotations.insert("slo_url".to_owned(), url);
+        if !self.description.is_empty() {
+            annotations.insert("slo_description".to_owned(), literal(&self.description));
+        }
+        annotations.extend(settings.annotations.clone());
+
+        let mut labels = texts(&[(SEVERITY_LABEL, severity)]);
+        labels.extend(settings.labels.clone());
+        RuleSpec { alert: settings.name.clone(), expr, labels, annotations, ..RuleSpec::default() }
+    }
+
+    fn burn_rate_rule(&self, severity: usize, own: &str, traffic: &[Selector]) -> Option<RuleSpec> {
+        let settings = self.alerts[severity].as_ref()?;
+        let budget = self.budget();
+        let limits = self.period.burn_rate_limits()[severity];
+        let condition = |(limit, windows): (f64, [&str; 2])| {
+            let exceeds = |window| {
+                format!("max without (sloth_window) ({RATIO}{window}{{{own}}} > {limit} * {budget})")
+            };
+            format!("({})", windows.map(exceeds).join(" and "))
+        };
+        let conditions: Vec<String> = limits.into_iter().zip(WINDOWS[severity]).map(condition).collect();
+
+        let annotations = burn_rate_annotations(SEVERITIES[severity], budget);
+        let mut rule =
+            self.alerting_rule(settings, SEVERITIES[severity], annotations, conditions.join(" or "));
+        if self.no_data.is_some() {
+            keep_firing_without_data(&mut rule, own, traffic);
+        }
+        Some(rule)
+    }
+
+    fn no_data_rule(&self, alert: &NoDataAlert, own: &str, traffic: &[Selector]) -> RuleSpec {
+        let mut settings = alert.settings.clone();
+        if let Some(mut inherited) = self.routed_like([0, 1], &settings.name) {
+            inherited.labels.extend(settings.labels);
+            inherited.annotations.extend(settings.annotations);
+            settings = inherited;
+        }
+
+        let selectors: Vec<String> = traffic.iter().map(selector_text).collect();
+        let summary = format!(
+            "The SLO {NAME} of {SERVICE} has no data: no series matches {}",
+            literal(&selectors.join(" or "))
+        );
+        let expr = format!("{ABSENT}{{{own}}} == 1");
+        let rule = self.alerting_rule(&settings, SEVERITIES[0], texts(&[("summary", &summary)]), expr);
+        RuleSpec { hold: alert.hold, ..rule }
+    }
+
+    fn invalid_rule(&self, own: &str) -> Option<RuleSpec> {
+        let settings = self.routed_like([1, 0], INVALID_ALERT)?;
+        let problem = "{{ if eq $labels.sloth_problem \"unmatched_errors\" }}the labels of its errors match no total\
+                       {{ else }}its error ratio is below 0 or above 1{{ end }}";
+        let summary = format!("The queries of the SLO {NAME} of {SERVICE} are wrong: {problem}");
+        let expr = format!("{INVALID}{{{own}}}");
+        let rule = self.alerting_rule(&settings, SEVERITIES[1], texts(&[("summary", &summary)]), expr);
+        Some(RuleSpec { hold: INVALID_HOLD, ..rule })
+    }
+}
+
+/// `$value` is the error ratio of the short window, as in Sloth, or 0 while the alert fires without data.
+fn burn_rate_annotations(severity: &str, budget: f64) -> Texts {
+    // Templates have no arithmetic.
+    let divided =
+        format!(r#"{{{{ printf "vector(%g / {budget})" $value | query | first | value | printf "%.1f" }}}}"#);
+    let burn_rate =
+        |unknown: &str| format!("{{{{ if gt $value 0.0 }}}}{divided}{{{{ else }}}}{unknown}{{{{ end }}}}");
+    let headline = format!("{SERVICE} is using the error budget of {NAME} too fast");
+    texts(&[
+        ("title", &format!("({severity}) {headline}")),
+        (
+            "summary",
+            &format!("{headline}: burn rate {}", burn_rate("unknown, as its metrics have disappeared")),
+        ),
+        ("burn_rate", &burn_rate("unknown")),
+    ])
+}
+
+/// The windows of a failing service empty when it dies, which must not resolve its alert.
+fn keep_firing_without_data(rule: &mut RuleSpec, own: &str, traffic: &[Selector]) {
+    // This ends before the shortest window has too few samples for a rate, and begins again once it has enough.
+    let Some(reports) = presence(traffic, 2 * MINUTE, MINUTE) else { return };
+
+    let severity =
+        rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote(severity)).unwrap_or_default();
+    let name = golang::quote(&rule.alert);
+    let firing =
+        format!(r#"ALERTS{{{own}, alertname={name}, alertstate="firing", {SEVERITY_LABEL}={severity}}}"#);
+    let added: Vec<String> = rule.labels.keys().map(|name| golang::quote(name)).collect();
+    rule.expr = format!(
+        "{} or ignoring (alertname, {}) (0 * max without (alertstate) ({firing}) unless on () {reports})",
+        rule.expr,
+        added.join(", ")
+    );
+}

@@ -1,0 +1,489 @@
+//! Evaluates SLOs over samples in memory: the budget against the true counts, its history, and the alerts.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use engine::{EvalContext, Series, Value};
+use futures::executor::block_on;
+use model::seam::fake::MemorySource;
+use model::seam::{BoxFuture, QueryBudget};
+use model::{Failure, Histogram, Labels, Matcher, StepGrid, TenantId, TimeRange, stale_nan};
+use parking_lot::Mutex;
+use promql::ParseOptions;
+use serde_json::{Value as Json, json};
+
+use super::history::{Change, Store, Update};
+use super::rules::{ERRORS, EVENTS, REVISION};
+use super::{DAY, HOUR, MINUTE, SloPeriod, parse_slos};
+use crate::{
+    AlertState, Defaults, EvaluationTime, Group, RuleScope, RuleState, SampleValue, Step,
+    TemplateEnvironment, TemplateQueryResults, step,
+};
+
+const START: i64 = 20_000 * DAY;
+const SCRAPE: i64 = 30_000;
+const FAILED: &str = r#"sum(rate(requests{code="500"}[W]))"#;
+const TOTAL: &str = "sum(rate(requests[W]))";
+const ALL_MINUS_GOOD: &str = r#"sum(rate(requests[W])) - sum(rate(requests{code="200"}[W]))"#;
+const REMAINING: &str = "slo:period_error_budget_remaining:ratio";
+
+fn labels(text: &str) -> Labels {
+    promql::parse_metric(text, &ParseOptions::default()).unwrap()
+}
+
+/// An objective of 99 % over a week.
+fn group_of(sli: &Json) -> Group {
+    let alerting = json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}});
+    let slo = json!({"name": "slo", "objective": 99, "period": "7d", "sli": sli, "alerting": alerting});
+    let file = json!({"version": "prometheus/v1", "service": "shop", "labels": {"team": "a"}, "slos": [slo]});
+    let options = ParseOptions::default();
+    let slos =
+        parse_slos(&file.to_string().replace("[W", "[{{.window}}"), SloPeriod::default(), &options).unwrap();
+    slos[0].group("f", RuleScope::Local, Defaults { interval: MINUTE, query_offset: 0 }, &options).unwrap()
+}
+
+fn events(errors: &str, total: &str) -> Group {
+    group_of(&json!({"events": {"error_query": errors, "total_query": total}}))
+}
+
+#[derive(Default)]
+struct Memory {
+    series: Mutex<BTreeMap<Labels, BTreeMap<i64, SampleValue>>>,
+}
+
+impl Memory {
+    fn put(&self, labels: &Labels, time: i64, value: SampleValue) {
+        self.series.lock().entry(labels.clone()).or_default().entry(time).or_insert(value);
+    }
+
+    /// A counter that is scraped in these minutes after [`START`].
+    fn scrape(&self, series: &str, minutes: std::ops::Range<i64>, per_scrape: f64) {
+        let series = labels(series);
+        for scrape in minutes.start * 2..minutes.end * 2 {
+            self.put(&series, START + scrape * SCRAPE, SampleValue::Float(scrape as f64 * per_scrape));
+        }
+    }
+
+    fn expire(&self, metric: &str, before: i64) {
+        let mut series = self.series.lock();
+        for (_, samples) in series.iter_mut().filter(|(labels, _)| labels.metric_name() == metric) {
+            samples.retain(|time, _| *time >= before);
+        }
+    }
+
+    fn query(&self, expr: &str, grid: StepGrid, is_instant: bool) -> Value {
+        let tree = promql::parse(expr, &ParseOptions::default()).unwrap();
+        let mut source = MemorySource::new();
+        let series = self.series.lock();
+        for (labels, samples) in series.iter().filter(|(labels, _)| expr.contains(labels.metric_name())) {
+            for (time, value) in samples.range(..=grid.end()) {
+                match value {
+                    SampleValue::Float(value) => source.push(labels, *time, *value),
+                    SampleValue::Histogram(value) => source.push_histogram(labels, *time, Arc::clone(value)),
+                }
+            }
+        }
+        let context = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+        engine::evaluate(&tree, grid, &source, &EvalContext { is_instant, ..context }).unwrap().value
+    }
+
+    fn instant(&self, expr: &str, time: i64) -> Vec<crate::Sample> {
+        crate::vector(self.query(expr, StepGrid::instant(time), true)).unwrap()
+    }
+
+    fn value(&self, expr: &str, time: i64) -> Option<f64> {
+        self.instant(expr, time).first().map(|sample| sample.value.float())
+    }
+
+    /// Evaluates the rules whose name is `selected`, and returns the annotations of the firing alerts by name and severity.
+    fn run(
+        &self,
+        group: &Group,
+        states: &mut Vec<RuleState>,
+        time: i64,
+        selected: impl Fn(&str) -> bool,
+    ) -> BTreeMap<String, Labels> {
+        states.resize(group.rules.len(), RuleState { restored: true, ..RuleState::default() });
+        let around = TemplateEnvironment { external_url: "http://isobar".into(), ..Default::default() };
+        for (rule, state) in group.rules.iter().zip(&mut *states).filter(|(rule, _)| selected(&rule.name)) {
+            let result = self.instant(&rule.expr, time);
+            let moment = EvaluationTime { slot: time, resend_delay: 0, coverage: None };
+            let mut answers = TemplateQueryResults::new();
+            let outcome = loop {
+                match step(group, rule, state, moment, &result, &around, &answers) {
+                    Step::Done(outcome) => break outcome,
+                    Step::Asks(queries) => {
+                        answers.extend(
+                            queries.iter().map(|query| (query.clone(), Ok(self.instant(query, time)))),
+                        );
+                    }
+                }
+            };
+            assert_eq!(outcome.error, None, "{}", rule.name);
+
+            *state = outcome.state;
+            state.series = Arc::new(outcome.samples.iter().map(|(labels, _)| labels.clone()).collect());
+            outcome.samples.into_iter().for_each(|(labels, value)| self.put(&labels, time, value));
+            outcome.ended.iter().for_each(|labels| self.put(labels, time, SampleValue::Float(stale_nan())));
+        }
+
+        let alerts = states.iter().flat_map(|state| &state.alerts);
+        let firing = alerts.filter(|(_, alert)| alert.state == AlertState::Firing);
+        let key = |labels: &Labels| {
+            format!("{} {}", labels.get("alertname").unwrap(), labels.get("sloth_severity").unwrap())
+        };
+        firing.map(|(labels, alert)| (key(labels), alert.annotations.clone())).collect()
+    }
+
+    /// Evaluates the counts in these minutes after [`START`].
+    fn count(&self, group: &Group, minutes: impl Iterator<Item = i64>) {
+        let mut states = Vec::new();
+        for minute in minutes {
+            self.run(group, &mut states, START + minute * MINUTE, |name| {
+                [EVENTS, ERRORS, REVISION].contains(&name)
+            });
+        }
+    }
+
+    /// Updates the counts up to `end` in several ranges. Returns how many samples that wrote.
+    fn recount(&self, group: &Group, mut end: i64) -> usize {
+        let history = group.slo.as_ref().unwrap();
+        let start =
+            block_on(history.first_complete_time(self, TimeRange { after: START - HOUR, until: end }))
+                .unwrap();
+        let length = (end - start) / MINUTE / 3 * MINUTE;
+        let mut samples = 0;
+        while end > start {
+            let grid = StepGrid::range(start.max(end - length), end, MINUTE);
+            samples += block_on(history.update(self, group, Update::EXACT_COUNTS, grid)).unwrap().samples;
+            end = grid.start;
+        }
+        samples
+    }
+
+    fn remaining(&self, group: &Group, time: i64) -> Option<f64> {
+        let before = self.series.lock().clone();
+        self.run(group, &mut Vec::new(), time, |name| name.ends_with("rate1w") || name == REMAINING);
+        let remaining = self.value(REMAINING, time);
+        *self.series.lock() = before;
+        remaining
+    }
+
+    #[track_caller]
+    fn assert_error_ratio(&self, group: &Group, time: i64, ratio: f64, case: &str) {
+        let found = self.remaining(group, time).map(|remaining| (1.0 - remaining) * 0.01);
+        assert!(
+            found.is_some_and(|found| (found - ratio).abs() < 1e-9),
+            "{case}: {found:?} instead of {ratio}"
+        );
+    }
+}
+
+impl Store for Memory {
+    fn evaluate<'a>(&'a self, expr: &'a str, grid: StepGrid) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
+        let Value::Matrix(series) = self.query(expr, grid, false) else { panic!("{expr}") };
+        Box::pin(async { Ok(series) })
+    }
+
+    fn read_local<'a>(
+        &'a self,
+        expr: &'a str,
+        grid: StepGrid,
+    ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
+        self.evaluate(expr, grid)
+    }
+
+    fn may_have_samples(
+        &self,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+    ) -> BoxFuture<'_, Result<bool, Failure>> {
+        let found = self.series.lock().iter().any(|(labels, samples)| {
+            let matches = |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default());
+            selectors.iter().any(|matchers| matchers.iter().all(matches))
+                && samples.keys().any(|time| range.contains(*time))
+        });
+        Box::pin(async move { Ok(found) })
+    }
+
+    fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
+        for (labels, samples) in change.series {
+            if let (Some(range), Some(stored)) = (change.replaced, self.series.lock().get_mut(&labels)) {
+                stored.retain(|time, _| !range.contains(*time));
+            }
+            samples
+                .iter()
+                .for_each(|sample| self.put(&labels, sample.timestamp, SampleValue::Float(sample.value)));
+        }
+        Box::pin(async { Ok(()) })
+    }
+}
+
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: i64) -> i64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as i64 % bound
+    }
+}
+
+/// The minutes with traffic in [`simulate_service`]. The service is idle afterwards, so that every event has counted fully.
+const BUSY_MINUTES: i64 = 200;
+const ALL_MINUTES: i64 = BUSY_MINUTES + 10;
+
+/// Stores two instances with idle times, restarts and gaps of up to `max_gap` minutes. Returns their true error ratio.
+fn simulate_service(memory: &Memory, random: &mut Random, max_gap: i64, is_native: bool) -> f64 {
+    let mut totals = [0.0; 2];
+    for instance in 0..2 {
+        let series =
+            ["200", "500"].map(|code| labels(&format!("requests{{code='{code}', instance='{instance}'}}")));
+        let mut counters = [100.0; 2];
+        let mut time = START + random.below(SCRAPE);
+        while time < START + ALL_MINUTES * MINUTE {
+            for (labels, count) in series.iter().zip(counters) {
+                let histogram =
+                    Histogram { count, zero_count: count, zero_threshold: 1.0, ..Histogram::default() };
+                let value = if is_native {
+                    SampleValue::Histogram(histogram.into())
+                } else {
+                    SampleValue::Float(count)
+                };
+                memory.put(labels, time, value);
+            }
+
+            let left = (START + BUSY_MINUTES * MINUTE - time) / SCRAPE;
+            let scrapes = if left > 2 && random.below(40) == 0 {
+                2 + random.below((2 * max_gap).min(left) - 2)
+            } else {
+                1
+            };
+            if scrapes > 1 && random.below(2) == 0 {
+                series
+                    .iter()
+                    .for_each(|labels| memory.put(labels, time + SCRAPE, SampleValue::Float(stale_nan())));
+            }
+            // A restart shows only if the counters come back lower.
+            let restarts = counters.iter().all(|count| *count > 20.0)
+                && random.below(if scrapes > 1 { 3 } else { 60 }) == 0;
+            let is_idle = left <= 0 || time / (20 * MINUTE) % 3 == 0;
+            for code in 0..2 {
+                let most = if restarts { 20 } else { [200, 4][code] * scrapes * scrapes };
+                let added = if is_idle { 0.0 } else { random.below(most) as f64 };
+                counters[code] = added + if restarts { 0.0 } else { counters[code] };
+                totals[code] += added;
+            }
+            time += scrapes * SCRAPE;
+        }
+    }
+    totals[1] / (totals[0] + totals[1])
+}
+
+/// The same indicator in the spellings of Sloth's users.
+fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
+    let errors = [FAILED, ALL_MINUS_GOOD][random.below(2) as usize];
+    let error_guards = ["Q", "Q or vector(0)", "(Q) OR on() vector(1)", "clamp_min(Q, 0)"];
+    let total_guards = [
+        "Q",
+        "Q or vector(1)",
+        "(Q > 0) or on() vector(1)",
+        "clamp_min(Q, 1)",
+        "Q + 0.5",
+        "sum(Q or absent(requests))",
+    ];
+    let mut guard = |guards: &[&str], query: &str| {
+        let query = if is_native {
+            query.replace("sum(", "histogram_count(sum(").replace("]))", "])))")
+        } else {
+            query.into()
+        };
+        guards[random.below(guards.len() as i64) as usize].replace('Q', &query)
+    };
+    let (errors, total) = (guard(&error_guards, errors), guard(&total_guards, TOTAL));
+    if random.below(3) == 0 {
+        (errors.replace("rate(", "increase("), total.replace("rate(", "increase("))
+    } else {
+        (errors, total)
+    }
+}
+
+#[test]
+fn evaluations_count_every_event_across_gaps_resets_and_guards() {
+    for seed in 0..8 {
+        let (memory, mut random, is_native) = (Memory::default(), Random(seed), seed % 4 == 3);
+        let truth = simulate_service(&memory, &mut random, 55, is_native);
+        let (errors, total) = random_indicator(&mut random, is_native);
+        let group = events(&errors, &total);
+        let end = START + ALL_MINUTES * MINUTE;
+
+        memory.count(&group, -20..=ALL_MINUTES);
+        memory.assert_error_ratio(&group, end, truth, &format!("seed {seed}: {errors} / {total}"));
+        assert_eq!(memory.recount(&group, end), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn the_history_counts_every_event_whatever_was_recorded_before() {
+    for seed in 100..116 {
+        let (memory, mut random, is_native) = (Memory::default(), Random(seed), seed % 5 == 0);
+        let truth = simulate_service(&memory, &mut random, 150, is_native);
+        let (errors, total) = random_indicator(&mut random, is_native);
+        let group = events(&errors, &total);
+        let end = START + ALL_MINUTES * MINUTE;
+
+        let outage = 10 + random.below(60);
+        let evaluated = (0..100).filter(|minute| !(outage..outage + 25).contains(minute));
+        match seed % 4 {
+            0 => {}
+            1 => memory.count(&group, evaluated),
+            2 => memory.count(&events(&total.replace("requests", "requests{code='200'}"), &total), evaluated),
+            _ => memory.count(&events(&errors.replace("sum(", "sum by (code) ("), &total), evaluated),
+        }
+        memory.recount(&group, end);
+        memory.assert_error_ratio(&group, end, truth, &format!("seed {seed}: {errors} / {total}"));
+        assert_eq!(memory.recount(&group, end), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn counts_of_other_queries_that_cannot_be_recomputed_leave_the_budget_until_the_edit_is_reverted() {
+    let memory = Memory::default();
+    for (code, per_scrape) in [("200", 89.0), ("404", 10.0), ("500", 1.0)] {
+        memory.scrape(&format!("requests{{code='{code}'}}"), 0..120, per_scrape);
+    }
+    let (first, corrected) = (events(ALL_MINUS_GOOD, TOTAL), events(FAILED, TOTAL));
+    let end = START + 120 * MINUTE;
+    memory.recount(&first, end);
+    // As an earlier version has left them.
+    memory.expire(REVISION, end + 1);
+    memory.expire("requests", START + HOUR);
+    memory.recount(&first, end);
+    let recorded = memory.value(EVENTS, START + 30 * MINUTE);
+
+    assert!(block_on(corrected.slo.as_ref().unwrap().has_other_revision(&memory, end)).unwrap());
+    memory.recount(&corrected, end);
+    memory.assert_error_ratio(&corrected, end, 0.01, "corrected");
+    assert!(recorded.is_some());
+    assert_eq!(memory.value(EVENTS, START + 30 * MINUTE), recorded);
+
+    memory.recount(&first, end);
+    memory.assert_error_ratio(&first, end, 0.11, "reverted");
+    assert!(!block_on(first.slo.as_ref().unwrap().has_other_revision(&memory, end)).unwrap());
+}
+
+#[test]
+fn buckets_that_expired_before_their_count_are_no_outage() {
+    let memory = Memory::default();
+    memory.scrape("latency_count", 1_380..1_500, 100.0);
+    memory.scrape("latency_bucket{le='1.0'}", 1_440..1_500, 98.0);
+    let total = "sum(rate(latency_count[W]))";
+    let group = events(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
+
+    memory.recount(&group, START + DAY + HOUR);
+    memory.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
+}
+
+#[test]
+fn absent_operands_and_other_spellings_of_bounds_hide_no_errors() {
+    let memory = Memory::default();
+    memory.scrape("requests{code='500'}", 0..10, 10.0);
+    memory.scrape("latency_count{job='a'}", 0..10, 10.0);
+    memory.scrape("latency_bucket{job='a', le='1.0'}", 0..10, 5.0);
+    memory.scrape("latency_bucket{job='a', le='1e+06'}", 0..10, 8.0);
+    let slow = |bound: &str| {
+        let errors = format!("rate(latency_count[W]) - ignoring (le) rate(latency_bucket{{le{bound}}}[W])");
+        events(&errors, "rate(latency_count[W])")
+    };
+    let raw = r#"1 - sum(rate(requests{code="200"}[W])) / sum(rate(requests[W]))"#;
+
+    for (group, ratio) in [
+        (events(ALL_MINUS_GOOD, TOTAL), 1.0),
+        (events(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
+        (group_of(&json!({"raw": {"error_ratio_query": raw}})), 1.0),
+        (slow("='1'"), 0.5),
+        (slow("=~'1|2'"), 0.5),
+        (slow("='1000000'"), 0.2),
+    ] {
+        let rule = group.rules.iter().find(|rule| rule.name.ends_with("ratio_rate5m")).unwrap();
+        let found = memory.value(&rule.expr, START + 9 * MINUTE);
+        assert!(found.is_some_and(|found| (found - ratio).abs() < 1e-9), "{found:?}: {}", rule.expr);
+    }
+}
+
+/// Leaves out the rules that are slow without optimisation.
+fn is_quick(name: &str) -> bool {
+    !name.ends_with("rate1w") && !name.contains("coverage")
+}
+
+#[test]
+fn a_failing_service_that_dies_stays_paged_until_it_reports_again() {
+    let memory = Memory::default();
+    memory.scrape("requests{code='200'}", 0..10, 60.0);
+    memory.scrape("requests{code='500'}", 0..10, 40.0);
+    let group = events(FAILED, "sum(rate(requests[W])) or vector(1)");
+    let mut states = Vec::new();
+    let mut run = |minute: i64| memory.run(&group, &mut states, START + minute * MINUTE, is_quick);
+
+    let firing = run(9);
+    let page = &firing["Burn page"];
+    assert_eq!(page.get("summary"), Some("shop is using the error budget of slo too fast: burn rate 40.0"));
+    assert_eq!(page.get("slo_url"), Some("http://isobar/slos?slo=sloth_id%3Dshop-slo"));
+    assert!(!firing.contains_key("SLOMetricAbsent page"));
+
+    for minute in 10..60 {
+        let firing = run(minute);
+        assert!(firing.contains_key("Burn page"), "{minute}");
+        assert_eq!(firing.contains_key("SLOMetricAbsent page"), minute >= 17, "{minute}");
+    }
+    assert_eq!(run(60)["Burn page"].get("burn_rate"), Some("unknown"));
+
+    // It returns without traffic.
+    memory.scrape("requests{code='200', instance='new'}", 61..70, 0.0);
+    run(61);
+    assert!(!run(63).keys().any(|alert| alert.ends_with("page")));
+}
+
+#[test]
+fn a_service_has_no_data_however_long_it_is_gone_and_its_selectors_are_named() {
+    let memory = Memory::default();
+    memory.scrape("requests{code='200'}", 0..10, 0.0);
+    let group = events(FAILED, TOTAL);
+    let mut states = Vec::new();
+
+    memory.run(&group, &mut states, START + 5 * MINUTE, is_quick);
+    assert!(memory.run(&group, &mut states, START + 9 * MINUTE, is_quick).is_empty(), "it is idle");
+    let absent = memory.instant("slo:selector_absent:info", START + 9 * MINUTE);
+    let selectors: Vec<_> = absent.iter().map(|sample| sample.labels.get("sloth_selector")).collect();
+    assert_eq!(selectors, [Some(r#"requests{code="500"}"#)]);
+
+    memory.run(&group, &mut states, START + 400 * DAY, is_quick);
+    let firing = memory.run(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_quick);
+    let summary = firing["SLOMetricAbsent page"].get("summary");
+    assert_eq!(summary, Some("The SLO slo of shop has no data: no series matches requests"));
+}
+
+#[test]
+fn impossible_ratios_and_unmatched_errors_are_flagged() {
+    let grouped = "sum by (route) (rate(requests[W]))";
+    let grouped_errors = "sum by (route) (rate(requests{code='500'}[W]))";
+    for (errors, total, problem) in [
+        ("sum(rate(requests[W])) - sum(rate(good[W]))", TOTAL, Some("impossible_ratio")),
+        ("sum(rate(good[W]))", TOTAL, Some("impossible_ratio")),
+        (FAILED, grouped, Some("unmatched_errors")),
+        (&format!("{grouped_errors} or vector(0)"), grouped, None),
+    ] {
+        let memory = Memory::default();
+        memory.scrape("requests{code='500', route='a'}", 0..30, 10.0);
+        memory.scrape("good", 0..30, 11.0);
+        let group = events(errors, total);
+        let mut states = Vec::new();
+
+        memory.run(&group, &mut states, START + 10 * MINUTE, |_| true);
+        let end = START + 25 * MINUTE;
+        let firing = memory.run(&group, &mut states, end, |_| true);
+        let flags = memory.instant("slo:sli_invalid:info", end);
+        assert_eq!(flags.first().and_then(|flag| flag.labels.get("sloth_problem")), problem, "{errors}");
+        assert_eq!(firing.contains_key("SLOIndicatorInvalid ticket"), problem.is_some(), "{errors}");
+        assert!(memory.value(REMAINING, end).is_none_or(|remaining| remaining <= 1.0), "{errors}");
+    }
+}

@@ -1,0 +1,94 @@
+//! Expressions over the selectors of an SLO: rates that count each increment of a counter equally often, and tests for samples.
+
+use promql::ast::{Extended, MatrixSelector, Modifiers, Selector};
+use promql::{Expr, ExprKind, ParseOptions, Span};
+
+use super::MINUTE;
+use super::indicator::parse;
+
+/// The window of the rates that the budget adds up, ms.
+const COUNTED_WINDOW: i64 = 5 * MINUTE;
+
+/// `selector` without a range or modifiers.
+pub(super) fn selector_text(selector: &Selector) -> String {
+    let plain = Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() };
+    Expr { kind: ExprKind::Selector(Box::new(plain)), span: Span::default() }.to_string()
+}
+
+/// `selector` over `range_ms`, `offset_ms` before its own time.
+fn range_text(selector: &Selector, range_ms: i64, offset_ms: i64, extended: Extended) -> String {
+    let mut selector = Selector { extended, ..selector.clone() };
+    selector.modifiers.offset_ms += offset_ms;
+    let matrix = MatrixSelector { selector, selector_span: Span::default(), range_ms, range_expr: None };
+    Expr { kind: ExprKind::Matrix(Box::new(matrix)), span: Span::default() }.to_string()
+}
+
+/// An expression that is 1, without labels, if one of `selectors` has a sample in the range, and else empty. `None` without
+/// selectors.
+pub(super) fn presence(selectors: &[Selector], range_ms: i64, offset_ms: i64) -> Option<String> {
+    let present = |selector| {
+        format!("group(present_over_time({}))", range_text(selector, range_ms, offset_ms, Extended::None))
+    };
+    let tests: Vec<String> = selectors.iter().map(present).collect();
+    (!tests.is_empty()).then(|| format!("({})", tests.join(" or ")))
+}
+
+/// A query for the window `5m` whose values, taken every minute, add up to the increments of its counters. What a counter
+/// gained during a gap of up to `max_gap` ms counts when it returns.
+pub(super) fn exact_rates(query: &Expr, max_gap: i64, options: &ParseOptions) -> Result<String, String> {
+    let mut query = query.clone();
+    rewrite_rates(&mut query, Position { max_gap: Some(max_gap), may_be_histogram: false }, options)?;
+    Ok(format!("({query}) < Inf"))
+}
+
+/// What follows from the expressions around a call.
+#[derive(Clone, Copy)]
+struct Position {
+    /// `None` in a subquery, whose windows are not those of the rule.
+    max_gap: Option<i64>,
+    may_be_histogram: bool,
+}
+
+fn rewrite_rates(expr: &mut Expr, mut position: Position, options: &ParseOptions) -> Result<(), String> {
+    match &mut expr.kind {
+        ExprKind::Subquery(_) => position.max_gap = None,
+        ExprKind::Call(call) => {
+            let function = call.function.name;
+            position.may_be_histogram |= function.starts_with("histogram_");
+            if matches!(function, "rate" | "increase")
+                && let [Expr { kind: ExprKind::Matrix(matrix), .. }] = &mut call.args[..]
+            {
+                // Extrapolation would count some increments more often than others.
+                matrix.selector.extended = Extended::Anchored;
+                if let Some(max_gap) = position.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
+                    let gap = increase_in_gap(&matrix.selector, max_gap, position.may_be_histogram);
+                    let seconds = if function == "rate" { COUNTED_WINDOW / 1000 } else { 1 };
+                    *expr = parse(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
+                }
+                return Ok(());
+            }
+        }
+        _ => {}
+    }
+    expr.children_mut().into_iter().try_for_each(|child| rewrite_rates(child, position, options))
+}
+
+/// The increase up to the first sample of the window, for the series whose previous sample is too old to be its anchor.
+fn increase_in_gap(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
+    let window = range_text(selector, COUNTED_WINDOW, 0, Extended::None);
+    let first = format!("first_over_time({window})");
+    let previous =
+        format!("last_over_time({})", range_text(selector, max_gap, COUNTED_WINDOW, Extended::None));
+
+    let without_reset = if may_be_histogram {
+        let reset = format!("{first} < {previous} or histogram_count({first}) < histogram_count({previous})");
+        format!("{first} - {previous} unless ({reset})")
+    } else {
+        format!("{first} - {previous} >= 0")
+    };
+
+    // An anchor adds a change, unless it equals the first sample and so there is nothing to add. This holds for any lookback
+    // delta, and unlike an instant selector it sees past the staleness marker of a failed scrape.
+    let anchored = range_text(selector, COUNTED_WINDOW, 0, Extended::Anchored);
+    format!("(({without_reset}) or ({first} and {previous})) and changes({anchored}) == changes({window})")
+}
