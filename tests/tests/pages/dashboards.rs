@@ -18,8 +18,10 @@ isobar:
   slo_files: ['slo*.yml']
   trace_url: https://traces.example/{trace_id}
   services: [{requests: jobs_done_total, errors: '{result=\"failed\"}'}]";
-const SLO: &str = "{version: prometheus/v1, service: api, slos: [{name: errors, objective: 80, alerting: {name: Burn}, sli: {events: {
-  error_query: 'sum(rate(http_requests_total{code=\"500\"}[{{.window}}]))', total_query: 'sum(rate(http_requests_total[{{.window}}]))'}}}]}";
+const SLO: &str = "{version: prometheus/v1, service: api, slos: [{name: errors, objective: 80, description: Requests succeed., alerting: {name: Burn}, sli: {events: {
+  error_query: 'sum(rate(http_requests_total{code=\"500\"}[{{.window}}]))', total_query: 'sum(rate(http_requests_total[{{.window}}]))'}}},
+  {name: gone, objective: 99, period: 7d, alerting: {name: Burn, no_data_alert: {for: 0s}}, sli: {events: {
+  error_query: 'rate(lost_total[{{.window}}])', total_query: 'rate(gone_total[{{.window}}])'}}}]}";
 
 /// Half an hour of series that are constant or grow at a constant rate.
 fn samples(end: i64) -> Vec<Series> {
@@ -207,11 +209,18 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     let recorded = "slo:period_error_budget_remaining:ratio > 0.4999 < 0.5001 and on () slo:objective:ratio and on () sloth_slo_info offset 10m";
     node.eventually(Duration::from_secs(120), "the SLO is backfilled", |node| node.value(recorded, None))?;
     shows(&mut browser, &node, "slos", &["api / errors", "within budget", "90.0%", "50.0%", "of 30 days"])?;
+    browser.shows("total_query: no series matches gone_total")?;
+    shows(
+        &mut browser,
+        &node,
+        "slos?slo=sloth_id%3Dapi-gone",
+        &["no data", "page firing", "Paging", "over 7 days"],
+    )?;
     shows(
         &mut browser,
         &node,
         &format!("slos?slo=sloth_id%3Dapi-errors&refresh=off&{range}"),
-        &["SLO api-errors"],
+        &["SLO api-errors", "within budget", "Objective", "80%", "Requests succeed."],
     )?;
     tip_shows(&mut browser, "Error budget remaining", "50%")
 }

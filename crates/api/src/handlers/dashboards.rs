@@ -132,6 +132,9 @@ pub(crate) async fn get(State(state): SharedState, params: Params) -> Result<Res
 }
 
 pub(crate) async fn settings(State(state): SharedState) -> Response {
-    let settings = state.ui.as_ref().map_or(json!({}), |ui| ui.settings());
+    let mut settings = state.ui.as_ref().map_or(json!({}), |ui| ui.settings());
+    // Routes can match them, and the page of SLOs predicts routes.
+    let labels = (state.external_labels)();
+    settings["externalLabels"] = labels.iter().map(|(name, value)| (name, json!(value))).collect();
     success(|out| out.push_str(&settings.to_string()))
 }

@@ -124,6 +124,8 @@ const FILES: &[(&str, &str, &str)] = &[
     script!("signals.js"),
     script!("silence.js"),
     script!("silences.js"),
+    script!("slo_state.js"),
+    script!("slo_view.js"),
     script!("slos.js"),
     script!("targets.js"),
     script!("time.js"),

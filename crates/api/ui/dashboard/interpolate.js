@@ -3,7 +3,8 @@
 // A scope maps names to {values, texts, isMulti, isAll, custom}; `custom` is the dashboard's own value for All.
 
 import { wordsOf } from "../promql.js";
-import { supported } from "./reduce.js";
+import { partsOf } from "../time.js";
+import { Unsupported, supported } from "./reduce.js";
 
 export const ALL = "$__all";
 
@@ -29,7 +30,22 @@ const FORMATS = {
   queryparam: ({ values, isAll }, name) => String(new URLSearchParams((isAll ? [ALL] : values).map((value) => [`var-${name}`, value]))),
 };
 
-const formatted = (variable, format, name) => supported(FORMATS, format, "variable format")(variable, name);
+const DATE_TOKENS = ["Y", "M", "D", "H", "m", "s"];
+
+/** `date`, `date:iso`, `date:seconds`, or a pattern of numbers such as `date:YYYY-MM-DD`. */
+function formattedDate({ values: [value] }, format) {
+  const [ms, layout] = [Number(value), format.slice("date:".length) || "iso"];
+  if (!Number.isFinite(ms)) throw new Unsupported(`the variable format “${format}” for a value that is not a time`);
+  if (layout === "iso") return new Date(ms).toISOString();
+  if (layout === "seconds") return String(Math.round(ms / 1000));
+  return layout.replace(/([A-Za-z])\1*/g, (token) => {
+    if (token === "T") return token;
+    if (!/^(YYYY|MM?|DD?|HH?|mm?|ss?)$/.test(token)) throw new Unsupported(`the variable format “${format}”`);
+    return String(partsOf(ms)[DATE_TOKENS.indexOf(token[0])]).padStart(token.length, "0");
+  });
+}
+
+const formatted = (variable, format, name) => (/^date(:|$)/.test(format) ? formattedDate(variable, format) : supported(FORMATS, format, "variable format")(variable, name));
 
 /** Unknown names stay, such as the `$1` of label_replace. */
 const replaced = (text, scope, valueOf) => String(text).replace(REFERENCE, (whole, plain, old, oldFormat, braced, format, at) => {

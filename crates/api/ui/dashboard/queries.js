@@ -34,8 +34,9 @@ export function requestsOf(panel, { scope, range, scrapeInterval }, width) {
     const step = Math.max(stepFor(range, points), duration(target.interval) || duration(panel.interval) || scrapeInterval);
     const query = inQuery(target.expr, extended(scope, macros(range, step, duration(target.interval) || scrapeInterval)));
     const isInstant = Boolean(target.instant) && !(target.range && panel.type === "timeseries");
-    // An aligned grid stays the same from one refresh to the next.
-    const [start, end] = [range.start, range.end].map((time) => (isInstant ? time : Math.floor(time / step) * step));
+    // An aligned grid stays the same from one refresh to the next, but lacks up to one step of the newest data.
+    const origin = panel.stepsFromEnd ? Math.floor(range.end / 1000) * 1000 : 0;
+    const [start, end] = [range.start, range.end].map((time) => (isInstant ? time : origin + Math.floor((time - origin) / step) * step));
     return { target, refId, query, start, end, step, isInstant };
   });
 }
