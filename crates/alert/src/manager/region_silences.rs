@@ -1,6 +1,6 @@
 //! A region's side of the repair of silences by frontends.
 
-use model::Failure;
+use model::{Failure, TenantId};
 use serde::{Deserialize, Serialize};
 
 use super::Alerting;
@@ -16,9 +16,17 @@ pub struct RegionSilencesResponse {
 }
 
 impl Alerting {
-    /// The response to a frontend that has the version `known`.
-    pub async fn region_silences(&self, known: &str) -> Result<RegionSilencesResponse, Failure> {
-        let (tenant, global_alerts) = (self.tenant.clone(), self.with_global(|global| global.names.clone()));
+    /// The response to a frontend that has the version `known`. Global rules belong to the tenant `owner`.
+    pub async fn region_silences(
+        &self,
+        owner: &TenantId,
+        known: &str,
+    ) -> Result<RegionSilencesResponse, Failure> {
+        let tenant = self.tenant.clone();
+        let is_owner = tenant.as_ref().is_none_or(|tenant| tenant == owner);
+        let global_alerts =
+            self.with_global(|global| is_owner.then(|| global.names.clone())).unwrap_or_default();
+
         let silences =
             self.shared.with_core(move |_, core, _| core.state.frontend_silences(tenant.as_ref())).await;
         let state = RegionSilences { silences, global_alerts };

@@ -35,7 +35,9 @@ const BATCH: usize = 32;
 pub(crate) async fn list(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
     for_frontend(&state, &params)?;
     let response = match alerting(&state, &params) {
-        Some(alerting) => alerting.region_silences(params.get("version")).await?,
+        Some(alerting) => {
+            alerting.region_silences(&state.settings.default_tenant, params.get("version")).await?
+        }
         None => RegionSilencesResponse::default(),
     };
     Ok(json_text(json!(response).to_string()))
