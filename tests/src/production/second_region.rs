@@ -125,6 +125,7 @@ impl TwoRegions {
         self.check_regions_miss_each_other(production)?;
 
         // Each region keeps firing for the other's, and must not page for it when it returns.
+        production.report("two incidents end");
         self.incidents.end("eu-ending")?;
         self.incidents.end("us-ending")?;
         self.observe()?;
@@ -134,6 +135,7 @@ impl TwoRegions {
         self.wait_until_regions_agree()?;
         wait_for("us has the silence that it missed", || self.apis[US].send(&Request::get(&silence)))?;
 
+        production.report("all incidents end");
         self.incidents.end_all()?;
         self.wait_until_regions_agree()?;
         self.observe()
