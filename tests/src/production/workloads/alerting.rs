@@ -184,11 +184,15 @@ impl Workload for Alerting {
             self.wait_for_notification(&incident.to_string(), "resolved")?;
         }
         self.wait_for_notification(slo::ALERT, "firing")?;
+        self.wait_for_notification(slo::ABSENT_ALERT, "firing")?;
         wait_for("the tenant's failing receiver is tried", || {
             ensure!(count <= FIRST_OF_SHOP || !self.receivers.got(BROKEN_PATH).is_empty());
             Ok(())
         })?;
-        Ok(format!("alerting: {count} incidents and one SLO page in {} notifications", self.received().len()))
+        Ok(format!(
+            "alerting: {count} incidents and two SLO pages in {} notifications",
+            self.received().len()
+        ))
     }
 }
 
@@ -198,6 +202,7 @@ fn check_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Resul
         let Received { body, at, headers, .. } = notification;
         let ended_ms = match subject(notification) {
             slo::ALERT => None,
+            slo::ABSENT_ALERT if body["commonLabels"]["sloth_service"] == slo::ABSENT_SERVICE => None,
             other => {
                 let incident = other.parse::<usize>().ok().and_then(|number| ended_ms.get(number));
                 *incident.with_context(|| format!("I23 false page: {body}"))?

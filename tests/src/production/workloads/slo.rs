@@ -1,7 +1,8 @@
-//! An SLO of a service that fails a tenth of its requests during the whole run. `alerting` checks its page.
+//! An SLO of a service that fails a tenth of its requests during the whole run, and one of a service that disappears at the
+//! start. `alerting` checks their pages.
 
 use anyhow::{Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Workload;
 use crate::cluster::Cluster;
@@ -13,12 +14,32 @@ use crate::remote_write::Series;
 use crate::tls::User;
 
 pub(super) const ALERT: &str = "ErrorBudgetBurn";
-const RATIO: &str = "slo:sli_error:ratio_rate5m";
+pub(super) const ABSENT_ALERT: &str = "SLOMetricAbsent";
+pub(super) const ABSENT_SERVICE: &str = "gone";
+const RATIO: &str = "slo:sli_error:ratio_rate5m{sloth_service='api'}";
 const REQUESTS_PER_ROUND: [(&str, usize); 2] = [("200", 9), ("500", 1)];
 
 #[derive(Default)]
 pub(super) struct Slo {
     sender: Sender,
+}
+
+fn absent_service() -> Value {
+    let slo = json!({
+        "name": "availability",
+        "objective": 99,
+        "sli": {"events": {
+            "error_query": "sum(rate(gone_total{code='500'}[{{.window}}]))",
+            "total_query": "sum(rate(gone_total[{{.window}}]))",
+        }},
+        "alerting": {
+            "page_alert": {"disable": true},
+            "ticket_alert": {"disable": true},
+            // The cluster evaluates it before the service has written its samples, which must not page.
+            "no_data_alert": {"window": "30s", "for": "40s"},
+        },
+    });
+    json!({"version": "prometheus/v1", "service": ABSENT_SERVICE, "slos": [slo]})
 }
 
 impl Workload for Slo {
@@ -34,11 +55,16 @@ impl Workload for Slo {
         });
         let file = config
             .write_file("slo.yml", &json!({"version": "prometheus/v1", "service": "api", "slos": [slo]}))?;
-        config.add(json!({"isobar": {"slo_files": [file], "retention": [{"match": "{sloth_id!=''}", "time": "31d"}]}}));
+        let absent_file = config.write_file("absent-slo.yml", &absent_service())?;
+        config.add(json!({"isobar": {"slo_files": [file, absent_file]}}));
         Ok(())
     }
 
     fn start(&mut self, cluster: &Cluster) -> Result<()> {
+        let last_requests =
+            Series::of(&[("__name__", "gone_total"), ("code", "200"), ("job", ABSENT_SERVICE)]);
+        Api::of(cluster, 0).write(&[last_requests.float(now_ms() - 1_000, 1.0).float(now_ms(), 2.0)])?;
+
         self.sender = Sender::start(cluster, User::Operator, now_ms(), |rounds| {
             Request::remote_write(&REQUESTS_PER_ROUND.map(|(code, count)| {
                 let series = Series::of(&[
