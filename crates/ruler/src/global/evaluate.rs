@@ -1,5 +1,6 @@
 //! Evaluates one global rule at one evaluation time, without any effect yet.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use model::Failure;
 use model::seam::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{Coverage, Outages};
+use super::Coverage;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
@@ -25,9 +26,10 @@ impl RunningGroup {
         let (started, at) = (shared.clock.monotonic(), shared.clock.now_ms());
         shared.metrics.evaluations.get_or_create(&self.label).inc();
         let mut before = self.rules[index].lock().0.clone();
+        let result = self.query_regions(rule, due, &mut before).await;
         before.last_slot = due.slot;
 
-        let outcome = match self.query_regions(rule, due, &mut before.outages).await {
+        let outcome = match result {
             Ok((samples, coverage)) => {
                 let outcome = self.outcome(rule, &before, due, around, (&samples, Some(&coverage))).await;
                 outcome.map(|outcome| (outcome, coverage))
@@ -57,10 +59,12 @@ impl RunningGroup {
         &self,
         rule: &Rule,
         due: DueEvaluation,
-        outages: &mut Outages,
+        state: &mut RuleState,
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
         let time = due.slot - self.group.query_offset;
-        let (attempts, noted) = (AtomicUsize::new(0), Mutex::new(&mut *outages));
+        self.forget_caught_up(rule, state, time).await;
+
+        let (attempts, noted) = (AtomicUsize::new(0), Mutex::new(&mut state.outages));
         let attempt = || -> BoxFuture<'_, _> {
             Box::pin(async {
                 attempts.fetch_add(1, Ordering::Relaxed);
@@ -79,7 +83,12 @@ impl RunningGroup {
             return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
         }
 
-        let lagging = self.lagging_regions(rule, outages, &coverage.regions, time).await;
+        let evidence = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
+        let mut read: BTreeSet<&String> = evidence.flat_map(|evidence| &evidence.regions).collect();
+        read.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
+        state.outages.note_unseen(&coverage, state.last_slot, |region| read.contains(region));
+
+        let lagging = state.outages.lagging(&coverage.regions, time);
         coverage.degraded.retain(|region| !lagging.contains(region));
         coverage.missing.extend(lagging);
         Ok((samples, coverage))

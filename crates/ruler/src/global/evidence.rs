@@ -1,7 +1,8 @@
 //! What an evaluation of a global rule saw, and what an alert rests on. An alert that is absent from a result has ended only if
 //! that result has every region that returned data while the alert held.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use engine::distribute::RegionMask;
 use model::Labels;
@@ -15,6 +16,10 @@ use crate::step::{Alert, AlertState};
 pub struct Coverage {
     /// All that are configured, sorted.
     pub regions: Vec<String>,
+    /// The one that evaluates the rule.
+    pub own_region: Option<String>,
+    /// The last time in which each was seen to be unavailable, ms, whether or not a rule read it then.
+    pub past_outages: BTreeMap<String, Range<i64>>,
     /// Those that returned data.
     pub with_data: BTreeSet<String>,
     /// Those that failed.

@@ -7,8 +7,10 @@ use model::scope::REGION_LABEL;
 use model::{METRIC_NAME, MatchOp, Matcher};
 use promql::quote::quote;
 
+use super::Coverage;
 use crate::group::RunningGroup;
 use crate::rule::Rule;
+use crate::step::RuleState;
 
 const MINUTE: i64 = 60_000;
 /// A series that does not continue has ended after twice the outage, within these bounds, ms.
@@ -28,13 +30,49 @@ struct Outage {
 
 /// The regions that a rule has failed to read, and that have not caught up since.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Outages(BTreeMap<String, Outage>);
+pub struct Outages {
+    regions: BTreeMap<String, Outage>,
+    /// That of this cluster, until an evaluation gives its name.
+    own: Option<Outage>,
+}
 
 impl Outages {
-    /// Takes note that `regions`, last read at `since`, are unavailable at `now`.
-    pub(super) fn note<'a>(&mut self, regions: impl IntoIterator<Item = &'a String>, since: i64, now: i64) {
+    /// Takes note that `regions`, last read at `began`, were unavailable at `ended`.
+    pub(super) fn note<'a>(&mut self, regions: impl IntoIterator<Item = &'a String>, began: i64, ended: i64) {
         for region in regions {
-            self.0.entry(region.clone()).or_insert(Outage { began: since, ended: now }).ended = now;
+            let outage = self.regions.entry(region.clone()).or_insert(Outage { began, ended });
+            outage.ended = outage.ended.max(ended);
+        }
+    }
+
+    /// The regions that may lack samples at `time`. One that is not among `configured` has been retired.
+    pub(super) fn lagging(&mut self, configured: &[String], time: i64) -> Vec<String> {
+        self.regions.retain(|region, Outage { began, ended }| {
+            configured.contains(region)
+                && time - *ended <= (2 * (*ended - *began)).clamp(MIN_BACKLOG_WAIT, MAX_BACKLOG_WAIT)
+        });
+        self.regions.keys().cloned().collect()
+    }
+
+    /// Takes note of an outage of this cluster.
+    pub(super) fn note_own(&mut self, began: i64, ended: i64) {
+        self.own = Some(Outage { began, ended });
+    }
+
+    /// Takes note of the outages since the evaluation at `previous` that no query has run into, in the regions that `is_read`.
+    pub(super) fn note_unseen(
+        &mut self,
+        coverage: &Coverage,
+        previous: i64,
+        is_read: impl Fn(&String) -> bool,
+    ) {
+        if let Some(Outage { began, ended }) = self.own.take() {
+            self.note(&coverage.own_region, began, ended);
+        }
+        for (region, time) in
+            coverage.past_outages.iter().filter(|(region, time)| time.end > previous && is_read(region))
+        {
+            self.note([region], time.start, time.end);
         }
     }
 }
@@ -55,38 +93,27 @@ fn backlog_query(rule: &Rule, region: &str, outage: Outage, time: i64) -> String
 }
 
 impl RunningGroup {
-    /// Forgets the outages whose regions have caught up by `time`, and returns the other regions.
-    pub(super) async fn lagging_regions(
-        &self,
-        rule: &Rule,
-        outages: &mut Outages,
-        regions: &[String],
-        time: i64,
-    ) -> Vec<String> {
-        let mut lagging = Vec::new();
-        // A region that is no longer configured has been retired.
-        for (region, outage) in outages.0.iter().filter(|(region, _)| regions.contains(region)) {
-            if self.is_lagging(rule, region, *outage, time).await {
-                lagging.push(region.clone());
+    /// Forgets the outages whose regions have caught up by `time`. That must be known before the rule's query reads them.
+    pub(super) async fn forget_caught_up(&self, rule: &Rule, state: &mut RuleState, time: i64) {
+        for (region, outage) in state.outages.regions.clone() {
+            // A region that failed at the last evaluation would probably cost a second timeout.
+            if outage.ended < state.last_slot.min(time)
+                && self.has_caught_up(rule, &region, outage, time).await
+            {
+                state.outages.regions.remove(&region);
             }
         }
-        outages.0.retain(|region, _| lagging.contains(region));
-        lagging
     }
 
-    async fn is_lagging(&self, rule: &Rule, region: &str, outage: Outage, time: i64) -> bool {
-        let length = outage.ended - outage.began;
-        if time - outage.ended > (2 * length).clamp(MIN_BACKLOG_WAIT, MAX_BACKLOG_WAIT) {
-            return false;
-        }
+    async fn has_caught_up(&self, rule: &Rule, region: &str, outage: Outage, time: i64) -> bool {
         // A recorded series does not show how far the region behind it is.
-        if time <= outage.ended || length > MARKS_VISIBLE && self.reads_recorded_series(rule) {
-            return true;
+        if outage.ended - outage.began > MARKS_VISIBLE && self.reads_recorded_series(rule) {
+            return false;
         }
         let query = backlog_query(rule, region, outage, time);
         let (result, coverage) = self.queries.instant_over_regions(&self.group.tenant, &query, time).await;
         // An error is that of the region, which the rule's own query reports.
-        !result.is_ok_and(|samples| samples.is_empty()) || coverage.unavailable.contains(region)
+        result.is_ok_and(|samples| samples.is_empty()) && !coverage.unavailable.contains(region)
     }
 
     fn reads_recorded_series(&self, rule: &Rule) -> bool {

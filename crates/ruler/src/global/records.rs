@@ -19,7 +19,7 @@ use crate::resume::alerts;
 use crate::rule::Rule;
 use crate::step::{Alert, AlertState, RuleState};
 
-/// A longer pause between two evaluations may hide an outage of a region, or be one of this region, ms.
+/// A longer pause between two evaluations may hide an outage of a region, ms.
 const TOLERATED_PAUSE: i64 = 10_000;
 
 type Pairs = Vec<(String, String)>;
@@ -118,7 +118,11 @@ impl RunningGroup {
         }
 
         let now = self.shared.clock.now_ms();
+        let was_stopped = !self.shared.board.was_ingesting(last).await;
         for state in &mut states {
+            if was_stopped {
+                state.outages.note_own(last - group.query_offset, now);
+            }
             let all = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
             for evidence in all.filter(|evidence| now - evidence.at > group.interval + TOLERATED_PAUSE) {
                 state.outages.note(&evidence.regions, evidence.at - group.query_offset, now);

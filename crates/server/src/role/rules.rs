@@ -7,6 +7,7 @@ pub(super) mod coordination;
 mod identity;
 mod queries;
 mod quorum_alert;
+mod region_outages;
 mod stored;
 
 use std::collections::BTreeSet;
@@ -224,7 +225,12 @@ impl Rules {
         let external_url = external_url(flags);
         let alerting = Alerting::new(flags, roles.alert, may_alert, duties.clone(), &clock, registry);
         let options = frontend.config().parser;
-        let queries = Arc::new(queries::RuleQueries::new(frontend, Arc::clone(&federation), registry));
+        let queries = Arc::new(queries::RuleQueries::new(
+            frontend,
+            Arc::clone(&federation),
+            Arc::clone(&clock),
+            registry,
+        ));
         let limits = ruler::notifier::Limits { capacity: flags.alert_queue, batch: flags.alert_batch };
         let outside = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
         restored.install(&alerting.served(), &outside);

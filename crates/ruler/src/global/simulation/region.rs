@@ -210,6 +210,8 @@ impl Region {
     async fn query(&self, expr: &str, time: i64) -> RegionalResult {
         let world = &self.world;
         let mut coverage = Coverage { regions: REGIONS.map(str::to_owned).into(), ..Coverage::default() };
+        coverage.own_region = Some(REGIONS[self.index].to_owned());
+        coverage.past_outages = world.probed_outages(self.index, self.peer.since - EPOCH);
         let is_named = |region: &usize| expr.contains(&format!("\"{}\"", REGIONS[*region]));
         let names_region = (0..3).any(|region| is_named(&region));
         let (mut readable, mut longest) = (Vec::new(), 5);

@@ -150,6 +150,22 @@ impl World {
         timeouts.max()
     }
 
+    /// The last time in which each region refused the probes that `source` has sent `since`, on the wall clock.
+    pub(super) fn probed_outages(&self, source: usize, since: i64) -> BTreeMap<String, Range<i64>> {
+        let refusals = self.faults.iter().filter_map(|(time, fault)| {
+            let target = match *fault {
+                Fault::Link { from, to, timeout: 0 } if from == source => to,
+                Fault::Down { region, .. } => region,
+                Fault::Link { .. } => return None,
+            };
+            let seen = EPOCH + time.start.max(since)..EPOCH + time.end.min(self.now());
+            (!seen.is_empty()).then(|| (REGIONS[target].to_owned(), seen))
+        });
+        let mut refusals: Vec<_> = refusals.collect();
+        refusals.sort_by_key(|(_, time)| time.end);
+        refusals.into_iter().collect()
+    }
+
     /// Up to which time the sender of a region has delivered its samples.
     pub(super) fn delivered_until(&self, target: usize, at: i64) -> i64 {
         let interruptions = self.faults.iter().filter_map(|(time, fault)| match *fault {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::seam::BoxFuture;
+use model::seam::{BoxFuture, Clock};
 use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -12,18 +12,26 @@ use prometheus_client::registry::Registry;
 use query::{Federation, Frontend, MissingRegions, Options, Provenance, RawSelection, Value};
 use ruler::{Coverage, LastSample, RegionalResult, RuleScope, Sample, vector};
 
+use super::region_outages::RegionOutages;
+
 #[derive(Clone)]
 pub(super) struct RuleQueries {
     frontend: Frontend,
     /// The same data at the priority of ad-hoc queries.
     background: Frontend,
     federation: Arc<Federation>,
+    outages: Arc<RegionOutages>,
     scope: RuleScope,
     missing: Family<[(&'static str, String); 1], Counter>,
 }
 
 impl RuleQueries {
-    pub(super) fn new(frontend: &Frontend, federation: Arc<Federation>, registry: &mut Registry) -> Self {
+    pub(super) fn new(
+        frontend: &Frontend,
+        federation: Arc<Federation>,
+        clock: Arc<dyn Clock>,
+        registry: &mut Registry,
+    ) -> Self {
         let missing: Family<_, Counter> = Family::default();
         registry.register(
             "isobar_rule_missing_regions",
@@ -33,6 +41,7 @@ impl RuleQueries {
         Self {
             frontend: frontend.for_rules(Arc::clone(&federation)).with_rule_priority(),
             background: frontend.for_rules(Arc::clone(&federation)),
+            outages: RegionOutages::start(Arc::clone(&federation), clock),
             federation,
             scope: RuleScope::Local,
             missing,
@@ -40,7 +49,8 @@ impl RuleQueries {
     }
 
     async fn evaluate(&self, tenant: &TenantId, expr: &str, time: i64) -> RegionalResult {
-        let provenance = Provenance::new(self.federation.listed_self().map(|region| region.name));
+        let own_region = self.federation.listed_self().map(|region| region.name);
+        let provenance = Provenance::new(own_region.clone());
         // Always collected, to count every missing region by name.
         let lacks = MissingRegions::new(true).with_provenance(provenance.clone());
         let options = Options { lacks: Some(lacks.clone()), ..Options::of(tenant.clone()) };
@@ -50,7 +60,10 @@ impl RuleQueries {
             self.missing.get_or_create(&[("region", region.clone())]).inc();
         }
 
-        let coverage = self.coverage(&lacks, &provenance);
+        let mut coverage = Coverage { own_region, ..self.coverage(&lacks, &provenance) };
+        if self.scope != RuleScope::Local {
+            coverage.past_outages = self.outages.latest(tenant);
+        }
         if !missing.is_empty()
             && (self.scope != RuleScope::Partial || missing.len() >= coverage.regions.len())
         {
@@ -86,6 +99,7 @@ impl RuleQueries {
             unavailable,
             degraded,
             missing,
+            ..Coverage::default()
         }
     }
 }
