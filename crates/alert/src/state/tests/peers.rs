@@ -94,3 +94,52 @@ fn a_copied_silence_mutes_only_global_alerts_and_expires_in_both_regions() {
     sync(&us, &mut eu, 1);
     assert!(!mutes(&us, GLOBAL) && !mutes(&eu, GLOBAL));
 }
+
+/// Has a region's rule report the global alert at `minute`, on `regions` and without `missing`.
+fn evaluate(region: &mut Bench, minute: i64, is_firing: bool, regions: &[&str], missing: &[&str]) {
+    let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+    let at = START + minute * MINUTE;
+    let evidence = crate::Evidence { at, regions: names(regions), missing: names(missing), is_current: true };
+    let ends = if is_firing { minute + 1000 } else { minute };
+    let alert = Alert { updated_at: at, evidence: Some(Box::new(evidence)), ..alert(GLOBAL, 0, ends) };
+    region.state.take(&region.config, vec![alert], at);
+}
+
+#[test]
+fn a_resolution_waits_for_a_region_with_better_evidence_until_that_is_retired() {
+    let (mut eu, mut us) = (bench(), bench());
+    evaluate(&mut eu, 0, true, &["us", "za"], &[]);
+    evaluate(&mut us, 0, true, &["us"], &["za"]);
+    assert_eq!(us.flush(1), FIRST);
+    us.outcome(true);
+    sync(&eu, &mut us, 1);
+    evaluate(&mut us, 2, false, &["us"], &["za"]);
+    assert!(us.flush(6).is_empty());
+
+    // The next lease holder knows it too, although eu has become unreachable.
+    let records = us.state.changes().into_iter().filter_map(|(key, value)| Some((key, value?)));
+    us.state = State::remembered(records).0;
+    us.state.take_over(&us.config, START + 7 * MINUTE);
+    assert!(us.flush(12).is_empty());
+    us.state.retain_findings(&BTreeSet::new());
+    assert_eq!(us.flush(13), ["pager 0+1 all alerts resolved"]);
+}
+
+#[test]
+fn an_alert_that_another_region_has_resolved_is_not_repeated_until_it_is_confirmed() {
+    let (mut eu, mut us) = (bench(), bench());
+    for region in [&mut eu, &mut us] {
+        evaluate(region, 0, true, &["za"], &[]);
+        assert_eq!(region.flush(1), FIRST);
+        region.outcome(true);
+    }
+    evaluate(&mut eu, 2, false, &["za"], &[]);
+    assert_eq!(eu.flush(6), ["pager 0+1 all alerts resolved"]);
+    eu.outcome(true);
+    sync(&eu, &mut us, 7);
+    eu.state.clean(START + 60 * MINUTE);
+    sync(&eu, &mut us, 60);
+    assert!(us.flush(70).is_empty());
+    evaluate(&mut us, 71, true, &["za"], &[]);
+    assert_eq!(us.flush(75), FIRST);
+}
