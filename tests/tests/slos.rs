@@ -4,11 +4,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::{Node, binary};
 use tests::pods::Pods;
+use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, body_v2, send};
 
 const PATIENCE: Duration = Duration::from_secs(240);
@@ -94,6 +95,83 @@ fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Re
     slos["labels"] = json!({"team": "new"});
     configure(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_budget(&mut node, "sloth_slo='uneven', team='new'", sums)
+}
+
+#[test]
+fn a_corrected_query_recomputes_a_history_that_outlives_the_retention() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut node = start(dir.path(), "eu")?;
+    let [good, errors] = store(&node, "a", 3, |ago| if ago > HOUR { [999.5, 0.5] } else { [0.0; 2] })?;
+    let mut slos = spec(&["a"]);
+    slos["slos"][0]["period"] = "7d".into();
+    let mistaken = serde_json::from_str(&slos.to_string().replace("code='500'", "code='200'"))?;
+    configure(&node, dir.path(), "slo_files: [slos.yml]", &mistaken)?;
+    wait_for_budget(&mut node, "", [errors, good])?;
+    let earlier = format!("{REMAINING} offset 2h");
+    node.eventually(PATIENCE, "the past is recorded", |node| node.value(&earlier, None))?;
+
+    configure(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    wait_for_budget(&mut node, "", [good, errors])?;
+    node.eventually(PATIENCE, "the past is corrected", |node| {
+        node.value(&format!("{earlier} > 0.49 < 0.51"), None)
+    })?;
+
+    let write_old = |node: &Node, labels: &[(&str, &str)]| {
+        let series = Series::of(labels).float(SystemClock::new().now_ms() - 29 * 86_400_000, 1.0);
+        anyhow::Ok(send(&mut node.client(), Version::V2, None, &body_v2(&[series]))?.status)
+    };
+    node.eventually(PATIENCE, "only the series of SLOs are kept for a month", |node| {
+        let of_slo = write_old(node, &[("__name__", "old"), ("sloth_id", "b")])?;
+        Ok((of_slo == 204 && write_old(node, &[("__name__", "old")])? == 400).then_some(()))
+    })
+}
+
+/// The YAML block of a manual page that begins with the comment `# NAME`.
+fn example(page: &str, name: &str) -> Result<String> {
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page))?;
+    let mut blocks = text.split("```").filter_map(|block| block.strip_prefix("yaml\n"));
+    let block = blocks.find(|block| block.starts_with(&format!("# {name}\n")));
+    Ok(block.with_context(|| format!("{page} has no example of {name}"))?.to_owned())
+}
+
+#[test]
+fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() -> Result<()> {
+    let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
+    std::fs::create_dir(dir.path().join("slos"))?;
+    write("slos/shop.yml", &example("operate/slos.md", "slos/shop.yml")?)?;
+    write("pagerduty-key", "key")?;
+    write("slack-url", &format!("http://{}/slack", receivers.address))?;
+    // Only the address of PagerDuty and the waiting times are added.
+    let config = example("operate/slos.md", "prometheus.yml")?;
+    write("prometheus.yml", &format!("{config}global: {{evaluation_interval: 2s}}\n"))?;
+    let routes = example("reference/alerting.md", "alertmanager.yml")?
+        .replace("global:\n", &format!("global:\n  pagerduty_url: http://{}/pager\n", receivers.address))
+        .replace("route:\n", "route:\n  group_wait: 1s\n");
+    ensure!(routes.contains("pagerduty_url"), "the page must not leave this machine");
+    write("alertmanager.yml", &routes)?;
+
+    let flags = ["--config.file=prometheus.yml", "--web.external-url=http://isobar.example"];
+    let mut node = Node::start(&dir.path().join("data"), &flags)?;
+    let now = SystemClock::new().now_ms();
+    let series = [("200", 6), ("500", 4)].map(|(code, per_scrape)| {
+        let series = Series::of(&[("__name__", "http_requests_total"), ("code", code), ("job", "shop")]);
+        (0..=HOUR).fold(series, |series, at| {
+            series.float(now - (HOUR - at) * 30_000, (1_000 + at * per_scrape) as f64)
+        })
+    });
+    ensure!(send(&mut node.client(), Version::V2, None, &body_v2(&series))?.status == 204);
+
+    for (path, severity, other) in [("/pager", "page", "ticket"), ("/slack", "ticket", "page")] {
+        let body = node.eventually(PATIENCE, path, |_| Ok(receivers.find(path, |_| true)))?.to_string();
+        for text in
+            [severity, "burn rate 400.0", "http://isobar.example/slos?slo=sloth_id%3Dshop-availability"]
+        {
+            ensure!(body.contains(text), "{path} lacks {text}: {body}");
+        }
+        ensure!(!body.contains(&format!("({other})")), "{path}: {body}");
+    }
+    Ok(())
 }
 
 #[test]

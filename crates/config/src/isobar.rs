@@ -38,6 +38,8 @@ pub struct Isobar {
     pub global_rule_files: Vec<(String, ruler::RuleScope)>,
     /// The patterns of local and global SLO files.
     pub slo_files: Vec<(String, ruler::RuleScope)>,
+    /// The period of the SLOs that set none.
+    pub slo_period: ruler::SloPeriod,
     /// Dashboards and services.
     pub ui: crate::UiConfig,
     /// Objects that add jobs, rules and routes.
@@ -120,6 +122,7 @@ pub(crate) fn isobar(top: &mut Section<'_>) -> Isobar {
     query(&mut block, &mut found);
     let slo_files = crate::file_patterns(&mut block, "slo_files", "SLO").into_iter();
     found.slo_files = slo_files.map(|pattern| (pattern, ruler::RuleScope::Local)).collect();
+    found.slo_period = crate::slo_files::default_period(&mut block);
     crate::federation::read(&mut block, &mut found);
     found.ui = crate::ui::read(&mut block);
     found.operator = crate::operator::operator(&mut block);

@@ -7,6 +7,7 @@ use promql::ParseOptions;
 use ruler::{Group, RuleScope, SLO_ID_LABEL, Slo, SloPeriod};
 
 use crate::LoadedConfig;
+use crate::section::Section;
 
 /// The groups of SLOs by id, and what is suspicious about their files.
 #[derive(Default)]
@@ -14,6 +15,14 @@ struct SloFiles {
     paths: BTreeSet<PathBuf>,
     groups: BTreeMap<String, Group>,
     warnings: Vec<String>,
+}
+
+/// Reads `isobar.slo_period`. As elsewhere in the file, zero selects the default.
+pub(crate) fn default_period(block: &mut Section<'_>) -> SloPeriod {
+    match block.duration_or("slo_period", 0) {
+        0 => SloPeriod::default(),
+        ms => SloPeriod::from_ms(ms).map_err(|error| block.problem("slo_period", error)).unwrap_or_default(),
+    }
 }
 
 /// What is suspicious about the `slos` of one file.
@@ -34,7 +43,7 @@ impl LoadedConfig {
         options: &ParseOptions,
     ) -> Result<SloFiles, String> {
         let slos =
-            ruler::parse_slos(text, SloPeriod::default(), options).map_err(|errors| errors.join("; "))?;
+            ruler::parse_slos(text, self.isobar.slo_period, options).map_err(|errors| errors.join("; "))?;
         let mut found = SloFiles::default();
         for slo in &slos {
             found.groups.insert(slo.id(), slo.group(file, scope, self.rule_defaults(), options)?);
