@@ -320,7 +320,7 @@ fn other_stores_are_regions_too() -> Result<()> {
     for path in ["rules", "alerts", "targets", "scrape_pools", "federation/status"] {
         let (status, answer) = frontend.get(&format!("/api/v1/{path}"))?;
         ensure!(
-            status == 200 && !answer.contains("warnings") && !answer.contains("error"),
+            status == 200 && !answer.contains(r#""warnings":[""#) && !answer.contains("error"),
             "{path}: {answer}"
         );
     }

@@ -17,6 +17,14 @@ struct TargetCoverage {
     series: u32,
 }
 
+/// What a replica lacks at one step, compared with the others. Less is better, and series weigh more.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Deficit {
+    series: u64,
+    /// At most one for each target.
+    scrapes: u64,
+}
+
 /// What one replica has, by target and step.
 #[derive(Default)]
 pub(super) struct Coverage(BTreeMap<Labels, Vec<TargetCoverage>>);
@@ -32,27 +40,30 @@ impl Coverage {
         }
     }
 
-    /// For each step, how many series of the other `replicas` this one lacks; `None` where it has missed scrapes.
-    fn missing_series(&self, replicas: &[&Self], steps: usize) -> Vec<Option<u64>> {
-        let mut missing = vec![Some(0); steps];
+    /// For each step, what this replica lacks; `None` where it has certainly missed scrapes that other `replicas` have.
+    fn deficits(&self, replicas: &[&Self], steps: usize) -> Vec<Option<Deficit>> {
+        let mut deficits = vec![Some(Deficit::default()); steps];
         for (target, others) in replicas.iter().flat_map(|replica| &replica.0) {
             let own = self.0.get(target);
             for (step, other) in others.iter().enumerate() {
                 let own = own.map(|own| own[step]).unwrap_or_default();
 
+                let series = u64::from(other.series.saturating_sub(own.series));
+                let scrapes = u64::from(other.scrapes.saturating_sub(own.scrapes));
+
                 // Replicas scrape at different times, so a window can hold one sample more.
-                let has_missed_scrapes = other.scrapes > own.scrapes.saturating_add(1);
-                let lacking = u64::from(other.series.saturating_sub(own.series));
-                missing[step] = missing[step].filter(|_| !has_missed_scrapes).map(|count| count + lacking);
+                deficits[step] = deficits[step]
+                    .filter(|_| scrapes <= 1)
+                    .map(|sum| Deficit { series: sum.series + series, scrapes: sum.scrapes + scrapes });
             }
         }
-        missing
+        deficits
     }
 }
 
 /// The position of the replica to use at each step; `None` where each lacks something that another has.
 pub(super) fn choose_replicas(replicas: &[&Coverage], steps: usize) -> Vec<Option<usize>> {
-    let missing: Vec<_> = replicas.iter().map(|replica| replica.missing_series(replicas, steps)).collect();
+    let deficits: Vec<_> = replicas.iter().map(|replica| replica.deficits(replicas, steps)).collect();
 
     // Series begin and end up to one scrape apart on the replicas. A graph accepts that, since with frequent churn it would
     // need all raw series. An instant query, as of an alert, does not.
@@ -60,9 +71,9 @@ pub(super) fn choose_replicas(replicas: &[&Coverage], steps: usize) -> Vec<Optio
 
     let mut current = 0;
     let choose = |step: usize| {
-        let candidates = missing.iter().enumerate().filter_map(|(replica, missing)| {
-            let count = missing[step].filter(|count| *count <= tolerated)?;
-            Some((count, replica != current, replica))
+        let candidates = deficits.iter().enumerate().filter_map(|(replica, deficits)| {
+            let deficit = deficits[step].filter(|deficit| deficit.series <= tolerated)?;
+            Some((deficit, replica != current, replica))
         });
         (_, _, current) = candidates.min()?;
         Some(current)
@@ -115,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_replica_is_followed_until_it_lacks_something() {
-        let a = coverage(&[&[(7, 5), (6, 5), (8, 5), (8, 5), (8, 4)]]);
+        let a = coverage(&[&[(8, 5), (7, 5), (8, 5), (8, 5), (8, 4)]]);
         let b = coverage(&[&[(8, 5), (8, 5), (8, 5), (0, 0), (8, 5)]]);
         assert_eq!(choose_replicas(&[&a, &b], 5), [0, 1, 1, 0, 1].map(Some));
     }

@@ -22,6 +22,8 @@ use crate::federation::missing_regions::{PROMQL_INFO, PROMQL_WARNING};
 const FORM: &str = "application/x-www-form-urlencoded";
 /// JSON is decompressed and charged in pieces of this size.
 const PIECE_BYTES: usize = 64 << 10;
+/// Parts of the errors of Thanos Query when one of its stores is down, and when all are.
+const THANOS_OUTAGES: [&str; 2] = ["rpc error: code = Unavailable", "No StoreAPIs available"];
 
 /// The parameters of a request.
 pub(super) type Fields = Vec<(&'static str, String)>;
@@ -50,7 +52,7 @@ impl Session<'_> {
         request: RegionRequest<'_>,
     ) -> Result<(OutboundResponse, Charge), Failure> {
         let request = RegionRequest { budget: Some(self.budget), ..request };
-        let response = self.server.link.request(self.tenant, &request).await?;
+        let response = self.server.link.request(self.tenant, &request).await.map_err(classify_outage)?;
         let mut charge = Charge::new(self.budget);
         charge.add(response.body.len())?;
         Ok((response, charge))
@@ -120,6 +122,12 @@ impl Session<'_> {
     }
 }
 
+/// Thanos reports a store that it cannot reach as an error of the query, although a retry can succeed.
+fn classify_outage(failure: Failure) -> Failure {
+    let is_outage = THANOS_OUTAGES.iter().any(|text| failure.message.contains(text));
+    if is_outage { Failure { code: Code::Unavailable, ..failure } } else { failure }
+}
+
 /// Parses the JSON while it is decompressed, so that its text is never in memory as a whole.
 fn parse<T: DeserializeOwned>(response: &OutboundResponse, charge: &mut Charge) -> Result<T, Failure> {
     let body = response.body.as_slice();
@@ -138,6 +146,17 @@ mod tests {
     use http::header::CONTENT_ENCODING;
 
     use super::*;
+
+    #[test]
+    fn an_outage_behind_thanos_is_no_error_of_the_query() {
+        let code = |error| classify_outage(Failure::new(Code::Execution, error)).code;
+        assert_eq!(code("expanding series: proxy Series(): No StoreAPIs available"), Code::Unavailable);
+        assert_eq!(
+            code("fetch series: rpc error: code = Unavailable desc = connection error"),
+            Code::Unavailable
+        );
+        assert_eq!(code("query processing would load too many samples"), Code::Execution);
+    }
 
     #[test]
     fn compressed_json_stops_at_the_memory_limit() {
