@@ -242,7 +242,7 @@ fn an_alert_that_rests_on_a_lost_region_resolves_when_that_region_is_retired() -
     world.wait_sent(&mut eu, ("b", "firing"), [1, 0])?;
     ap.kill()?;
     wait(&mut eu, "the alert is unconfirmed", |node| {
-        Ok(metric(node, "isobar_rule_unconfirmed_alerts")? == 1.0)
+        Ok(metric(node, r#"isobar_rule_unconfirmed_alerts{rule_group="partial.yml;partial"}"#)? == 1.0)
     })?;
     let rule = eu.api("/api/v1/rules?own=true&rule_name[]=Errors")?["groups"][0]["rules"][0].take();
     ensure!(
