@@ -310,6 +310,7 @@ impl ShardReader for Federation {
             let warnings = Warnings::default();
             let mut response = region.gate.request(tenant, class, request, warnings.clone()).await?;
             warnings.append_to(&mut response);
+            response.extend_from_slice(&region.gate.timeout().as_secs_f64().to_le_bytes());
             Ok(response)
         })
     }

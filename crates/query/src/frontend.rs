@@ -590,6 +590,7 @@ impl Frontend {
             account: &call.account,
             label: None,
             store: self.store.as_ref(),
+            time_left: Default::default(),
             lacks: call.lacks.as_ref(),
             warnings: call.lacks.as_ref().map(|lacks| &lacks.warnings),
         }

@@ -10,6 +10,7 @@ mod region_join;
 mod regions;
 mod rounds;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, ShardReader};
 use model::{Epoch, Failure, Matcher, NodeId, ShardId, StepGrid, TenantId, TimeRange};
+use parking_lot::Mutex;
 use promql::ast::Expr;
 use tokio::time::Instant;
 
@@ -62,6 +64,8 @@ pub(crate) struct FanOut<'f> {
     pub(crate) warnings: Option<&'f Warnings>,
     /// What `reader` reads, if that is another server.
     pub(crate) store: Option<&'f Arc<Store>>,
+    /// What remains of the timeouts of the regions that have responded.
+    pub(crate) time_left: Mutex<BTreeMap<String, Duration>>,
 }
 
 /// Whether all shards are answered on this node.
@@ -274,8 +278,9 @@ impl FanOut<'_> {
             tokio::time::sleep(pause).await;
         }
         let Some(node) = node else { return (0, self.ask_here(question, &shards).await) };
+        let began = Instant::now();
         let deadline = self.response_deadline(&shards);
-        let left = deadline.saturating_duration_since(Instant::now());
+        let left = deadline.saturating_duration_since(began);
         let bytes = match self.bytes(question, &shards, left) {
             Ok(bytes) => bytes,
             Err(failure) => return (0, Err(failure.into())),
@@ -283,7 +288,7 @@ impl FanOut<'_> {
         let sent = bytes.len() as u64;
         let outcome = match tokio::time::timeout_at(deadline, self.reader.fragment(node, bytes)).await {
             Ok(Ok(mut bytes)) => {
-                let store_bytes = self.take_report(&shards, &mut bytes);
+                let store_bytes = self.take_report(&shards, &mut bytes, began.elapsed());
                 let response = FanOutResponse::Bytes(bytes, shards.first().copied().unwrap_or(ShardId(0)));
                 Ok(Outcome::Given { response, store_bytes })
             }

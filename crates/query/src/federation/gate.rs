@@ -75,6 +75,10 @@ impl Gate {
         Arc::new(Self { region, transport, limits, permits, breakers: Mutex::default(), failures })
     }
 
+    pub(super) fn timeout(&self) -> Duration {
+        self.limits.timeout
+    }
+
     /// The region's response to `request`, within the region's timeout.
     pub(super) async fn request(
         self: &Arc<Self>,

@@ -26,9 +26,18 @@ impl FanOut<'_> {
         self.lacks.is_some_and(|lacks| self.reader.may_lack(shards, lacks.asked()))
     }
 
-    /// Takes the warnings off a region's `response` and passes them on. Returns the bytes that were read from another store.
-    pub(super) fn take_report(&self, shards: &[ShardId], response: &mut Vec<u8>) -> u64 {
+    /// Takes the timeout and the warnings off the `response` that a region `took` so long for, and passes the warnings on.
+    /// Returns the bytes that were read from another store.
+    pub(super) fn take_report(&self, shards: &[ShardId], response: &mut Vec<u8>, took: Duration) -> u64 {
         let Some(region) = super::region_of(self.reader, shards) else { return 0 };
+        let Some((rest, seconds)) = response.split_last_chunk() else { return 0 };
+        let timeout = Duration::try_from_secs_f64(f64::from_le_bytes(*seconds)).unwrap_or(Duration::MAX);
+        response.truncate(rest.len());
+        let mut time_left = self.time_left.lock();
+        let left = time_left.entry(region.clone()).or_insert(timeout);
+        *left = left.saturating_sub(took);
+        drop(time_left);
+
         let Some((lines, store_bytes)) = Warnings::split_off(response) else { return 0 };
         if let Some(warnings) = self.warnings {
             lines.lines().for_each(|line| warnings.add(&format!("region {region}: {line}")));
@@ -39,17 +48,28 @@ impl FanOut<'_> {
         store_bytes
     }
 
-    /// Until when the response for `shards` is waited for.
+    /// Until when the response for `shards` is waited for. A region's timeout covers all round trips of a query.
     pub(super) fn response_deadline(&self, shards: &[ShardId]) -> Instant {
-        if !self.may_omit(shards) {
-            return self.deadline;
+        let now = Instant::now();
+        let mut left = self.deadline.saturating_duration_since(now);
+        if self.may_omit(shards) {
+            left -= (left / 5).min(MAX_RESERVE);
         }
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        self.deadline - (left / 5).min(MAX_RESERVE)
+        let of_region = super::region_of(self.reader, shards)
+            .and_then(|region| self.time_left.lock().get(&region).copied());
+        now + of_region.map_or(left, |of_region| of_region.min(left))
     }
 
     /// The outcome of a request that has reached its [`FanOut::response_deadline`].
     pub(super) fn timed_out(&self, shards: Vec<ShardId>) -> Result<Outcome, QueryError> {
+        let was_limited = super::region_of(self.reader, &shards)
+            .is_some_and(|region| self.time_left.lock().contains_key(&region));
+        if was_limited && Instant::now() < self.deadline {
+            return Ok(Outcome::Again {
+                shards,
+                why: "the query's round trips took longer than the timeout".into(),
+            });
+        }
         if self.may_omit(&shards) {
             return Ok(Outcome::Again { shards, why: "no response within the query's timeout".into() });
         }

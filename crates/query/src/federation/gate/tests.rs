@@ -37,6 +37,8 @@ fn frontend_over(reader: Arc<dyn ShardReader>) -> Frontend {
 struct MockRegion {
     delay: Mutex<Duration>,
     error: Mutex<Option<Code>>,
+    /// In place of [`TIMEOUT`].
+    timeout: Option<Duration>,
 }
 
 impl RegionTransport for MockRegion {
@@ -89,13 +91,21 @@ impl RegionLink for MockRegion {
 }
 
 fn gate_to(name: &str, mock: &Arc<MockRegion>) -> Arc<Gate> {
-    let limits = GateLimits { timeout: TIMEOUT, short_timeout: SECOND, max_concurrency: 2, max_queued: 100 };
+    let limits = GateLimits {
+        timeout: mock.timeout.unwrap_or(TIMEOUT),
+        short_timeout: SECOND,
+        max_concurrency: 2,
+        max_queued: 100,
+    };
     Gate::new(name.to_owned(), Arc::clone(mock) as _, limits, Counter::default())
 }
 
 /// A frontend over the healthy region eu and the returned region lab.
 fn two_regions(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
-    let lab = Arc::new(MockRegion::default());
+    with_lab(Arc::default(), is_lab_required)
+}
+
+fn with_lab(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
     let region = |name: &str, mock: Arc<MockRegion>, required| Region {
         name: name.to_owned(),
         label: Some(name.to_owned()),
@@ -152,6 +162,15 @@ async fn a_short_query_timeout_omits_an_optional_region() {
     tokio::time::resume();
 
     assert_eq!(query.await.unwrap(), ["region lab is not available: no response within the query's timeout"]);
+}
+
+#[tokio::test]
+async fn the_timeout_of_a_region_covers_both_round_trips_of_a_join() {
+    let lab =
+        MockRegion { delay: Mutex::new(SECOND * 3 / 5), timeout: Some(SECOND), ..MockRegion::default() };
+    let (frontend, _) = with_lab(Arc::new(lab), false);
+    let warnings = run_query(&frontend, "sum(up * on () group_left count(up))", None).await.unwrap();
+    assert!(warnings.concat().starts_with("region lab is not available"), "{warnings:?}");
 }
 
 #[tokio::test]
