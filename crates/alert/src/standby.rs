@@ -1,5 +1,11 @@
 //! Which region sends the notifications of global alerts, and how long the others wait for it.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The names of the alerts whose rules have read all their regions, by the region that has evaluated them.
+pub(crate) type CompleteAlerts = Arc<BTreeMap<String, BTreeSet<String>>>;
+
 /// How long a notification waits for each region ahead of this one, ms: enough for a delivery and a slow poll.
 const STANDBY_DELAY: i64 = 15_000;
 const MAX_STANDBY_DELAY: i64 = 45_000;
@@ -13,12 +19,22 @@ pub struct Standby {
     pub ahead: Vec<String>,
     /// How long its notifications wait, ms.
     pub delay: i64,
+    /// The names of the alerts whose rules have read all their regions here. The other regions read this.
+    pub complete_here: BTreeSet<String>,
+    /// The same of the regions that responded to the last poll.
+    pub complete_elsewhere: CompleteAlerts,
 }
 
 /// That of a new lease holder, which first has to learn what other regions have sent.
 impl Default for Standby {
     fn default() -> Self {
-        Self { is_catching_up: true, ahead: Vec::new(), delay: STANDBY_DELAY }
+        Self {
+            is_catching_up: true,
+            ahead: Vec::new(),
+            delay: STANDBY_DELAY,
+            complete_here: BTreeSet::new(),
+            complete_elsewhere: Arc::default(),
+        }
     }
 }
 
@@ -39,7 +55,7 @@ impl Standby {
             |(name, is_behind): &(&str, bool)| own.is_none_or(|own| (*is_behind, *name) < (ranks_last, own));
         let ahead: Vec<String> = peers.filter(is_ahead).map(|(name, _)| name.to_owned()).collect();
         let delay = (STANDBY_DELAY * ahead.len() as i64).min(MAX_STANDBY_DELAY);
-        Self { is_catching_up, ahead, delay }
+        Self { is_catching_up, ahead, delay, ..Self::default() }
     }
 }
 

@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `evidence` | which regions an evaluation saw, and which an alert rests on |
+//! | `sources` | the series behind the recorded ones that a rule reads |
 //! | `outages` | regions that have returned, but may still be receiving their backlog |
 //! | `evaluate` | one rule at one evaluation time |
 //! | `schedule` | the rules of a group, none of which waits for a region that only another reads |
@@ -15,7 +16,10 @@ mod records;
 mod schedule;
 #[cfg(test)]
 mod simulation;
+mod sources;
 
 pub use self::evidence::{Coverage, Evidence};
 pub use self::outages::Outages;
-pub(crate) use self::schedule::RuleSet;
+pub(crate) use self::records::completeness_key;
+pub(crate) use self::schedule::ScheduledRule;
+pub(crate) use self::sources::Recordings;

@@ -2,6 +2,7 @@
 //! its effects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::Roster;
-use crate::global::{Coverage, RuleSet};
+use crate::global::{Coverage, Recordings, ScheduledRule};
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, restore, wanted};
 use crate::rule::{Group, Rule, RuleKind};
@@ -77,6 +78,7 @@ pub(crate) struct Shared {
     pub(crate) around: RwLock<Arc<TemplateEnvironment>>,
     /// The metrics that each tenant's recording rules write.
     pub(crate) recorded_names: RwLock<BTreeMap<TenantId, Arc<BTreeSet<String>>>>,
+    pub(crate) global_recordings: RwLock<Recordings>,
     /// One permit for each evaluation of local rules. Global ones may wait for a region, and take none.
     pub(crate) places: FairSemaphore,
     /// Backfills of SLOs run one query at a time.
@@ -118,6 +120,8 @@ pub(crate) struct RunningGroup {
     pub(crate) is_here: AtomicBool,
     pub(crate) stop: CancellationToken,
     pub(crate) label: GroupLabel,
+    /// For a global group: the last time in which this cluster accepted no samples, ms.
+    pub(crate) own_outage: Mutex<Option<Range<i64>>>,
     pub(crate) aggregation: tokio::sync::Mutex<crate::aggregation::Memory>,
 }
 
@@ -154,6 +158,7 @@ impl RunningGroup {
             is_here: AtomicBool::new(false),
             stop: shared.shutdown.child_token(),
             label,
+            own_outage: Mutex::default(),
             aggregation: tokio::sync::Mutex::default(),
         }
     }
@@ -187,16 +192,16 @@ impl RunningGroup {
         self.rest.lock().0.last_slot
     }
 
-    /// Evaluates all rules at a slot. `sets` are its [`RunningGroup::rule_sets`].
-    pub(crate) async fn evaluate<'g>(&'g self, mut due: DueEvaluation, sets: &mut [RuleSet<'g>]) {
+    /// Evaluates all rules at a slot. `global` are its [`RunningGroup::global_rules`].
+    pub(crate) async fn evaluate<'g>(&'g self, mut due: DueEvaluation, global: &mut [ScheduledRule<'g>]) {
         let (slot, shared) = (due.slot, &self.shared);
         shared.metrics.iterations.get_or_create(&self.label).inc();
         let (started, started_ms) = (shared.clock.monotonic(), shared.clock.now_ms());
         let around = Arc::clone(&shared.around.read());
         let (mut samples, batches) = match &self.group.aggregation {
             Some(spec) => (Box::pin(self.aggregate(spec, due)).await, &[][..]),
-            None if sets.is_empty() => (0, &self.group.batches[..]),
-            None => match self.evaluate_sets(sets, due, &around).await {
+            None if global.is_empty() => (0, &self.group.batches[..]),
+            None => match self.evaluate_global_rules(global, due, &around).await {
                 Some(samples) => (samples, &[][..]),
                 None => return,
             },

@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::{Progress, Roster, progress_key, told};
+use crate::global::{Recordings, completeness_key};
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
 use crate::restore::GroupState;
@@ -91,6 +92,7 @@ impl Manager {
             metrics: Metrics::new(registry),
             around: RwLock::default(),
             recorded_names: RwLock::default(),
+            global_recordings: RwLock::default(),
             backfill: tokio::sync::Mutex::default(),
             shutdown: CancellationToken::new(),
         };
@@ -126,6 +128,7 @@ impl Manager {
         }
         *self.shared.around.write() = Arc::new(around);
         *self.shared.recorded_names.write() = recorded_names(&groups);
+        *self.shared.global_recordings.write() = Recordings::new(&groups);
         for warning in crate::retention_warnings(&groups) {
             tracing::warn!("{warning}");
         }
@@ -203,6 +206,12 @@ impl Manager {
         let progress = progress.as_deref().and_then(Progress::decode);
         Ok(progress
             .is_some_and(|progress| progress.slot - if progress.done { 0 } else { group.interval } >= since))
+    }
+
+    /// Whether the alerting rules of a global group are up to date, and have read all their regions.
+    pub fn is_complete(&self, group: &Group) -> Result<bool, Failure> {
+        let is_recent = self.has_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
+        Ok(is_recent && self.shared.board.get(&completeness_key(group))?.is_some())
     }
 
     fn running(&self) -> Vec<Arc<RunningGroup>> {

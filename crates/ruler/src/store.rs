@@ -61,7 +61,8 @@ impl RunningGroup {
             match outcome {
                 Err(error) => one.error = error,
                 Ok(outcome) => {
-                    missing = missing.union(outcome.state.coverage.mask());
+                    // Global rules are stored one by one.
+                    missing = outcome.state.coverage.mask();
                     self.rules[index].lock().0 = outcome.state;
                     notices.extend(outcome.notices.into_iter().map(|notice| self.outgoing(notice, around)));
                     (one.samples, one.ended) = (outcome.samples, outcome.ended);

@@ -161,7 +161,7 @@ impl RunningGroup {
         let mut roster = self.shared.roster.subscribe();
         let me = self.shared.board.me();
         let (mut count, mut skipped) = (0u64, 0u64);
-        let mut sets = self.rule_sets();
+        let mut global = self.global_rules();
         loop {
             loop {
                 let wait = slot - clock.now_ms();
@@ -191,7 +191,7 @@ impl RunningGroup {
                     }
                     tracing::debug!(group = %self.group.name, slot, "evaluation started");
                     self.resume_unread().await;
-                    self.evaluate(DueEvaluation { slot, until, is_begun, claimed }, &mut sets).await;
+                    self.evaluate(DueEvaluation { slot, until, is_begun, claimed }, &mut global).await;
                     known = self.end_slot(known).await;
                     count += 1;
                     // Not after the first: the alerts may depend on series that rules only just begin to write.
@@ -214,7 +214,7 @@ impl RunningGroup {
             let behind = if next < present + CATCH_UP * interval { CATCH_UP } else { BEHIND };
             // A region that is slow now is slow for the past too, and alerts must be about the present.
             let waited = clock.monotonic().saturating_sub(claimed).as_millis() as i64;
-            let behind = if !sets.is_empty() && waited > interval / 4 { 0 } else { behind };
+            let behind = if !global.is_empty() && waited > interval / 4 { 0 } else { behind };
             slot = next.max(self.group.slot_before(clock.now_ms()) - behind * interval);
             self.count_missed((slot - next) / interval);
         }

@@ -29,6 +29,9 @@ pub struct PeerResponse {
     /// See [`Standby::is_catching_up`]. Earlier versions do not state it.
     #[serde(default)]
     pub is_catching_up: bool,
+    /// See [`Standby::complete_here`]. Likewise.
+    #[serde(default)]
+    pub complete_alerts: BTreeSet<String>,
 }
 
 impl Alerting {
@@ -43,7 +46,7 @@ impl Alerting {
         if names.is_empty() || self.tenant.as_ref().is_some_and(|tenant| *tenant != owner) {
             return Ok(PeerResponse::default());
         }
-        let is_catching_up = self.with_global(|global| global.standby.is_catching_up);
+        let Standby { is_catching_up, complete_here, .. } = self.with_global(|global| global.standby.clone());
         self.shared
             .with_core(move |_, core, now| {
                 let state = core.state.shared(
@@ -58,6 +61,7 @@ impl Alerting {
                     state: (version != known).then(|| Arc::new(state)),
                     version,
                     is_catching_up,
+                    complete_alerts: complete_here,
                 })
             })
             .await

@@ -5,6 +5,7 @@
 //! | here | in another region | result |
 //! |---|---|---|
 //! | firing | resolved later, with all regions that it rests on here | it is muted until it is confirmed again |
+//! | firing on a partial result | not firing on a complete one | it is not notified while that region responds |
 //! | resolved, or unknown | firing, on a region that was missing here | its group is not reported as resolved |
 //!
 //! Findings are persisted, so those of a region that has become unreachable still count.
@@ -185,6 +186,17 @@ impl State {
             .evidence
             .as_ref()
             .is_none_or(|evidence| evidence.is_current && evidence.at >= self.running_since)
+    }
+
+    /// Whether the alert fires on a partial result, and not in a region that has a complete one.
+    pub(super) fn is_refuted(&self, fingerprint: u64, alert: &Alert, now: i64) -> bool {
+        let is_partial = alert.evidence.as_ref().is_some_and(|evidence| !evidence.missing.is_empty());
+        let name = alert.labels.get("alertname").unwrap_or_default();
+        let refutes = |(region, complete): (&String, &BTreeSet<String>)| {
+            complete.contains(name)
+                && !matches!(self.findings.get(&(fingerprint, region.clone())), Some(Finding::Firing { .. }))
+        };
+        is_partial && !alert.is_resolved(now) && self.complete_elsewhere.iter().any(refutes)
     }
 
     /// Whether the alert was valid only before this region's last outage, and its rule has not been evaluated since.

@@ -101,14 +101,15 @@ impl State {
         is_held: &dyn Fn(&Alert) -> bool,
     ) -> BTreeSet<u64> {
         let notified = LazyCell::new(|| self.notified_as_firing());
-        let is_old_news = |fingerprint: &u64, alert: &Alert| {
-            self.awaits_evaluation(alert, now) && !notified.contains(fingerprint)
+        let is_doubtful = |fingerprint: &u64, alert: &Alert| {
+            (self.awaits_evaluation(alert, now) || self.is_refuted(*fingerprint, alert, now))
+                && !notified.contains(fingerprint)
         };
         let (mut fingerprints, mut waiting) = (BTreeSet::new(), Vec::new());
         due.retain(|id| {
             let alerts = self.groups.get(id).into_iter().flat_map(|group| &group.alerts);
             let (held, others): (Vec<_>, Vec<_>) =
-                alerts.partition(|(fingerprint, alert)| is_held(alert) || is_old_news(fingerprint, alert));
+                alerts.partition(|(fingerprint, alert)| is_held(alert) || is_doubtful(fingerprint, alert));
             let mut held: BTreeSet<u64> = held.into_iter().map(|(fingerprint, _)| *fingerprint).collect();
             held.extend(disputed.get(id).into_iter().flatten());
 

@@ -137,6 +137,7 @@ impl State {
             standby_delay: 0,
             findings: TrackedMap::known(findings),
             running_since: 0,
+            complete_elsewhere: Arc::default(),
         };
         (state, errors)
     }

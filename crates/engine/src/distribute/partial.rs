@@ -120,13 +120,14 @@ impl Partial {
         self.error.as_deref()
     }
 
-    /// Whether some part has a series or a group.
+    /// Whether its selectors found any sample, even if a filter has left nothing of it.
     pub fn has_data(&self) -> bool {
-        self.answers.iter().any(|(answer, _)| match answer {
-            PartResult::Series(all, _) => all.iter().any(|(_, series)| !series.stamps.is_empty()),
-            PartResult::Found(RemoteResult::Columns(columns)) => !columns.list.is_empty(),
-            PartResult::Found(RemoteResult::Groups(groups)) => !groups.all.is_empty(),
-        })
+        self.samples > 0
+            || self.answers.iter().any(|(answer, _)| match answer {
+                PartResult::Series(all, _) => all.iter().any(|(_, series)| !series.stamps.is_empty()),
+                PartResult::Found(RemoteResult::Columns(columns)) => !columns.list.is_empty(),
+                PartResult::Found(RemoteResult::Groups(groups)) => !groups.all.is_empty(),
+            })
     }
 
     /// The raw series of each part that has them.

@@ -10,30 +10,32 @@ use super::Partial;
 
 /// Start timestamps just below this one are [`RegionMask`]s. Users see them as unknown, like the receipts of deltas.
 const MASKS: i64 = -(1 << 56);
-/// Further regions share the last bit.
-const MASK_BITS: usize = 48;
+const MASK_BITS: u64 = 48;
+/// Older samples count as a gap from this fraction of a series on.
+const GAP_DIVISOR: usize = 20;
 
-/// Some regions, by their positions in the sorted list of all names.
+/// Some regions, as a Bloom filter of their names, which keeps its meaning when regions are added or retired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionMask(u64);
 
 impl RegionMask {
-    fn bit(position: usize) -> u64 {
-        1 << position.min(MASK_BITS - 1)
+    /// Three different bits, by FNV-1a. They are stored.
+    fn bits(name: &str) -> u64 {
+        let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+        });
+        let mixed = (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (0..3).fold(0, |bits, part| bits | 1 << (16 * part + (mixed >> (52 + 4 * part) & 15)))
     }
 
-    /// Those of `all` that are selected.
-    pub fn of(all: &[String], is_selected: impl Fn(&String) -> bool) -> Self {
-        let selected = all.iter().enumerate().filter(|(_, name)| is_selected(name));
-        Self(selected.fold(0, |mask, (position, _)| mask | Self::bit(position)))
+    /// That of these regions.
+    pub fn of<'n>(names: impl IntoIterator<Item = &'n String>) -> Self {
+        Self(names.into_iter().fold(0, |mask, name| mask | Self::bits(name)))
     }
 
-    /// Its names among `all`.
+    /// Its names among `all`, and rarely another.
     pub fn names(self, all: &[String]) -> impl Iterator<Item = &String> {
-        all.iter()
-            .enumerate()
-            .filter(move |(position, _)| self.0 & Self::bit(*position) != 0)
-            .map(|(_, name)| name)
+        all.iter().filter(move |name| Self::bits(name) & !self.0 == 0)
     }
 
     /// The regions of both.
@@ -65,6 +67,8 @@ pub struct RecordedGaps {
     pub in_all_newest: RegionMask,
     /// Missing from the newest sample of some series.
     pub in_some_newest: RegionMask,
+    /// Missing from that, or from older samples that are not just a few.
+    pub in_many: RegionMask,
     /// Missing from some sample.
     pub in_any: RegionMask,
 }
@@ -73,9 +77,12 @@ impl RecordedGaps {
     /// `None` without samples.
     pub fn of(series: &SeriesData) -> Option<Self> {
         let newest = RegionMask::of_sample(series, series.stamps.len().checked_sub(1)?);
-        let in_any =
-            (0..series.starts.len()).fold(0, |mask, row| mask | RegionMask::of_sample(series, row).0);
-        Some(Self { in_all_newest: newest, in_some_newest: newest, in_any: RegionMask(in_any) })
+        let masks = (0..series.starts.len()).map(|row| RegionMask::of_sample(series, row));
+        let partial: Vec<RegionMask> = masks.filter(|mask| !mask.is_empty()).collect();
+        let is_gap = partial.len() * GAP_DIVISOR >= series.stamps.len();
+        let in_any = partial.into_iter().fold(newest, RegionMask::union);
+        let in_many = if is_gap { in_any } else { newest };
+        Some(Self { in_all_newest: newest, in_some_newest: newest, in_many, in_any })
     }
 
     /// Those of the series of both.
@@ -84,6 +91,7 @@ impl RecordedGaps {
         Self {
             in_all_newest: RegionMask(self.in_all_newest.0 & other.in_all_newest.0),
             in_some_newest: self.in_some_newest.union(other.in_some_newest),
+            in_many: self.in_many.union(other.in_many),
             in_any: self.in_any.union(other.in_any),
         }
     }
@@ -141,10 +149,6 @@ mod tests {
 
     use super::*;
 
-    fn names(count: usize) -> Vec<String> {
-        (0..count).map(|number| format!("r{number:02}")).collect()
-    }
-
     /// Timestamp, value, and the bits of the missing regions.
     fn recording(samples: &[(i64, f64, u64)]) -> SeriesData {
         SeriesData {
@@ -167,13 +171,13 @@ mod tests {
         );
 
         let gaps = RecordedGaps::of(&eu).unwrap();
-        assert_eq!((gaps.in_some_newest, gaps.in_any), (RegionMask(0b100), RegionMask(0b101)));
+        assert_eq!((gaps.in_some_newest, gaps.in_many), (RegionMask(0b100), RegionMask(0b101)));
     }
 
     #[test]
-    fn a_mask_is_no_visible_start_and_never_omits_a_region() {
-        let all = names(60);
-        let mask = RegionMask::of(&all, |name| name == "r03" || name == "r55");
+    fn a_mask_is_no_visible_start_and_keeps_its_meaning_among_other_regions() {
+        let all = ["ap", "eu", "eu-west-1", "eu-west-2", "us", "us-east-1", "za"].map(str::to_owned);
+        let mask = RegionMask::of([&all[0], &all[2]]);
         let series = SeriesData {
             starts: vec![mask.to_start(), 1_700_000_000_000, i64::MIN],
             ..SeriesData::default()
@@ -183,6 +187,8 @@ mod tests {
             [mask, RegionMask(0), RegionMask(0)]
         );
         assert_eq!(visible_start(mask.to_start()), 0);
-        assert!(mask.names(&all).eq([&all[3]].into_iter().chain(&all[47..])));
+        assert!(mask.names(&all).eq([&all[0], &all[2]]));
+        assert!(mask.names(&all[1..]).eq([&all[2]]));
+        assert_eq!(RegionMask::of([&all[1]]), RegionMask(0x4000_4000_0002));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use engine::distribute::{RecordedGaps, RegionMask};
+use engine::distribute::RecordedGaps;
 use parking_lot::Mutex;
 
 /// Where the data of a query came from. Cloning shares it.
@@ -17,8 +17,8 @@ pub struct Provenance {
 #[derive(Debug, Default)]
 struct Sources {
     with_data: BTreeSet<String>,
-    /// If it read series of global rules: the regions that all of them lack, and those that the result may therefore lack.
-    recorded: Option<(RegionMask, RegionMask)>,
+    /// If it read series of global rules.
+    recorded: Option<RecordedGaps>,
 }
 
 impl Provenance {
@@ -35,24 +35,25 @@ impl Provenance {
         self.sources.lock().with_data.insert(region.to_owned());
     }
 
-    pub(crate) fn note_recorded(&self, gaps: RecordedGaps, missing: RegionMask) {
-        self.sources.lock().recorded = Some((gaps.in_all_newest, missing));
+    pub(crate) fn note_recorded(&self, gaps: RecordedGaps) {
+        self.sources.lock().recorded = Some(gaps);
     }
 
-    /// The regions that returned data. A recorded series stands for all that it was computed from. `all` is sorted.
+    /// The regions that returned data. A recorded series stands for all that it was computed from.
     pub fn regions_with_data(&self, all: &[String]) -> BTreeSet<String> {
         let sources = self.sources.lock();
         let mut regions = sources.with_data.clone();
-        if let Some((unseen, _)) = sources.recorded {
-            let unseen: Vec<&String> = unseen.names(all).collect();
+        if let Some(gaps) = sources.recorded {
+            let unseen: Vec<&String> = gaps.in_all_newest.names(all).collect();
             regions.extend(all.iter().filter(|name| !unseen.contains(name)).cloned());
         }
         regions
     }
 
-    /// The regions that were missing when the samples that the query used were recorded. `all` is sorted.
-    pub fn regions_missing_from_recordings(&self, all: &[String]) -> Vec<String> {
+    /// Of `all`, those that the newest recorded samples lack, and those that these or many older ones do.
+    pub fn regions_missing_from_recordings(&self, all: &[String]) -> [BTreeSet<String>; 2] {
         let recorded = self.sources.lock().recorded;
-        recorded.into_iter().flat_map(|(_, missing)| missing.names(all)).cloned().collect()
+        let masks = recorded.map(|gaps| [gaps.in_some_newest, gaps.in_many]).unwrap_or_default();
+        masks.map(|mask| mask.names(all).cloned().collect())
     }
 }

@@ -12,8 +12,11 @@ use super::Coverage;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
+use crate::scope::RuleScope;
 use crate::step::{AlertState, Outcome, RuleState, VALID_PERIODS, without_result};
 use crate::templates::TemplateEnvironment;
+
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl RunningGroup {
     pub(super) async fn evaluate_global_rule(
@@ -62,19 +65,22 @@ impl RunningGroup {
         state: &mut RuleState,
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
         let time = due.slot - self.group.query_offset;
-        self.forget_caught_up(rule, state, time).await;
+        let is_strict = self.group.scope == RuleScope::Global;
+        let sources = self.shared.global_recordings.read().sources_of(&self.group, rule);
+        self.check_backlogs(&sources, state, time).await;
 
-        let (attempts, noted) = (AtomicUsize::new(0), Mutex::new(&mut state.outages));
+        let last_read = time - self.group.interval;
+        let (attempts, outages) = (AtomicUsize::new(0), Mutex::new(&mut state.outages));
         let attempt = || -> BoxFuture<'_, _> {
             Box::pin(async {
                 attempts.fetch_add(1, Ordering::Relaxed);
-                let (result, coverage) =
+                let (result, mut coverage) =
                     self.queries.instant_over_regions(&self.group.tenant, &rule.expr, time).await;
-                noted.lock().note(
-                    &coverage.unavailable,
-                    time - self.group.interval,
-                    self.shared.clock.now_ms(),
-                );
+                sources.narrow(&mut coverage);
+                outages.lock().note(&coverage.unavailable, &(last_read..self.shared.clock.now_ms()));
+                if is_strict && !coverage.unavailable.is_empty() {
+                    return Err(Failure::unavailable(coverage.warnings, RETRY_AFTER));
+                }
                 Ok((result?, coverage))
             })
         };
@@ -83,15 +89,31 @@ impl RunningGroup {
             return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
         }
 
+        self.note_unseen_outages(state, &coverage);
+        let lagging = state.outages.lagging(&sources, &coverage.regions, time);
+        if is_strict && let Some(region) = self.stalled_region(&sources, &state.outages, time).await {
+            let message = format!("region {region} has returned, but has no new samples yet");
+            return Err(Failure::unavailable(message, Duration::ZERO));
+        }
+        coverage.degraded.retain(|region| !lagging.contains(region));
+        coverage.gaps.retain(|region| !lagging.contains(region));
+        coverage.missing.extend(lagging);
+        Ok((samples, coverage))
+    }
+
+    /// Takes note of the outages since the rule's last evaluation that none of its queries has run into.
+    fn note_unseen_outages(&self, state: &mut RuleState, coverage: &Coverage) {
         let evidence = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
         let mut read: BTreeSet<&String> = evidence.flat_map(|evidence| &evidence.regions).collect();
         read.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
-        state.outages.note_unseen(&coverage, state.last_slot, |region| read.contains(region));
 
-        let lagging = state.outages.lagging(&coverage.regions, time);
-        coverage.degraded.retain(|region| !lagging.contains(region));
-        coverage.missing.extend(lagging);
-        Ok((samples, coverage))
+        let own_outage = self.own_outage.lock().clone();
+        for (region, time) in coverage.past_outages.iter().chain(coverage.own_region.iter().zip(&own_outage))
+        {
+            if time.end > state.last_slot && state.last_slot > 0 && read.contains(region) {
+                state.outages.note([region], time);
+            }
+        }
     }
 
     /// The alerts keep their state.
@@ -102,11 +124,12 @@ impl RunningGroup {
         due: DueEvaluation,
         error: String,
     ) -> Outcome {
-        // The failure may hide an outage of any region.
+        // The failure may hide an outage of any region, unless it is due to a known one.
         let now = self.shared.clock.now_ms();
         let active = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive);
-        for evidence in active.filter_map(|alert| alert.evidence.as_ref()) {
-            state.outages.note(&evidence.regions, evidence.at - self.group.query_offset, now);
+        let is_explained = !state.outages.is_empty();
+        for evidence in active.filter_map(|alert| alert.evidence.as_ref()).filter(|_| !is_explained) {
+            state.outages.note(&evidence.regions, &(evidence.at - self.group.query_offset..now));
         }
         state.coverage = Coverage::default();
         without_result(&self.group, rule, state, self.evaluation_time(due, None), error)

@@ -16,6 +16,8 @@ use crate::step::{Alert, AlertState};
 pub struct Coverage {
     /// All that are configured, sorted.
     pub regions: Vec<String>,
+    /// The region label of their series. That of a copy is its original's, and a federation has none.
+    pub labels: BTreeMap<String, String>,
     /// The one that evaluates the rule.
     pub own_region: Option<String>,
     /// The last time in which each was seen to be unavailable, ms, whether or not a rule read it then.
@@ -26,8 +28,12 @@ pub struct Coverage {
     pub unavailable: BTreeSet<String>,
     /// Those that responded, but warned of a partial result.
     pub degraded: BTreeSet<String>,
-    /// Both of these, those that recorded samples lack, and those that have not caught up.
+    /// Those that many older recorded samples lack, but not the newest.
+    pub gaps: BTreeSet<String>,
+    /// All of these, those that the newest recorded samples lack, and those that have not caught up.
     pub missing: BTreeSet<String>,
+    /// The errors and warnings of the regions.
+    pub warnings: String,
 }
 
 /// The evaluation that last established the state of a global alert.
@@ -39,6 +45,8 @@ pub struct Evidence {
     pub regions: BTreeSet<String>,
     /// Those of them that warned of a partial result every time. A store that always warns must not keep an alert firing.
     pub degraded: BTreeSet<String>,
+    /// Its [`Coverage::gaps`]. An alert that holds in spite of them does not end because of them.
+    pub gaps: BTreeSet<String>,
     /// The regions that it lacked.
     pub missing: BTreeSet<String>,
     /// False once a later evaluation has failed or lacked one of `regions`.
@@ -48,7 +56,8 @@ pub struct Evidence {
 impl Coverage {
     /// The mark of samples that are recorded from this result.
     pub(crate) fn mask(&self) -> RegionMask {
-        RegionMask::of(&self.regions, |name| self.missing.contains(name))
+        // Gaps would otherwise be passed on for as long as each rule of a chain looks back.
+        RegionMask::of(self.missing.difference(&self.gaps))
     }
 
     /// The evidence for an element with `labels` of what `expr` returned at `slot`.
@@ -58,7 +67,14 @@ impl Coverage {
             .filter(|region| self.with_data.contains(*region) && keeps_regions_apart(expr));
         let regions = only.map_or_else(|| self.with_data.clone(), |region| [region.to_owned()].into());
         let degraded = self.degraded.intersection(&regions).cloned().collect();
-        Evidence { at: slot, regions, degraded, missing: self.missing.clone(), is_current: true }
+        Evidence {
+            at: slot,
+            regions,
+            degraded,
+            gaps: self.gaps.clone(),
+            missing: self.missing.clone(),
+            is_current: true,
+        }
     }
 }
 
@@ -87,8 +103,10 @@ impl Alert {
     pub(crate) fn accept_absence(&mut self, coverage: &Coverage, slot: i64) -> bool {
         let unknown = || Evidence { regions: coverage.missing.clone(), ..Evidence::default() };
         let known = self.evidence.clone().unwrap_or_else(unknown);
-        let is_as_before =
-            |region: &String| known.degraded.contains(region) && coverage.degraded.contains(region);
+        let is_as_before = |region: &String| {
+            known.degraded.contains(region) && coverage.degraded.contains(region)
+                || known.gaps.contains(region) && coverage.gaps.contains(region)
+        };
         if !known.regions.intersection(&coverage.missing).all(is_as_before) {
             self.mark_unconfirmed();
             return false;

@@ -2,6 +2,7 @@
 //!
 //! The last evaluation cannot be repeated as for a local rule: other regions may be missing by then. The key of a record is
 //! `firing/GROUP/RULE-ALERT` (hashes). Its value has two lines of JSON: the alert with its evidence, and its annotations.
+//! `firing/GROUP/complete` exists while these are all, because every rule has read all its regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::group::RunningGroup;
 use crate::keep_firing::rule_prefixes;
 use crate::restore::LastSample;
 use crate::resume::alerts;
-use crate::rule::Rule;
+use crate::rule::{Group, Rule};
 use crate::step::{Alert, AlertState, RuleState};
 
 /// A longer pause between two evaluations may hide an outage of a region, ms.
@@ -60,15 +61,20 @@ fn decode(record: &[u8], last: i64) -> Option<(Labels, Alert)> {
     Some((Labels::from_pairs(labels).ok()?, alert))
 }
 
-impl RunningGroup {
-    fn firing_prefix(&self) -> String {
-        format!("firing/{:032x}/", self.group.hash())
-    }
+fn firing_prefix(group: &Group) -> String {
+    format!("firing/{:032x}/", group.hash())
+}
 
+pub(crate) fn completeness_key(group: &Group) -> String {
+    firing_prefix(group) + "complete"
+}
+
+impl RunningGroup {
     /// Brings the records up to date with the state of the rules.
-    pub(super) async fn record_firing_alerts(&self) {
-        let mut wanted = BTreeMap::new();
-        for (index, prefix) in rule_prefixes(&self.group, &self.firing_prefix(), Rule::is_alerting) {
+    pub(super) async fn record_firing_alerts(&self, is_complete: bool) {
+        let mut wanted =
+            BTreeMap::from_iter(is_complete.then(|| (completeness_key(&self.group), b"true".to_vec())));
+        for (index, prefix) in rule_prefixes(&self.group, &firing_prefix(&self.group), Rule::is_alerting) {
             let rule = self.rules[index].lock();
             for (labels, alert) in rule.0.alerts.iter().filter(|(_, alert)| alert.state == AlertState::Firing)
             {
@@ -77,12 +83,13 @@ impl RunningGroup {
             }
         }
         // Annotations with a value change at every evaluation.
-        self.replace_records(&self.firing_prefix(), wanted, |a, b| first_line(a) == first_line(b)).await;
+        self.replace_records(&firing_prefix(&self.group), wanted, |a, b| first_line(a) == first_line(b))
+            .await;
     }
 
     /// Deletes the records of a group that is gone.
     pub(crate) async fn delete_firing_alerts(&self) {
-        self.replace_records(&self.firing_prefix(), BTreeMap::new(), <[u8]>::eq).await;
+        self.replace_records(&firing_prefix(&self.group), BTreeMap::new(), <[u8]>::eq).await;
     }
 
     /// The states of the rules after the evaluation at `last`. `found` are the last samples of the group's alert series.
@@ -108,7 +115,7 @@ impl RunningGroup {
             .filter(|(labels, _, value)| is_stale(*value) && labels.metric_name() == "ALERTS_FOR_STATE");
         let ended: BTreeMap<Labels, i64> =
             markers.map(|(labels, at, _)| (labels.without(METRIC_NAME), at + group.query_offset)).collect();
-        for (index, prefix) in rule_prefixes(group, &self.firing_prefix(), Rule::is_alerting) {
+        for (index, prefix) in rule_prefixes(group, &firing_prefix(&self.group), Rule::is_alerting) {
             for (labels, mut alert) in self.recorded_alerts(&prefix, last) {
                 if ended.get(&labels).is_none_or(|at| *at < alert.active_at) {
                     alert.fired_at = Some(group.fired_at(&group.rules[index], alert.active_at).min(last));
@@ -118,14 +125,10 @@ impl RunningGroup {
         }
 
         let now = self.shared.clock.now_ms();
-        let was_stopped = !self.shared.board.was_ingesting(last).await;
         for state in &mut states {
-            if was_stopped {
-                state.outages.note_own(last - group.query_offset, now);
-            }
             let all = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
             for evidence in all.filter(|evidence| now - evidence.at > group.interval + TOLERATED_PAUSE) {
-                state.outages.note(&evidence.regions, evidence.at - group.query_offset, now);
+                state.outages.note(&evidence.regions, &(evidence.at - group.query_offset..now));
             }
         }
         states

@@ -11,20 +11,20 @@ use model::seam::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::RuleScope;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::order::may_read_output;
 use crate::templates::TemplateEnvironment;
+use crate::{Health, RuleScope};
 
-/// The rules of a batch that have the same name. They are stored together, because a series may move between them.
-pub(crate) struct RuleSet<'g> {
-    rules: Vec<usize>,
-    /// The positions of the earlier sets whose output it may read.
+/// A rule of a global group, between evaluations.
+pub(crate) struct ScheduledRule<'g> {
+    index: usize,
+    /// The earlier rules whose output it may read.
     inputs: Vec<usize>,
-    running: Option<(DueEvaluation, BoxFuture<'g, Vec<RuleResult>>)>,
+    running: Option<(DueEvaluation, BoxFuture<'g, RuleResult>)>,
 }
 
-/// How a set's part of an evaluation ended.
+/// How a rule's part of an evaluation ended.
 enum Ending {
     /// With so many samples.
     Stored(usize),
@@ -35,40 +35,32 @@ enum Ending {
 
 impl RunningGroup {
     /// Empty for a local group.
-    pub(crate) fn rule_sets(&self) -> Vec<RuleSet<'_>> {
-        let rules = &self.group.rules;
-        let mut sets: Vec<RuleSet<'_>> = Vec::new();
-        for batch in self.group.batches.iter().filter(|_| self.group.scope != RuleScope::Local) {
-            let earlier = sets.len();
-            let mut batch = batch.clone();
-            batch.sort_by_key(|index| &rules[*index].name);
-            for set in batch.chunk_by(|a, b| rules[*a].name == rules[*b].name) {
-                let is_input = |position: &usize| {
-                    let writer = &rules[sets[*position].rules[0]];
-                    set.iter().any(|reader| may_read_output(&rules[*reader], writer))
-                };
-                let inputs = (0..earlier).filter(is_input).collect();
-                sets.push(RuleSet { rules: set.to_vec(), inputs, running: None });
-            }
-        }
-        sets
+    pub(crate) fn global_rules(&self) -> Vec<ScheduledRule<'_>> {
+        let rules = if self.group.scope == RuleScope::Local { &[] } else { &self.group.rules[..] };
+        let schedule = |index: usize| {
+            let inputs =
+                (0..index).filter(|earlier| may_read_output(&rules[index], &rules[*earlier])).collect();
+            ScheduledRule { index, inputs, running: None }
+        };
+        (0..rules.len()).map(schedule).collect()
     }
 
-    /// Evaluates all `sets` until the next evaluation is due. Returns the number of samples; `None` if the group has moved.
-    pub(crate) async fn evaluate_sets<'g>(
+    /// Evaluates all `rules` until the next evaluation is due. Returns the number of samples; `None` if the group has moved.
+    pub(crate) async fn evaluate_global_rules<'g>(
         &'g self,
-        sets: &mut [RuleSet<'g>],
+        rules: &mut [ScheduledRule<'g>],
         due: DueEvaluation,
         around: &Arc<TemplateEnvironment>,
     ) -> Option<usize> {
+        self.check_own_ingestion(due.slot).await;
         let now = self.shared.clock.now_ms();
         let next_slot = Some(due.slot + self.group.interval).filter(|next| *next > now).unwrap_or(due.until);
         let deadline = Instant::now() + Duration::from_millis((next_slot - now).max(0).unsigned_abs());
 
-        let ended: Vec<CancellationToken> = sets.iter().map(|_| CancellationToken::new()).collect();
-        let evaluations = sets.iter_mut().zip(&ended).map(|(set, own)| async {
+        let ended: Vec<CancellationToken> = rules.iter().map(|_| CancellationToken::new()).collect();
+        let evaluations = rules.iter_mut().zip(&ended).map(|(rule, own)| async {
             let _guard = own.clone().drop_guard();
-            self.evaluate_set(set, (due, deadline), &ended, around).await
+            self.continue_rule(rule, (due, deadline), &ended, around).await
         });
         let (mut samples, mut is_late) = (0, false);
         for ending in join_all(evaluations).await {
@@ -80,52 +72,52 @@ impl RunningGroup {
         }
         self.count_missed(is_late.into());
 
-        let count = |rule: &parking_lot::Mutex<(crate::RuleState, _)>| {
-            rule.lock().0.alerts.values().filter(|alert| alert.is_unconfirmed()).count()
-        };
-        let unconfirmed: usize = self.rules.iter().map(count).sum();
+        let (mut unconfirmed, mut is_complete) = (0, !is_late);
+        for rule in &self.rules {
+            let (state, report) = &*rule.lock();
+            unconfirmed += state.alerts.values().filter(|alert| alert.is_unconfirmed()).count();
+            is_complete &= report.health == Health::Ok && state.coverage.missing.is_empty();
+        }
         self.shared.metrics.unconfirmed_alerts.get_or_create(&self.label).set(unconfirmed as i64);
-        self.record_firing_alerts().await;
+        self.record_firing_alerts(is_complete).await;
         Some(samples)
     }
 
-    async fn evaluate_set<'g>(
+    async fn continue_rule<'g>(
         &'g self,
-        set: &mut RuleSet<'g>,
+        rule: &mut ScheduledRule<'g>,
         (mut due, deadline): (DueEvaluation, Instant),
         ended: &[CancellationToken],
         around: &Arc<TemplateEnvironment>,
     ) -> Ending {
         loop {
-            let (started, mut evaluation) = match set.running.take() {
+            let (started, mut evaluation) = match rule.running.take() {
                 Some(running) => running,
                 None => {
-                    join_all(set.inputs.iter().map(|input| ended[*input].cancelled())).await;
-                    (due, self.start_set(set.rules.clone(), due, Arc::clone(around)))
+                    join_all(rule.inputs.iter().map(|input| ended[*input].cancelled())).await;
+                    (due, self.start_rule(rule.index, due, Arc::clone(around)))
                 }
             };
-            let Ok(results) = timeout_at(deadline, &mut evaluation).await else {
-                set.running = Some((started, evaluation));
+            let Ok(result) = timeout_at(deadline, &mut evaluation).await else {
+                rule.running = Some((started, evaluation));
                 return Ending::StillRunning;
             };
             if !self.still_holds(&mut due).await {
                 return Ending::Lost;
             }
-            let samples = self.store(results, started, around).await;
+            let samples = self.store(vec![result], started, around).await;
             if started.slot == due.slot {
                 return Ending::Stored(samples);
             }
         }
     }
 
-    fn start_set(
+    fn start_rule(
         &self,
-        rules: Vec<usize>,
+        index: usize,
         due: DueEvaluation,
         around: Arc<TemplateEnvironment>,
-    ) -> BoxFuture<'_, Vec<RuleResult>> {
-        Box::pin(async move {
-            join_all(rules.iter().map(|index| self.evaluate_global_rule(*index, due, &around))).await
-        })
+    ) -> BoxFuture<'_, RuleResult> {
+        Box::pin(async move { self.evaluate_global_rule(index, due, &around).await })
     }
 }

@@ -143,3 +143,21 @@ fn an_alert_that_another_region_has_resolved_is_not_repeated_until_it_is_confirm
     evaluate(&mut us, 71, true, &["za"], &[]);
     assert_eq!(us.flush(75), FIRST);
 }
+
+#[test]
+fn an_alert_on_a_partial_result_waits_while_a_region_with_a_complete_one_does_not_have_it() {
+    for is_confirmed in [true, false] {
+        let (mut eu, mut us) = (bench(), bench());
+        us.state.complete_elsewhere = Arc::new([("other".to_owned(), ["A".to_owned()].into())].into());
+        evaluate(&mut us, 0, true, &["us"], &["za"]);
+        assert!(us.flush(1).is_empty());
+        if is_confirmed {
+            evaluate(&mut eu, 0, true, &["us", "za"], &[]);
+            sync(&eu, &mut us, 1);
+        } else {
+            // The other region no longer responds.
+            us.state.complete_elsewhere = Arc::default();
+        }
+        assert_eq!(us.flush(2), FIRST);
+    }
+}

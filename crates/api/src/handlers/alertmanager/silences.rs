@@ -257,6 +257,12 @@ pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<R
     // Only a frontend chooses the ID, and the scope with it.
     if params.get("new_id").is_empty() {
         silence.clear_scope();
+        let names_region = silence.matchers.iter().any(|matcher| matcher.name() == query::REGION_LABEL);
+        if names_region && !state.federation.regions().is_empty() {
+            return Err(RequestRejection::bad(
+                "alerts have no label __region__: create the silence on a frontend or with all_regions=true, or match source_region",
+            ));
+        }
         if let LocalRegion::Named(region) = state.federation.local_region()
             && !state.federation.regions().is_empty()
         {

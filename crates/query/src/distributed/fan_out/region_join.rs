@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use engine::EvalContext;
-use engine::distribute::{Part, Partial};
+use engine::distribute::{Part, Partial, RecordedGaps};
 use model::{ShardId, StepGrid};
 use promql::ast::{Expr, ExprKind};
 
@@ -71,9 +71,9 @@ impl RegionJoin {
     /// Merges the series of global rules in the partial of all regions.
     pub(super) fn merge_recorded(&self, all: &mut Partial) {
         let Some(gaps) = (!self.names.is_empty()).then(|| all.merge_recorded()).flatten() else { return };
-        let missing = if self.reads_ranges { gaps.in_any } else { gaps.in_some_newest };
-        self.provenance.note_recorded(gaps, missing);
-        if let Some(warnings) = self.warnings.as_ref().filter(|_| !missing.is_empty()) {
+        let in_many = if self.reads_ranges { gaps.in_many } else { gaps.in_some_newest };
+        self.provenance.note_recorded(RecordedGaps { in_many, ..gaps });
+        if let Some(warnings) = self.warnings.as_ref().filter(|_| !in_many.is_empty()) {
             warnings.add(PARTIAL_RECORDING);
         }
     }

@@ -234,9 +234,6 @@ impl Region {
             (false, false) => world.read_errors(&readable, time - MINUTE, time, &mut coverage),
         };
         sleep(longest).await;
-        if !coverage.unavailable.is_empty() && !world.is_partial {
-            return (Err(Failure::unavailable("a region is unavailable", Duration::from_secs(5))), coverage);
-        }
         (Ok(Promql.instant(&source, expr, time, MINUTE).unwrap()), coverage)
     }
 }

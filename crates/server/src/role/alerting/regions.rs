@@ -1,6 +1,6 @@
 //! Polls the other regions for the notifications and silences of global alerts, while this node holds the alerting lease.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,6 +28,19 @@ impl GlobalGroups {
     pub(in crate::role) fn set(&self, mut groups: Vec<ruler::Group>) {
         groups.retain(|group| group.rules.iter().any(ruler::Rule::is_alerting));
         *self.groups.lock() = groups;
+    }
+
+    /// The names of the alerts whose rules are all up to date, and have read all their regions.
+    fn complete_alerts(&self) -> BTreeSet<String> {
+        let (mut all, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
+        for group in &*self.groups.lock() {
+            let names = group.rules.iter().filter(|rule| rule.is_alerting()).map(|rule| rule.name.clone());
+            // `are_evaluated_since` reports a failure to read the store.
+            let is_complete =
+                self.manager.upgrade().is_some_and(|manager| manager.is_complete(group) == Ok(true));
+            if is_complete { &mut all } else { &mut incomplete }.extend(names);
+        }
+        &all - &incomplete
     }
 
     /// Whether each has been evaluated for a time from `since` on, ms.
@@ -60,6 +73,7 @@ impl PeerRegion {
             latest = serde_json::from_slice(response.body())?;
         }
         self.last.is_catching_up = latest.is_catching_up;
+        self.last.complete_alerts.clone_from(&latest.complete_alerts);
         if latest.version != self.last.version {
             self.last = latest;
         }
@@ -120,11 +134,15 @@ pub(super) async fn follow(
         }
 
         let is_catching_up = !groups.are_evaluated_since(alerting.running_since());
-        let active = evaluating
-            .filter(|(_, peer)| !peer.is_failing)
-            .map(|(name, peer)| (name.as_str(), peer.last.is_catching_up));
+        let active = evaluating.filter(|(_, peer)| !peer.is_failing);
+        let complete_elsewhere =
+            active.clone().map(|(name, peer)| (name.clone(), peer.last.complete_alerts.clone())).collect();
+        let active = active.map(|(name, peer)| (name.as_str(), peer.last.is_catching_up));
+        let complete_here = groups.complete_alerts();
         let ahead = alerting.with_global(|global| {
             global.standby = global.standby.after_poll(own.as_deref(), is_catching_up, active);
+            global.standby.complete_here = complete_here;
+            global.standby.complete_elsewhere = Arc::new(complete_elsewhere);
             global.standby.ahead.clone()
         });
         gauge.set(i64::from(!ahead.is_empty()));

@@ -25,6 +25,10 @@ pub(super) struct RuleQueries {
     missing: Family<[(&'static str, String); 1], Counter>,
 }
 
+fn unavailable(warnings: String) -> Failure {
+    Failure::unavailable(warnings, Duration::from_secs(5))
+}
+
 impl RuleQueries {
     pub(super) fn new(
         frontend: &Frontend,
@@ -64,10 +68,8 @@ impl RuleQueries {
         if self.scope != RuleScope::Local {
             coverage.past_outages = self.outages.latest(tenant);
         }
-        if !missing.is_empty()
-            && (self.scope != RuleScope::Partial || missing.len() >= coverage.regions.len())
-        {
-            return (Err(Failure::unavailable(warnings, Duration::from_secs(5))), coverage);
+        if !missing.is_empty() && missing.len() >= coverage.regions.len() {
+            return (Err(unavailable(warnings)), coverage);
         }
         if !warnings.is_empty() {
             tracing::warn!(expr, warnings, "a global rule was evaluated with warnings");
@@ -89,16 +91,24 @@ impl RuleQueries {
         };
 
         let unavailable = with_originals(lacks.regions());
-        let mut missing = unavailable.clone();
-        missing.extend(provenance.regions_missing_from_recordings(&regions));
+        let [in_newest, in_many] = provenance.regions_missing_from_recordings(&regions);
+        let mut missing = &unavailable | &in_newest;
         let degraded = &with_originals(lacks.incomplete_regions()) - &missing;
         missing.extend(degraded.iter().cloned());
+        let gaps = &in_many - &missing;
+        missing.extend(gaps.iter().cloned());
         Coverage {
             with_data: provenance.regions_with_data(&regions),
             regions,
             unavailable,
             degraded,
+            gaps,
             missing,
+            labels: all
+                .iter()
+                .filter_map(|region| Some((region.name.clone(), region.label.clone()?)))
+                .collect(),
+            warnings: lacks.list().join("; "),
             ..Coverage::default()
         }
     }
@@ -119,7 +129,11 @@ impl ruler::Queries for RuleQueries {
         time: i64,
         _rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
-        Box::pin(async move { self.evaluate(tenant, expr, time).await.0 })
+        Box::pin(async move {
+            let (result, coverage) = self.evaluate(tenant, expr, time).await;
+            let is_allowed = self.scope == RuleScope::Partial || coverage.unavailable.is_empty();
+            if is_allowed { result } else { Err(unavailable(coverage.warnings)) }
+        })
     }
 
     fn instant_over_regions<'a>(

@@ -1,0 +1,133 @@
+//! The series that a global rule depends on in the end. A recorded series does not show which regions it is computed from, nor
+//! how far these are, so the rules that record it are followed to their own selectors.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::scope::REGION_LABEL;
+use model::{METRIC_NAME, MatchOp, Matcher};
+
+use super::Coverage;
+use crate::{Group, Rule, RuleScope};
+
+/// The global recording rules by the metric that they write, each with the hash and the interval of its group.
+#[derive(Debug, Default)]
+pub(crate) struct Recordings(BTreeMap<String, Vec<(Rule, u128, i64)>>);
+
+/// What one rule depends on.
+#[derive(Debug, Default)]
+pub(super) struct Sources {
+    /// None of them selects a series of this region's global rules.
+    pub(super) selectors: Vec<Vec<Matcher>>,
+    /// How long a change in them can take to reach the rule through other groups, ms.
+    pub(super) delay: i64,
+}
+
+impl Recordings {
+    pub(crate) fn new(groups: &[Group]) -> Self {
+        let mut all: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for group in groups.iter().filter(|group| group.scope != RuleScope::Local) {
+            for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
+                all.entry(rule.name.clone()).or_default().push((rule.clone(), group.hash(), group.interval));
+            }
+        }
+        Self(all)
+    }
+
+    /// The rules whose output a selector names.
+    fn writers(&self, matchers: &[Matcher]) -> Vec<&(Rule, u128, i64)> {
+        let is_equal = |matcher: &&Matcher| matcher.op() == MatchOp::Equal;
+        let selects_recorded = matchers
+            .iter()
+            .filter(|matcher| matcher.name() == REGION_LABEL)
+            .all(|matcher| is_equal(&matcher) && matcher.value().is_empty());
+        let name = matchers.iter().filter(is_equal).find(|matcher| matcher.name() == METRIC_NAME);
+        let rules = name.filter(|_| selects_recorded).and_then(|name| self.0.get(name.value()));
+
+        let has_labels = |(rule, ..): &&(Rule, u128, i64)| {
+            rule.labels.iter().all(|(name, text)| {
+                matchers.iter().all(|matcher| matcher.name() != name || matcher.matches(text.as_str()))
+            })
+        };
+        rules.into_iter().flatten().filter(has_labels).collect()
+    }
+
+    pub(super) fn sources_of(&self, group: &Group, rule: &Rule) -> Sources {
+        let mut sources = Sources::default();
+        let mut groups = BTreeSet::from([group.hash()]);
+        let mut rules = vec![rule];
+        let mut position = 0;
+        while let Some(rule) = rules.get(position).copied() {
+            position += 1;
+            for (selector, _) in rule.tree.selectors() {
+                let writers = self.writers(&selector.matchers);
+                if writers.is_empty() && !sources.selectors.contains(&selector.matchers) {
+                    sources.selectors.push(selector.matchers.clone());
+                }
+                for (writer, group, interval) in writers {
+                    sources.delay += if groups.insert(*group) { *interval } else { 0 };
+                    if !rules.iter().any(|known| std::ptr::eq(*known, writer)) {
+                        rules.push(writer);
+                    }
+                }
+            }
+        }
+        sources
+    }
+}
+
+impl Sources {
+    /// Removes the regions that it cannot depend on. A selector of a recorded series is sent to all of them.
+    pub(super) fn narrow(&self, coverage: &mut Coverage) {
+        let Coverage { labels, own_region, with_data, unavailable, degraded, gaps, missing, .. } = coverage;
+        let may_depend_on = |region: &String| {
+            let Some(label) = labels.get(region).filter(|_| own_region.as_ref() != Some(region)) else {
+                return true;
+            };
+            // An empty value selects what other regions have recorded.
+            let allows = |matcher: &Matcher| {
+                matcher.name() != REGION_LABEL || matcher.value().is_empty() || matcher.matches(label)
+            };
+            self.selectors.iter().any(|matchers| matchers.iter().all(allows))
+        };
+        for regions in [with_data, unavailable, degraded, gaps, missing] {
+            regions.retain(may_depend_on);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Defaults, load_text};
+
+    #[test]
+    fn a_rule_depends_on_the_regions_behind_the_series_that_it_reads() {
+        let text = "groups:
+- name: slow
+  interval: 2m
+  rules:
+  - {record: e, expr: 'sum(errors{__region__=\"us\"})', labels: {team: a}}
+  - {record: e, expr: 'sum(errors)', labels: {team: b}}
+- name: g
+  rules:
+  - {record: f, expr: 'e{team=\"a\"} or f{__region__=\"\"}'}
+  - {alert: A, expr: 'f > 5'}
+  - {alert: B, expr: 'e > 5'}";
+        let groups =
+            load_text("f", text, Defaults { interval: 60_000, query_offset: 0 }, &Default::default())
+                .unwrap();
+        let groups: Vec<Group> = groups.into_iter().map(|group| group.in_scope(RuleScope::Global)).collect();
+        let names = ["eu", "us", "za"].map(str::to_owned);
+        for (index, expected) in [(1, &names[..2]), (2, &names[..])] {
+            let mut coverage = Coverage {
+                own_region: Some("eu".into()),
+                labels: names.iter().map(|name| (name.clone(), name.clone())).collect(),
+                unavailable: names.clone().into(),
+                ..Coverage::default()
+            };
+            let sources = Recordings::new(&groups).sources_of(&groups[1], &groups[1].rules[index]);
+            sources.narrow(&mut coverage);
+            assert_eq!((Vec::from_iter(coverage.unavailable), sources.delay), (expected.to_vec(), 120_000));
+        }
+    }
+}
