@@ -27,8 +27,8 @@ use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub use compare::{Comparison, LOOKBACK_MS, compare, remove_stored};
-pub use counters::counter_resets;
-pub use replicas::{fill_gaps, join_overlapping};
+pub use counters::{CounterSample, counter_resets, counter_samples};
+pub use replicas::{fill_gaps, fill_gaps_unguarded, join_overlapping};
 
 use crate::limits::DecodedSize;
 use crate::remote_read::put_histogram;

@@ -11,7 +11,7 @@ use super::{histogram_at, is_stale_at};
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 
 /// A timestamp, and the counter's value or the histogram's count.
-type CounterSample = (i64, f64);
+pub type CounterSample = (i64, f64);
 
 /// `None` for a staleness marker, and for a series that is not a counter.
 fn counter_at(data: &SeriesData, at: usize) -> Option<CounterSample> {
@@ -28,7 +28,8 @@ fn has_counter_name(data: &SeriesData) -> bool {
     COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-fn counter_samples(data: &SeriesData) -> Vec<CounterSample> {
+/// The samples of `data` without staleness markers; none if it is not a counter.
+pub fn counter_samples(data: &SeriesData) -> Vec<CounterSample> {
     if data.histograms.is_empty() && !has_counter_name(data) {
         return Vec::new();
     }

@@ -31,13 +31,22 @@ fn shared_timestamps(a: &SeriesData, b: &SeriesData) -> impl Iterator<Item = boo
 
 /// The samples of `preferred`, and those of `other` in its gaps unless they would make a counter fall. A staleness marker stays only if the series ends on both.
 pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+    fill(preferred, other, true)
+}
+
+/// Like [`fill_gaps`], for a caller that keeps counters from falling itself.
+pub fn fill_gaps_unguarded(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+    fill(preferred, other, false)
+}
+
+fn fill(preferred: &SeriesData, other: &SeriesData, guards_counters: bool) -> SeriesData {
     // The replicas of Thanos Receive hold the same writes, which need not be regular.
     let identical = shared_timestamps(preferred, other).filter(|is_equal| *is_equal).count();
     let has_same_writes = 2 * identical > preferred.stamps.len().min(other.stamps.len());
     let max_interval = has_same_writes.then_some(SAME_WRITE_INTERVAL);
 
     let values: Vec<usize> = (0..preferred.stamps.len()).filter(|at| !is_stale_at(preferred, *at)).collect();
-    let reset_guard = (!has_same_writes).then(|| ResetGuard::new(preferred, other));
+    let reset_guard = (guards_counters && !has_same_writes).then(|| ResetGuard::new(preferred, other));
     let fills_gap = |at: usize| {
         let timestamp = other.stamps[at];
         let next = values.partition_point(|value| preferred.stamps[*value] < timestamp);

@@ -3,15 +3,18 @@
 //! Replicas scrape at different times and by different clocks, so interleaving their samples would double them and make
 //! counters fall. The first is followed and the second only fills its gaps, by the rules of the import.
 
+mod counter;
+#[cfg(test)]
+mod random_tests;
+
 use engine::distribute::{RecordedGaps, merge_recordings};
-use formats::import::{fill_gaps, is_stale_at, pick};
+use formats::import::{fill_gaps, fill_gaps_unguarded, is_stale_at, pick};
 use model::seam::SeriesData;
+
+use self::counter::{Counter, Relation};
 
 /// VictoriaMetrics keeps 12 significant digits of a value.
 const ROUNDING: f64 = 1e-11;
-/// By how many samples the clocks of replicas may differ while their counters still count as the same.
-const MAX_SKEW_SAMPLES: usize = 3;
-const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 
 /// Adds the samples of `other` where `preferred` has gaps.
 pub(crate) fn merge(preferred: &mut SeriesData, mut other: SeriesData) {
@@ -20,17 +23,46 @@ pub(crate) fn merge(preferred: &mut SeriesData, mut other: SeriesData) {
         // Each region evaluates a global rule at the same times, and the more complete sample counts.
         return merge_recordings(preferred, &other);
     }
-    let (Some(&first), Some(&last)) = (preferred.stamps.first(), preferred.stamps.last()) else {
+    if preferred.stamps.is_empty() {
         *preferred = other;
         return;
-    };
+    }
 
     undo_rounding(preferred, &mut other);
-    if is_another_counter(preferred, &other) {
-        let outside = (0..other.stamps.len()).filter(|at| !(first..=last).contains(&other.stamps[*at]));
-        other = pick(&other, outside);
+    let merged = fill_gaps_in_order(preferred, &other);
+
+    // A scrape that is missing at the edge of a short range does not show as a gap, but a rate needs two samples.
+    let has_rate = count_values(&other) == other.stamps.len() && other.stamps.len() > 1;
+    *preferred = if has_rate && count_values(&merged) < 2 { other } else { merged };
+}
+
+/// The number of samples that are not staleness markers.
+fn count_values(data: &SeriesData) -> usize {
+    (0..data.stamps.len()).filter(|at| !is_stale_at(data, *at)).count()
+}
+
+/// Fills the gaps of `preferred` with those samples of `other` that continue its counter, if it is one.
+fn fill_gaps_in_order(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+    let merged = fill_gaps_unguarded(preferred, other);
+    if merged.stamps == preferred.stamps && merged.values == preferred.values {
+        return merged;
     }
-    *preferred = fill_gaps(preferred, &other);
+
+    let preferred_counter = Counter::of(preferred);
+    let other_counter = Counter::of(other);
+    let merged = match preferred_counter.relation_to(&other_counter) {
+        Relation::Same => merged,
+        Relation::Unknown => fill_gaps(preferred, other),
+        Relation::Different => {
+            // Its values inside a gap would show as a jump and a reset.
+            let span = preferred.stamps[0]..=preferred.stamps[preferred.stamps.len() - 1];
+            let outside = (0..other.stamps.len()).filter(|at| !span.contains(&other.stamps[*at]));
+            fill_gaps(preferred, &pick(other, outside))
+        }
+    };
+
+    let is_in_order = |at: &usize| !preferred_counter.is_out_of_order(&other_counter, merged.stamps[*at]);
+    pick(&merged, (0..merged.stamps.len()).filter(is_in_order))
 }
 
 /// Gives each value of `other` that of a neighbour in `preferred` from which it differs only by rounding. An idle counter
@@ -46,30 +78,6 @@ fn undo_rounding(preferred: &SeriesData, other: &mut SeriesData) {
             *value = *known;
         }
     }
-}
-
-/// Whether the replicas count different things under the same labels, as for a target on `localhost`. Values of the one
-/// inside a gap of the other would show as a jump and a reset.
-fn is_another_counter(preferred: &SeriesData, other: &SeriesData) -> bool {
-    let name = preferred.labels.metric_name();
-    if !COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
-        return false;
-    }
-
-    let mut compared = 0;
-    let mut outliers = 0;
-    for at in (0..other.stamps.len()).filter(|at| !is_stale_at(other, *at)) {
-        let next = preferred.stamps.partition_point(|known| *known < other.stamps[at]);
-        let Some(from) = next.checked_sub(MAX_SKEW_SAMPLES) else { continue };
-        let Some(around) = preferred.values.get(from..next + MAX_SKEW_SAMPLES) else { break };
-
-        let value = other.values[at];
-        let is_within =
-            around.iter().any(|known| *known <= value) && around.iter().any(|known| *known >= value);
-        compared += 1;
-        outliers += usize::from(!is_within);
-    }
-    2 * outliers > compared
 }
 
 #[cfg(test)]
@@ -133,6 +141,25 @@ mod tests {
         let restarted = scraped(0, 40..60, |timestamp| (timestamp % (60 * INTERVAL)) as f64);
         let all = merged(restarted.clone(), scraped(1_000, 0..0, |timestamp| 1e9 + timestamp as f64));
         assert_eq!(all.values, restarted.values);
+    }
+
+    #[test]
+    fn a_restart_inside_a_long_gap_keeps_the_samples_before_it() {
+        let value = |timestamp| ((timestamp + 1_000 * INTERVAL) % (1_088 * INTERVAL)) as f64;
+        let all = merged(scraped(0, 10..90, value), scraped(1_000, 0..0, value));
+        assert_eq!(all.stamps.len(), 100);
+        assert_eq!(counter_resets(&all).len(), 1);
+    }
+
+    #[test]
+    fn a_range_of_two_scrapes_has_a_rate_if_one_replica_has_both() {
+        for offset in (0..INTERVAL).step_by(1_000) {
+            for gap in [1..100, 0..99] {
+                let both = if gap.start == 0 { 0..98 } else { 2..100 };
+                let all = merged(scraped(7_000, gap, |_| 1.0), scraped(offset, both, |_| 1.0));
+                assert_eq!(all.stamps.len(), 2, "offset {offset}");
+            }
+        }
     }
 
     #[test]

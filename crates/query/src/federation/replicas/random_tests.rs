@@ -1,0 +1,97 @@
+//! Merges replicas that scrape one counter with random gaps, restarts and clock offsets, and compares with that counter.
+
+use formats::import::counter_resets;
+use model::Labels;
+use model::seam::SeriesData;
+
+use super::merge;
+
+const SEEDS: u64 = 15_000;
+const INTERVAL: i64 = 15_000;
+const MAX_SKEW: i64 = 25_000;
+
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, limit: i64) -> i64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as i64 % limit
+    }
+}
+
+/// A target whose counter is the time since its last start, in ms.
+struct Target {
+    starts: Vec<i64>,
+    /// The length of the range that is read.
+    duration: i64,
+}
+
+impl Target {
+    fn random(random: &mut Random) -> Self {
+        let duration = INTERVAL * [8, 20, 80, 200][random.below(4) as usize];
+        let mut starts = vec![-1_000_000_000];
+        let mut start = random.below(duration);
+        for _ in 0..random.below(4) {
+            starts.push(start);
+            start += 10 * INTERVAL + random.below(duration / 2);
+        }
+        Self { starts, duration }
+    }
+
+    fn value(&self, time: i64) -> f64 {
+        (time - self.starts.iter().rfind(|start| **start <= time).unwrap()) as f64
+    }
+
+    /// The true times of a replica's scrapes.
+    fn scrape_times(&self, random: &mut Random) -> Vec<i64> {
+        let mut times: Vec<i64> =
+            (random.below(INTERVAL)..self.duration).step_by(INTERVAL as usize).collect();
+        for _ in 0..random.below(4) {
+            let longest = [2 * INTERVAL, self.duration / 4, self.duration][random.below(3) as usize];
+            let length = random.below(longest);
+            let from = random.below(self.duration + length) - length;
+            times.retain(|time| !(from..from + length).contains(time));
+        }
+        times
+    }
+
+    fn series(&self, times: &[i64], skew: i64) -> SeriesData {
+        SeriesData {
+            labels: Labels::from_pairs([("__name__", "orders_total")]).unwrap(),
+            stamps: times.iter().map(|time| time + skew).collect(),
+            values: times.iter().map(|time| self.value(*time)).collect(),
+            ..SeriesData::default()
+        }
+    }
+}
+
+/// As `increase` computes it, without extrapolation.
+fn increase(data: &SeriesData) -> f64 {
+    data.values.windows(2).map(|pair| if pair[1] < pair[0] { pair[1] } else { pair[1] - pair[0] }).sum()
+}
+
+#[test]
+fn the_merged_counter_has_no_false_reset_and_the_increase_of_all_scrapes() {
+    for seed in 0..SEEDS {
+        let mut random = Random(seed);
+        let target = Target::random(&mut random);
+        let first = target.scrape_times(&mut random);
+        let second = target.scrape_times(&mut random);
+        let skew = if seed % 2 == 0 { 0 } else { random.below(2 * MAX_SKEW) - MAX_SKEW };
+
+        let mut merged = target.series(&first, 0);
+        merge(&mut merged, target.series(&second, skew));
+
+        let mut times = [first.as_slice(), &second].concat();
+        times.sort_unstable();
+        let all_scrapes = target.series(&times, 0);
+        let resets = counter_resets(&all_scrapes).len();
+        assert!(counter_resets(&merged).len() <= resets, "seed {seed}");
+
+        // A few scrapes may be left out at each end of a run of rising values. Single samples show no interval.
+        let tolerance = (resets as i64 + 1) * 2 * (2 * INTERVAL + skew.abs());
+        let loss = increase(&all_scrapes) - increase(&merged);
+        let has_interval = first.len().max(second.len()) > 1;
+        assert!(loss >= 0.0 && (loss <= tolerance as f64 || !has_interval), "seed {seed}: {loss}");
+    }
+}
