@@ -93,9 +93,7 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
     let times = format!("start={}&end={}&step=20", start_s + 300, start_s + 2_900);
     for frontend in [&of_pair, &of_copies] {
         for (query, expected) in [
-            // An aggregation may lack one scrape at the edge of a gap.
-            ("sum(rate(orders_total[2m]))", 18.0..=21.0),
-            ("sum(abs(rate(orders_total[2m])))", 19.0..=21.0),
+            ("sum(rate(orders_total[2m]))", 19.0..=21.0),
             ("avg(rate(orders_total[2m] offset 1m))", 9.0..=10.5),
             ("sum(count_over_time(orders_total[2m]))", 14.0..=18.0),
             ("count(orders_total)", 2.0..=2.0),
@@ -109,7 +107,6 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
             );
         }
     }
-    ensure!(metric(&of_pair, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
     ensure!(of_pair.api("/api/v1/label/U__service_2e_name/values")? == json!(["shop"]));
 
     let query = asking("orders_total{instance='one'}");
@@ -121,6 +118,51 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
     ensure!(before["warnings"].is_null() && after["data"]["result"][0]["metric"] == *labels, "{after}");
     ensure!(after["warnings"][0].to_string().contains("a replica was not read"), "{after}");
     ensure!(metric(&of_pair, "isobar_region_failures_total{region=\"eu\"}")? < 1.0);
+    Ok(())
+}
+
+#[test]
+fn aggregations_see_the_scrapes_of_both_replicas_and_a_targets_own_replica_label() -> Result<()> {
+    let Some(binary) = prometheus_binary() else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let end_ms = SystemClock::new().now_ms() / 1_000 * 1_000;
+
+    let replica = |number: i64, outage: Range<i64>| -> Result<Prometheus> {
+        let config = format!("global: {{external_labels: {{replica: '{number}'}}}}");
+        let server = start(&binary, &dir.path().join(number.to_string()), &config)?;
+        let scrapes = |gap: &Range<i64>, value: fn(i64) -> f64| -> Vec<(i64, f64)> {
+            let numbers = (0..40).filter(|n| !gap.contains(n));
+            numbers.map(|n| (end_ms - (39 - n) * INTERVAL_MS - 1_000, value(n))).collect()
+        };
+
+        let probes = scrapes(&outage, |n| if (21..27).contains(&n) { 0.0 } else { 1.0 });
+        let mut request = WriteRequest::default().series(&[("__name__", "probe_success")], &probes, None);
+        for (target, name) in [(0, "0"), (1, "1")] {
+            let missed = if target == number { 38..39 } else { 0..0 };
+            let orders = scrapes(&missed, |n| 150.0 * n as f64);
+            request = request.series(&[("__name__", "orders_total"), ("instance", name)], &orders, None);
+            request = request.series(&[("__name__", "lag"), ("replica", name)], &[(end_ms, 10.0)], None);
+        }
+        write_to(&server.address, &request.series(&[("__name__", "lag")], &[(end_ms, 1.0)], None).body())?;
+        Ok(server)
+    };
+    let servers = [replica(0, 20..28)?, replica(1, 8..16)?];
+    let frontend = standalone_frontend(dir.path(), &[pair(&servers[0], &servers[1])], &[])?;
+
+    for (query, expected) in [
+        ("min(min_over_time(probe_success[10m]))", 0.0),
+        ("avg(avg_over_time(probe_success[10m]))", 0.85),
+        ("sum(rate(orders_total[30s]))", 20.0),
+        ("sum(lag)", 21.0),
+        ("sum(lag{replica='0'})", 10.0),
+        ("sum(lag{replica!='0'})", 11.0),
+        ("sum(lag{replica=''})", 1.0),
+    ] {
+        let data = frontend.api(&format!("{}&time={}", asking(query), end_ms / 1_000))?;
+        let value: f64 = data["result"][0]["value"][1].as_str().unwrap_or("NaN").parse()?;
+        ensure!((value - expected).abs() < 1e-9, "{query}: {data}");
+    }
+    ensure!(frontend.api("/api/v1/series?match[]=lag")?.as_array().map(Vec::len) == Some(3));
     Ok(())
 }
 

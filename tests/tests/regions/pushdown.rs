@@ -6,8 +6,9 @@ use std::net::{TcpListener, TcpStream};
 use anyhow::{Result, ensure};
 use benches::http::{Client, encoded};
 use model::seam::{Clock as _, SystemClock};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tests::peer::{of_prometheus3, start_prometheus};
+use tests::sink::mock;
 use tests::tier;
 
 use super::{REGIONS, alone, body, compare, listed, metric, standalone_frontend, write, write_to};
@@ -122,5 +123,32 @@ fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
     let fallbacks =
         |region| metric(&frontend, &format!("isobar_region_pushdown_fallbacks_total{{region=\"{region}\"}}"));
     ensure!(fallbacks("eu")? > 10.0 && fallbacks("us")? < 1.0);
+    Ok(())
+}
+
+#[test]
+fn thanos_aggregates_over_its_own_deduplication_only_if_told_to() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let now = SystemClock::new().now_ms() / 1_000;
+    let thanos = mock(move |head, body| {
+        let form = String::from_utf8_lossy(body);
+        let replica = |name| json!({"metric": {"__name__": "x", "replica": name}, "values": [[now, "1"]]});
+        let data = if head.contains("/status/flags") {
+            json!({"query.replica-label": "replica"})
+        } else if form.contains("dedup=false") {
+            json!({"result": [replica("a"), replica("b")]})
+        } else {
+            // This also passes the test of its PromQL version.
+            let time = form.split('&').find_map(|field| field.strip_prefix("time=")?.parse::<f64>().ok());
+            json!({"result": [{"metric": {}, "value": [time, "2"]}]})
+        };
+        (200, json!({"data": data}).to_string())
+    })?;
+
+    for (keys, expected) in [("kind: thanos", "1"), ("kind: thanos, pushdown: always", "2")] {
+        let frontend = standalone_frontend(dir.path(), &[listed("eu", &thanos, keys)], &[])?;
+        let data = frontend.api(&format!("/api/v1/query?time={now}&query={}", encoded("sum(x)")))?;
+        ensure!(data["result"][0]["value"][1] == expected, "{keys}: {data}");
+    }
     Ok(())
 }

@@ -4,12 +4,12 @@
 //! A [`Store`] has one [`Server`], or one for each replica of a Prometheus pair. Each read goes to all of them ([`pair`]),
 //! through a [`Session`], and their results are merged.
 
-mod coverage;
 mod json;
 mod lookups;
 mod pair;
 mod pushdown;
 mod raw;
+mod replica_label;
 mod server;
 mod session;
 mod thanos;

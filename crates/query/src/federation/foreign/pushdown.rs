@@ -1,8 +1,7 @@
 //! Sends simple aggregations to the query API of another store, which returns groups instead of raw series.
 //!
-//! Each replica of a pair evaluates them, and [`super::coverage`] chooses between the results.
+//! Replicas get none: each may have missed other scrapes, and a sum does not show what it lacks.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use engine::EvalContext;
@@ -13,8 +12,7 @@ use promql::ast::{Aggregate, AggregateOp, Expr, ExprKind, Extended, Selector};
 use tokio::time::Instant;
 
 use super::Store;
-use super::coverage::{Coverage, choose_replicas, restrict_to_chosen, undecided_runs};
-use super::json::{invalid_response, selector};
+use super::json::invalid_response;
 use super::session::Session;
 use crate::{StoreKind, StorePushdown};
 
@@ -40,8 +38,6 @@ const PROBE: &str = "count_over_time(vector(1)[2s:1s])";
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Marks the counts that `avg` needs beside the sums. One query returns both, so that they cover the same samples.
 const COUNT_LABEL: &str = "isobar_pushdown_count";
-/// With more runs of steps that no replica covers, the raw series of the whole range are fetched at once.
-const MAX_RAW_RUNS: usize = 8;
 /// The memory of one group at one step.
 const STEP_BYTES: u64 = 20;
 
@@ -98,11 +94,6 @@ fn simple_aggregation(text: &str) -> Option<SimpleAggregation> {
     })
 }
 
-/// One query for `values` and `counts`.
-fn with_counts(values: impl std::fmt::Display, counts: impl std::fmt::Display) -> String {
-    format!(r#"{values} or label_replace({counts}, "{COUNT_LABEL}", "1", "", "")"#)
-}
-
 impl SimpleAggregation {
     /// The query for its groups over the series of `matchers`.
     fn query(&self, matchers: &[Matcher]) -> String {
@@ -116,25 +107,13 @@ impl SimpleAggregation {
             kind: ExprKind::Aggregate(Box::new(Aggregate { op, ..aggregate.clone() })),
         };
         match aggregate.op {
-            AggregateOp::Avg => with_counts(with(AggregateOp::Sum), with(AggregateOp::Count)),
+            AggregateOp::Avg => {
+                let sums = with(AggregateOp::Sum);
+                let counts = with(AggregateOp::Count);
+                format!(r#"{sums} or label_replace({counts}, "{COUNT_LABEL}", "1", "", "")"#)
+            }
             op => with(op).to_string(),
         }
-    }
-
-    /// The query for the scrapes and series of each target that go into it.
-    fn coverage_query(&self, matchers: &[Matcher], lookback_ms: i64) -> String {
-        let selector = selector(matchers);
-        let offset = match self.selector.modifiers.offset_ms {
-            0 => String::new(),
-            offset_ms => format!(" offset {offset_ms}ms"),
-        };
-        let samples =
-            format!("count_over_time({selector}[{}ms]{offset})", self.range_ms.unwrap_or(lookback_ms));
-        let series = if self.range_ms.is_some() { samples.clone() } else { format!("{selector}{offset}") };
-        with_counts(
-            format!("max by (job, instance) ({samples})"),
-            format!("count by (job, instance) ({series})"),
-        )
     }
 
     /// Those of `labels` that its groups have.
@@ -146,10 +125,6 @@ impl SimpleAggregation {
 
 fn inexact(reason: &str) -> Failure {
     Failure::new(Code::Execution, reason)
-}
-
-fn inexact_histograms() -> Failure {
-    inexact("the query API does not return native histograms exactly")
 }
 
 /// One series of the result of [`SimpleAggregation::query`].
@@ -197,6 +172,7 @@ impl Store {
             simple.selector.matchers.iter().all(|one| one.name() != name || one.matches(region));
         if !is_wanted
             || !is_selected
+            || self.link.config.is_pair()
             || context.features.type_and_unit_labels
             || context.features.use_start_timestamps
         {
@@ -204,97 +180,48 @@ impl Store {
         }
 
         simple.selector.matchers.retain(|one| one.name() != name);
-        let mut groups = match self.groups(&simple, part.grid(), context) {
+        let outcome = self.read_each(&context.tenant, &context.budget, async |session| {
+            session.aggregate(&simple, part.grid(), context.lookback_ms).await
+        });
+        let mut groups = match outcome {
             Err(failure) if is_rejection(&failure) => {
                 self.note_fallback(&failure.message);
                 return Ok(None);
             }
-            outcome => outcome?,
+            outcome => outcome?.pop().flatten(),
         };
-        for group in &mut groups {
+        for group in groups.iter_mut().flatten() {
             group.labels = simple.group_labels(&group.labels.with(REGION_LABEL, region));
         }
-        Ok(Some(groups))
-    }
-
-    fn groups(
-        &self,
-        simple: &SimpleAggregation,
-        grid: StepGrid,
-        context: &EvalContext,
-    ) -> Result<Vec<GroupValues>, Failure> {
-        let replicas = self.read_each(&context.tenant, &context.budget, async |session| {
-            session.aggregate(simple, grid, context.lookback_ms).await
-        })?;
-        let coverages: Vec<&Coverage> = replicas.iter().map(|(_, coverage)| coverage).collect();
-        let choices = choose_replicas(&coverages, grid.count);
-        let runs = undecided_runs(&choices);
-        if runs.len() > MAX_RAW_RUNS {
-            return Err(inexact("each of its replicas lacks samples that another has"));
-        }
-
-        let mut all = Vec::new();
-        for (replica, (groups, _)) in replicas.into_iter().enumerate() {
-            all.extend(groups.into_iter().filter_map(|group| restrict_to_chosen(group, replica, &choices)));
-        }
-        for run in runs {
-            all.append(&mut self.groups_from_raw_series(simple, grid, run, context)?);
-        }
-        Ok(all)
-    }
-
-    /// The groups at some `steps` of `grid`, evaluated here over the merged series of all replicas.
-    fn groups_from_raw_series(
-        &self,
-        simple: &SimpleAggregation,
-        grid: StepGrid,
-        steps: Range<usize>,
-        context: &EvalContext,
-    ) -> Result<Vec<GroupValues>, Failure> {
-        let query = simple.query(&simple.selector.matchers);
-        let expr = promql::parse(&query, &promql::ParseOptions::ALL)
-            .map_err(|error| Failure::internal(error.to_string()))?;
-        let run = StepGrid { start: grid.at(steps.start), count: steps.len(), ..grid };
-        let context = EvalContext { is_instant: false, steps: None, ..context.clone() };
-        let engine::Value::Matrix(matrix) = engine::evaluate(&expr, run, self, &context)?.value else {
-            return Err(Failure::internal("a range query returned no matrix"));
-        };
-
-        let to_group = |series: engine::Series| {
-            if !series.histograms.is_empty() {
-                return Err(inexact_histograms());
-            }
-            context.budget.charge(STEP_BYTES * grid.count as u64)?;
-            let floats = series.floats.iter().map(|point| (point.timestamp, point.value));
-            group_values(&series.labels, floats, simple.aggregate.op, grid)
-        };
-        matrix.into_iter().map(to_group).collect()
+        Ok(groups)
     }
 }
 
 impl Session<'_> {
-    /// The groups of this server and, if it is one of a pair, what went into them.
+    /// The groups of this server; `None` if it has replicas that must be merged first.
     async fn aggregate(
         &self,
         simple: &SimpleAggregation,
         grid: StepGrid,
         lookback_ms: i64,
-    ) -> Result<(Vec<GroupValues>, Coverage), Failure> {
+    ) -> Result<Option<Vec<GroupValues>>, Failure> {
         let profile = &self.profile;
-        if self.server.link.config.pushdown == StorePushdown::Exact && !self.is_compatible().await? {
-            return Err(inexact(
-                "its PromQL differs from that of Prometheus 3; `pushdown: always` accepts that",
-            ));
+        if self.server.link.config.pushdown == StorePushdown::Exact {
+            // Thanos's own deduplication skips samples when it switches replicas, and prolongs series that have ended.
+            if !profile.replica_names.is_empty() {
+                return Ok(None);
+            }
+            if !self.is_compatible().await? {
+                return Err(inexact(
+                    "its PromQL differs from that of Prometheus 3; `pushdown: always` accepts that",
+                ));
+            }
         }
         if profile.external.0.is_none() {
             return Err(inexact("its external labels cannot be read from /api/v1/status/config"));
         }
-        if simple.selector.matchers.iter().any(|one| profile.replica.get(one.name()).is_some()) {
-            return Err(inexact("the query selects by the replica label"));
-        }
 
         let mut groups = Vec::new();
-        let mut coverage = Coverage::default();
         for matchers in profile.external.exact(&simple.selector.matchers) {
             for group in
                 self.query_groups(simple.query(&matchers), simple.aggregate.op, grid, lookback_ms).await?
@@ -302,15 +229,8 @@ impl Session<'_> {
                 let labels = profile.without_replica(&profile.external.added_to(group.labels));
                 groups.push(GroupValues { labels, ..group });
             }
-            if self.store.servers.len() > 1 {
-                // Its result has values and counts, like that for an average.
-                let query = simple.coverage_query(&matchers, lookback_ms);
-                for target in self.query_groups(query, AggregateOp::Avg, grid, lookback_ms).await? {
-                    coverage.add(target);
-                }
-            }
         }
-        Ok((groups, coverage))
+        Ok(Some(groups))
     }
 
     async fn query_groups(
@@ -329,7 +249,7 @@ impl Session<'_> {
         let mut groups = Vec::new();
         for series in &parsed.data.result {
             if series.has_histograms() {
-                return Err(inexact_histograms());
+                return Err(inexact("the query API does not return native histograms exactly"));
             }
             self.budget.charge(STEP_BYTES * grid.count as u64)?;
             let labels = Labels::from_pairs(&series.metric).map_err(invalid_response)?;

@@ -13,7 +13,8 @@ use model::seam::{SelectRequest, SeriesData, SeriesIter};
 use model::{Code, Failure, Labels, LabelsBuilder, Matcher, StepGrid, TimeRange};
 
 use super::json::{invalid_response, selector};
-use super::session::Session;
+use super::replica_label::{ReplicaRead, split_by_replica_label};
+use super::session::{Fields, Session};
 use crate::StoreKind;
 use crate::federation::download::{Charge, TRUNCATED};
 use crate::federation::external::matches;
@@ -99,32 +100,52 @@ impl Session<'_> {
     /// With staleness markers and native histograms.
     pub(super) async fn select_by_remote_read(&self, request: &SelectRequest) -> Result<Selection, Failure> {
         let matchers = self.profile.external.widened(&request.matchers);
-        let streamed = remote_read::streamed_request(request.range, &matchers).map_err(invalid_response)?;
+        let reads = if self.profile.has_remote_read {
+            // Prometheus would pass a matcher on the replica label to its remote store, and get the series of all replicas.
+            vec![ReplicaRead { matchers: matchers.clone(), added: self.profile.replica.clone() }]
+        } else {
+            split_by_replica_label(&matchers, &self.profile.replica)
+        };
+
+        let mut all = Vec::new();
+        let mut charge = Charge::new(self.budget);
+        for read in reads {
+            for mut series in self.read_series(&read.matchers, request.range, &mut charge).await? {
+                series.set_labels(self.profile.without_replica(&read.without_added(series.labels())));
+                if matches(&request.matchers, series.labels()) {
+                    all.push(series);
+                }
+            }
+        }
+
+        if self.profile.has_remote_read {
+            self.collect_warnings(matchers, request.range).await?;
+        }
+        Ok(Selection { series: all, charge })
+    }
+
+    async fn read_series(
+        &self,
+        matchers: &[Matcher],
+        range: TimeRange,
+        charge: &mut Charge,
+    ) -> Result<Vec<RawSeries>, Failure> {
+        let streamed = remote_read::streamed_request(range, matchers).map_err(invalid_response)?;
         let (response, _body_charge) = match self.remote_read(streamed).await {
             // Prometheus can abort a stream whose range ends within deleted samples.
             Err(failure) if is_aborted(&failure) => {
-                let unstreamed = remote_read::request(request.range, &matchers).map_err(invalid_response)?;
+                let unstreamed = remote_read::request(range, matchers).map_err(invalid_response)?;
                 self.remote_read(unstreamed).await?
             }
             outcome => outcome?,
         };
 
-        let mut charge = Charge::new(self.budget);
         let media_type = response.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
-        let mut series = if media_type.starts_with(STREAMED_MEDIA_TYPE) {
-            parse_frames(&response.body, &mut charge)?
+        if media_type.starts_with(STREAMED_MEDIA_TYPE) {
+            parse_frames(&response.body, charge)
         } else {
-            self.parse_samples(&response.body, request.range, &mut charge)?
-        };
-        series.retain_mut(|series| {
-            series.set_labels(self.profile.without_replica(series.labels()));
-            matches(&request.matchers, series.labels())
-        });
-
-        if self.profile.has_remote_read {
-            self.collect_warnings(matchers, request.range).await?;
+            self.parse_samples(&response.body, range, charge)
         }
-        Ok(Selection { series, charge })
     }
 
     async fn remote_read(&self, body: Vec<u8>) -> Result<(OutboundResponse, Charge), Failure> {
@@ -179,11 +200,24 @@ impl Session<'_> {
 
     /// By the samples of a range selector.
     pub(super) async fn select_by_query(&self, request: &SelectRequest) -> Result<Selection, Failure> {
-        // Thanos corrects counters at a switch of replicas only inside `rate` and its relatives, so they are merged here.
-        let merges_replicas = !self.profile.replica_names.is_empty();
-        let fields = Vec::from_iter(merges_replicas.then(|| ("dedup", "false".to_owned())));
+        let (all, charge) = self.query_samples(request).await?;
+        Ok(self.selection(all, charge))
+    }
+
+    /// The parameters with which Thanos returns each replica by itself.
+    pub(super) fn replica_fields(&self) -> Fields {
+        let has_replicas = !self.profile.replica_names.is_empty();
+        Vec::from_iter(has_replicas.then(|| ("dedup", "false".to_owned())))
+    }
+
+    /// The series of a range selector, with their replica labels.
+    pub(super) async fn query_samples(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<(Vec<SeriesData>, Charge), Failure> {
         let query = range_selector(&request.matchers, request.range);
-        let parsed = self.evaluate(query, StepGrid::instant(request.range.until), fields).await?;
+        let parsed =
+            self.evaluate(query, StepGrid::instant(request.range.until), self.replica_fields()).await?;
 
         let mut all = Vec::with_capacity(parsed.data.result.len());
         for series in parsed.data.result {
@@ -205,13 +239,16 @@ impl Session<'_> {
             }
             all.push(data);
         }
+        Ok((all, parsed.charge))
+    }
 
-        // The first replica by name is preferred.
+    /// Removes the replica labels of `all`, so that replicas are merged. The first by name is preferred.
+    pub(super) fn selection(&self, mut all: Vec<SeriesData>, charge: Charge) -> Selection {
         all.sort_by(|a, b| a.labels.cmp(&b.labels));
         let series = all.into_iter().map(|data| {
             RawSeries::Samples(SeriesData { labels: self.profile.without_replica(&data.labels), ..data })
         });
-        Ok(Selection { series: series.collect(), charge: parsed.charge })
+        Selection { series: series.collect(), charge }
     }
 }
 

@@ -13,10 +13,10 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::json::Envelope;
-use crate::StoreKind;
 use crate::federation::external::ExternalLabels;
 use crate::federation::identity::Identity;
 use crate::federation::link::{Link, RegionRequest};
+use crate::{StoreKind, StorePushdown};
 
 /// For how long a [`Profile`] is used before it is read again.
 const PROFILE_AGE: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ pub(super) struct Server {
 pub(super) struct Profile {
     /// The external labels that its series are shown with.
     pub(super) external: ExternalLabels,
-    /// The external labels that name the replica, and are removed.
+    /// The external labels that name the replica. Only remote read adds them, and they are removed again.
     pub(super) replica: Labels,
     /// Labels that name a replica, and are removed whatever their value.
     pub(super) replica_names: Vec<String>,
@@ -62,11 +62,9 @@ impl Profile {
         }
     }
 
+    /// `labels` without the [`Self::replica_names`].
     pub(super) fn without_replica(&self, labels: &Labels) -> Labels {
-        labels.filtered(|name| {
-            let is_external = self.replica.get(name).is_some_and(|value| labels.get(name) == Some(value));
-            !is_external && self.replica_names.iter().all(|replica| replica != name)
-        })
+        labels.filtered(|name| self.replica_names.iter().all(|replica| replica != name))
     }
 }
 
@@ -169,16 +167,22 @@ impl Server {
         }
     }
 
+    /// `None` if the server returns an error that may pass.
     async fn thanos_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
-        let list = self.flag(tenant, "query.replica-label").await?.unwrap_or_default();
+        let list = match self.flag(tenant, "query.replica-label").await? {
+            Status::Shown(list) => list,
+            Status::Hidden => String::new(),
+            Status::Failing => return Ok(None),
+        };
         let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
         Ok(Some(Profile { replica_names: names.map(str::to_owned).collect(), ..Profile::plain() }))
     }
 
-    async fn flag(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, Failure> {
+    async fn flag(&self, tenant: &TenantId, name: &str) -> Result<Status<String>, Failure> {
         Ok(match self.status::<BTreeMap<String, String>>(tenant, "/api/v1/status/flags").await? {
-            Status::Shown(mut flags) => flags.remove(name),
-            Status::Hidden | Status::Failing => None,
+            Status::Shown(mut flags) => flags.remove(name).map_or(Status::Hidden, Status::Shown),
+            Status::Hidden => Status::Hidden,
+            Status::Failing => Status::Failing,
         })
     }
 
@@ -210,9 +214,15 @@ impl Server {
                 ));
             }
 
+            let config = self.identity.config();
+            if config.is_pair() && config.pushdown == StorePushdown::Always {
+                findings
+                    .push("`pushdown: always` has no effect on a pair, which returns raw series".to_owned());
+            }
+
             let has_flags = matches!(self.link.config.kind, StoreKind::Prometheus | StoreKind::Thanos);
             if has_flags
-                && let Ok(Some(text)) = self.flag(tenant, "query.lookback-delta").await
+                && let Ok(Status::Shown(text)) = self.flag(tenant, "query.lookback-delta").await
                 && let Ok(own_ms) = parse_duration(&text)
                 && own_ms > lookback_ms
             {

@@ -5,13 +5,12 @@
 
 use std::collections::HashMap;
 
-use model::seam::{SelectRequest, SeriesData, SeriesIter as _};
+use model::seam::{SelectRequest, SeriesData};
 use model::{Failure, Labels, StepGrid};
 
 use super::json::{invalid_response, selector};
-use super::raw::{MergedSeries, RawSeries, Selection};
+use super::raw::Selection;
 use super::session::Session;
-use crate::federation::download::Charge;
 
 /// For how long after a sample a marker is looked for, ms.
 const WINDOW_MS: i64 = 300_000;
@@ -73,16 +72,7 @@ fn add_markers(data: &mut SeriesData, stale_times: &[i64], end: i64) {
 
 impl Session<'_> {
     pub(super) async fn select_from_thanos(&self, request: &SelectRequest) -> Result<Selection, Failure> {
-        let mut merged = MergedSeries::new(vec![self.select_by_query(request).await?], request.range);
-        let mut charge = Charge::new(self.budget);
-        let mut all = Vec::new();
-        let mut data = SeriesData::default();
-        while merged.next_series(&mut data)? {
-            all.push(std::mem::take(&mut data));
-        }
-        drop(merged);
-        charge.add(all.iter().map(formats::import::memory).sum())?;
-
+        let (mut all, charge) = self.query_samples(request).await?;
         if let Some(grid) = grid_over_gaps(&all, request.range.until) {
             let stale_times = self.stale_times(request, grid).await?;
             for data in &mut all {
@@ -91,10 +81,10 @@ impl Session<'_> {
                 }
             }
         }
-        Ok(Selection { series: all.into_iter().map(RawSeries::Samples).collect(), charge })
+        Ok(self.selection(all, charge))
     }
 
-    /// For each series, the times of `grid` at which it has a recent sample but no value.
+    /// For each series of each replica, the times of `grid` at which it has a recent sample but no value.
     async fn stale_times(
         &self,
         request: &SelectRequest,
@@ -102,7 +92,9 @@ impl Session<'_> {
     ) -> Result<HashMap<Labels, Vec<i64>>, Failure> {
         let selector = selector(&request.matchers);
         let query = format!("last_over_time({selector}[{WINDOW_MS}ms]) unless {selector}");
-        let parsed = self.evaluate(query, grid, vec![("lookback_delta", format!("{WINDOW_MS}ms"))]).await?;
+        let mut fields = self.replica_fields();
+        fields.push(("lookback_delta", format!("{WINDOW_MS}ms")));
+        let parsed = self.evaluate(query, grid, fields).await?;
 
         let mut all = HashMap::new();
         for series in parsed.data.result {
