@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::{Node, binary};
@@ -251,9 +251,16 @@ fn an_alert_that_rests_on_a_lost_region_resolves_when_that_region_is_retired() -
     );
     ensure!(world.sent("b", "resolved") == [0, 0]);
 
-    let (file, entry) =
-        (world.dir.path().join("eu.yml"), listed("ap", &world.proxy.client_address(3)?, "timeout: 10s"));
-    std::fs::write(&file, std::fs::read_to_string(&file)?.replace(&format!("{entry}, "), ""))?;
+    let file = world.dir.path().join("eu.yml");
+    let mut config = std::fs::read_to_string(&file)?;
+    let entry = |name: &str| config.find(&format!("{{name: {name},")).context("a listed region");
+    let retired = entry("ap")?..entry("eu")?;
+    config.replace_range(retired, "");
+    std::fs::write(&file, config)?;
     eu.signal("HUP")?;
-    world.wait_sent(&mut eu, ("b", "resolved"), [1, 0])
+    wait(&mut eu, "the alert is resolved", |eu| {
+        // A region without new samples may still be catching up after a pause.
+        set_errors(&[eu], "b", 0.0, 0)?;
+        Ok(world.sent("b", "resolved") == [1, 0])
+    })
 }
