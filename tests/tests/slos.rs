@@ -98,6 +98,26 @@ fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Re
 }
 
 #[test]
+fn the_default_period_applies_to_the_slos_that_set_none() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut node = start(dir.path(), "eu")?;
+    let mut slos = spec(&["default", "own"]);
+    slos["slos"][1]["period"] = "7d".into();
+    configure(&node, dir.path(), "slo_files: [slos.yml], slo_period: 28d", &slos)?;
+    for (name, days) in [("default", 28), ("own", 7)] {
+        let expr = format!("slo:time_period:days{{sloth_slo='{name}'}} == {days}");
+        node.eventually(PATIENCE, &expr, |node| node.value(&expr, None))?;
+    }
+
+    std::fs::write(dir.path().join("other.yml"), "isobar: {slo_period: 14d}")?;
+    let checked =
+        Command::new(binary()).args(["check", "config", "other.yml"]).current_dir(dir.path()).output()?;
+    let output = String::from_utf8([checked.stdout, checked.stderr].concat())?;
+    ensure!(!checked.status.success() && output.contains("the period must be 7d, 28d or 30d"), "{output}");
+    Ok(())
+}
+
+#[test]
 fn a_corrected_query_recomputes_a_history_that_outlives_the_retention() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut node = start(dir.path(), "eu")?;

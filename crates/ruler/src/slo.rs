@@ -1,6 +1,7 @@
 //! Service level objectives in Sloth's format.
 //!
-//! `file` reads them, and `indicator` and `counting` rewrite their queries so that these count exactly the stored events.
+//! `file` reads them, and `indicator`, `operands` and `counting` rewrite their queries so that these count exactly the stored
+//! events. `inputs` tells when there is data to count.
 //! `rules` and `alerts` expand each SLO to a rule group. `history` computes its past from stored samples, and `backfill` decides
 //! when.
 
@@ -12,6 +13,8 @@ mod counting;
 mod file;
 mod history;
 mod indicator;
+mod inputs;
+mod operands;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -124,8 +127,12 @@ impl Slo {
         // An invalid query is an error of `rules`.
         if let Ok((_, findings)) = self.indicator.normalized("5m", options) {
             let guards = findings.inventing_guards.iter();
-            warnings
-                .extend(guards.map(|guard| format!("`{guard}` is ignored, since it would count as events")));
+            warnings.extend(
+                guards.map(|guard| format!("`{}` is ignored, since it would count as events", guard.text)),
+            );
+            if findings.inputs.traffic.is_empty() {
+                warnings.push("its series may be absent while it is healthy, so it has no no-data alert and no backfill".to_owned());
+            }
         }
         warnings.into_iter().map(|warning| format!("SLO {}: {warning}", self.id())).collect()
     }

@@ -1,8 +1,7 @@
 //! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid indicator.
 
-use promql::ast::Selector;
-
-use super::counting::{presence, selector_text};
+use super::counting::selector_text;
+use super::inputs::Inputs;
 use super::rules::{ABSENT, INVALID, RATIO, texts};
 use super::{AlertSettings, MINUTE, NoDataAlert, SLO_ID_LABEL, Slo, SloPeriod, Texts};
 use crate::{RuleScope, RuleSpec};
@@ -38,14 +37,13 @@ fn literal(text: &str) -> String {
 }
 
 impl Slo {
-    /// `traffic` has samples as long as the service reports.
-    pub(super) fn alerting_rules(&self, scope: RuleScope, traffic: &[Selector]) -> Vec<RuleSpec> {
+    pub(super) fn alerting_rules(&self, scope: RuleScope, inputs: &Inputs) -> Vec<RuleSpec> {
         let own = self.matchers(scope);
         let mut rules: Vec<RuleSpec> = (0..SEVERITIES.len())
-            .filter_map(|severity| self.burn_rate_rule(severity, &own, traffic))
+            .filter_map(|severity| self.burn_rate_rule(severity, &own, inputs))
             .collect();
-        if let Some(alert) = self.no_data.as_ref().filter(|_| !traffic.is_empty()) {
-            rules.push(self.no_data_rule(alert, &own, traffic));
+        if let Some(alert) = self.no_data.as_ref().filter(|_| !inputs.traffic.is_empty()) {
+            rules.push(self.no_data_rule(alert, &own, inputs));
         }
         rules.extend(self.invalid_rule(&own));
         rules
@@ -82,7 +80,7 @@ impl Slo {
         RuleSpec { alert: settings.name.clone(), expr, labels, annotations, ..RuleSpec::default() }
     }
 
-    fn burn_rate_rule(&self, severity: usize, own: &str, traffic: &[Selector]) -> Option<RuleSpec> {
+    fn burn_rate_rule(&self, severity: usize, own: &str, inputs: &Inputs) -> Option<RuleSpec> {
         let settings = self.alerts[severity].as_ref()?;
         let budget = self.budget();
         let limits = self.period.burn_rate_limits()[severity];
@@ -98,12 +96,12 @@ impl Slo {
         let mut rule =
             self.alerting_rule(settings, SEVERITIES[severity], annotations, conditions.join(" or "));
         if self.no_data.is_some() {
-            keep_firing_without_data(&mut rule, own, traffic);
+            keep_firing_without_data(&mut rule, own, inputs);
         }
         Some(rule)
     }
 
-    fn no_data_rule(&self, alert: &NoDataAlert, own: &str, traffic: &[Selector]) -> RuleSpec {
+    fn no_data_rule(&self, alert: &NoDataAlert, own: &str, inputs: &Inputs) -> RuleSpec {
         let mut settings = alert.settings.clone();
         if let Some(mut inherited) = self.routed_like([0, 1], &settings.name) {
             inherited.labels.extend(settings.labels);
@@ -111,7 +109,8 @@ impl Slo {
             settings = inherited;
         }
 
-        let selectors: Vec<String> = traffic.iter().map(selector_text).collect();
+        let selectors: Vec<String> =
+            inputs.traffic.iter().chain(inputs.buckets.iter().flatten()).map(selector_text).collect();
         let summary = format!(
             "The SLO {NAME} of {SERVICE} has no data: no series matches {}",
             literal(&selectors.join(" or "))
@@ -151,9 +150,9 @@ fn burn_rate_annotations(severity: &str, budget: f64) -> Texts {
 }
 
 /// The windows of a failing service empty when it dies, which must not resolve its alert.
-fn keep_firing_without_data(rule: &mut RuleSpec, own: &str, traffic: &[Selector]) {
+fn keep_firing_without_data(rule: &mut RuleSpec, own: &str, inputs: &Inputs) {
     // This ends before the shortest window has too few samples for a rate, and begins again once it has enough.
-    let Some(reports) = presence(traffic, 2 * MINUTE, MINUTE) else { return };
+    let Some(reports) = inputs.presence(2 * MINUTE, MINUTE) else { return };
 
     let severity =
         rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote(severity)).unwrap_or_default();

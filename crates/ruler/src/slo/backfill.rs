@@ -100,8 +100,12 @@ impl<'g> Cluster<'g> {
             return Ok(true);
         }
 
-        let is_corrected = state.as_ref().is_some_and(|state| *state != DONE_WITHOUT_REVISION)
-            || history.has_other_revision(self, self.present_slot()).await?;
+        // After an edit of the period alone, what the same queries have recorded is still right.
+        let revision = format!("{} ", history.revision);
+        let is_corrected = match &state {
+            Some(state) if *state != DONE_WITHOUT_REVISION => !state.starts_with(revision.as_bytes()),
+            _ => history.has_other_revision(self, self.present_slot()).await?,
+        };
         if is_corrected {
             // Once the counts are replaced, nothing else tells a successor that the other series still need it.
             if !board.change(key.clone(), state, Some(REPLACING.to_vec())).await? {
@@ -133,7 +137,11 @@ impl<'g> Cluster<'g> {
         let start = history.first_complete_time(self, period).await?;
 
         tracing::info!(slo = history.id, is_corrected, "backfilling the budget of an SLO");
-        let mut updated = self.update_range(Update::EXACT_COUNTS, start, end).await;
+        let last_day = start.max(end - DAY);
+        let mut updated = self.update_range(Update::EXACT_COUNTS, last_day, end).await;
+        let older = self.update_range(Update::OldCounts, start, last_day).await;
+        updated.has_inputs |= older.has_inputs;
+        updated.samples += older.samples;
 
         // Evaluations until now have seen a part of the counts only.
         let end = self.present_slot() - group.query_offset;

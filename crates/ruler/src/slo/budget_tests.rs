@@ -13,7 +13,7 @@ use promql::ParseOptions;
 use serde_json::{Value as Json, json};
 
 use super::history::{Change, Store, Update};
-use super::rules::{ERRORS, EVENTS, REVISION};
+use super::rules::{ABSENT, ERRORS, EVENTS, REVISION};
 use super::{DAY, HOUR, MINUTE, SloPeriod, parse_slos};
 use crate::{
     AlertState, Defaults, EvaluationTime, Group, RuleScope, RuleState, SampleValue, Step,
@@ -64,9 +64,13 @@ impl Memory {
         }
     }
 
+    /// Of a metric, or of one series.
     fn expire(&self, metric: &str, before: i64) {
+        let one = labels(metric);
         let mut series = self.series.lock();
-        for (_, samples) in series.iter_mut().filter(|(labels, _)| labels.metric_name() == metric) {
+        for (_, samples) in
+            series.iter_mut().filter(|(labels, _)| labels.metric_name() == metric || **labels == one)
+        {
             samples.retain(|time, _| *time >= before);
         }
     }
@@ -146,7 +150,11 @@ impl Memory {
     }
 
     /// Updates the counts up to `end` in several ranges. Returns how many samples that wrote.
-    fn recount(&self, group: &Group, mut end: i64) -> usize {
+    fn recount(&self, group: &Group, end: i64) -> usize {
+        self.recount_as(Update::EXACT_COUNTS, group, end)
+    }
+
+    fn recount_as(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
         let history = group.slo.as_ref().unwrap();
         let start =
             block_on(history.first_complete_time(self, TimeRange { after: START - HOUR, until: end }))
@@ -155,10 +163,16 @@ impl Memory {
         let mut samples = 0;
         while end > start {
             let grid = StepGrid::range(start.max(end - length), end, MINUTE);
-            samples += block_on(history.update(self, group, Update::EXACT_COUNTS, grid)).unwrap().samples;
+            samples += block_on(history.update(self, group, update, grid)).unwrap().samples;
             end = grid.start;
         }
         samples
+    }
+
+    fn ratio(&self, group: &Group, window: &str, minute: i64) -> Option<f64> {
+        let rule =
+            group.rules.iter().find(|rule| rule.name.ends_with(&format!("ratio_rate{window}"))).unwrap();
+        self.value(&rule.expr, START + minute * MINUTE).map(|ratio| (ratio * 1e6).round() / 1e6)
     }
 
     fn remaining(&self, group: &Group, time: i64) -> Option<f64> {
@@ -410,6 +424,143 @@ fn absent_operands_and_other_spellings_of_bounds_hide_no_errors() {
     }
 }
 
+#[test]
+fn an_operand_that_the_query_filters_out_is_not_zero() {
+    let memory = Memory::default();
+    for (route, all, good) in [("api", 10.0, 8.0), ("health", 10.0, 10.0)] {
+        memory.scrape(&format!("requests{{route='{route}'}}"), 0..10, all);
+        memory.scrape(&format!("good{{route='{route}'}}"), 0..10, good);
+    }
+    let never = "and on () vector(0) > 1";
+
+    for (errors, ratio) in [
+        ("sum(rate(requests{route='api'}[W]) - rate(good[W]))", 0.1),
+        ("sum(rate(requests[W]) - rate(good{route='api'}[W]))", 0.1),
+        ("sum(rate(requests[W]) - on (route) rate(good{route='api'}[W]))", 0.1),
+        ("sum(rate(requests{route='api'}[W]) + rate(good[W]))", 0.9),
+        ("sum(rate(requests[W]) - topk(1, rate(good[W])))", 0.0),
+        (&format!("{TOTAL} - (sum(rate(good[W])) {never})"), 0.0),
+        (&format!("{TOTAL} - (sum(rate(good[W])) > 100)"), 0.0),
+        (&format!("{TOTAL} - sum(rate(good[W]) * on (route) group_left () enabled)"), 0.0),
+        ("(sum(rate(good[W])) or vector(0)) + (sum(rate(good[W])) > 100 or vector(0))", 0.9),
+        // These have counted nothing.
+        (&format!("{TOTAL} - sum(rate(old[W]) or rate(new[W]))"), 1.0),
+        (&format!("{TOTAL} - sum(rate(cached[W])) - sum(rate(good[W])) - sum(rate(other[W]))"), 0.1),
+        ("sum(rate(requests{route='api'}[W]) - on (route) rate(cached{route='api'}[W]))", 0.5),
+    ] {
+        assert_eq!(memory.ratio(&events(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+    }
+
+    let raw = format!("1 - (sum(rate(good[W])) {never}) / {TOTAL}");
+    assert_eq!(memory.ratio(&group_of(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9), None);
+}
+
+#[test]
+fn the_events_before_a_bucket_was_added_are_unknown() {
+    let total = "sum(rate(latency_count[W]))";
+    for matchers in ["le='0.3'", "le='0.3', code='200'"] {
+        let memory = Memory::default();
+        memory.scrape("latency_count{code='200'}", 0..120, 1_000.0);
+        memory.scrape("latency_bucket{code='200', le='0.3'}", 60..120, 999.0);
+        let group = events(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
+        let absent = group.rules.iter().find(|rule| rule.name == ABSENT).unwrap();
+
+        assert_eq!(memory.value(&absent.expr, START + 30 * MINUTE), Some(1.0));
+        assert_eq!([30, 62, 66].map(|minute| memory.ratio(&group, "5m", minute)), [None, None, Some(0.001)]);
+        assert_eq!([80, 91].map(|minute| memory.ratio(&group, "30m", minute)), [None, Some(0.001)]);
+
+        let end = START + 119 * MINUTE;
+        memory.count(&group, 50..70);
+        memory.assert_error_ratio(&group, START + 69 * MINUTE, 0.001, "evaluated");
+        memory.recount(&group, end);
+        memory.assert_error_ratio(&group, end, 0.001, "backfilled");
+    }
+}
+
+#[test]
+fn a_histogram_without_successes_is_an_outage() {
+    let memory = Memory::default();
+    memory.scrape("latency_count{code='500'}", 0..10, 10.0);
+    memory.scrape("latency_bucket{code='500', le='0.3'}", 0..10, 10.0);
+    let total = "sum(rate(latency_count[W]))";
+    let group = events(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
+
+    assert_eq!(memory.ratio(&group, "5m", 9), Some(1.0));
+}
+
+#[test]
+fn an_upgrade_keeps_the_counts_of_a_guarded_query_except_those_of_the_guard() {
+    for total in ["clamp_min(Q, 0.001)", "Q or vector(0.001)"] {
+        let memory = Memory::default();
+        let group = events(FAILED, &total.replace('Q', TOTAL));
+        for minute in 0..60 {
+            let counts = if minute < 30 { [0.01, 0.002] } else { [0.001, 0.0] };
+            for (name, count) in [EVENTS, ERRORS].into_iter().zip(counts) {
+                let series = labels(&format!("{name}{{sloth_id='shop-slo', team='a'}}"));
+                memory.put(&series, START + minute * MINUTE, SampleValue::Float(count));
+            }
+        }
+
+        memory.recount(&group, START + HOUR);
+        memory.assert_error_ratio(&group, START + HOUR, 0.2, total);
+    }
+}
+
+#[test]
+fn expired_samples_erase_no_recorded_errors() {
+    let errors = "sum(rate(failures[W]))";
+    let raw = json!({"raw": {"error_ratio_query": format!("{errors} / {TOTAL} or vector(0)")}});
+    let end = START + 59 * MINUTE;
+    for group in [events(errors, TOTAL), group_of(&raw)] {
+        for (update, expired) in [
+            (Update::EXACT_COUNTS, &["failures"][..]),
+            (Update::EXACT_COUNTS, &["failures", "requests"]),
+            (Update::OldCounts, &["failures"]),
+            (Update::OldCounts, &["failures{kind='a'}"]),
+        ] {
+            let memory = Memory::default();
+            for (series, per_scrape) in
+                [("requests", 100.0), ("failures{kind='a'}", 9.0), ("failures{kind='b'}", 1.0)]
+            {
+                memory.scrape(series, 0..60, per_scrape);
+            }
+            memory.recount_as(update, &group, end);
+            let before = memory.remaining(&group, end).unwrap();
+            assert!(before < -8.0, "{before}");
+
+            expired.iter().for_each(|metric| memory.expire(metric, START + 30 * MINUTE));
+            memory.recount_as(update, &group, end);
+            memory.assert_error_ratio(&group, end, (1.0 - before) * 0.01, &format!("{update:?} {expired:?}"));
+        }
+    }
+}
+
+#[test]
+fn series_that_exist_only_during_failures_are_no_sign_of_life() {
+    let slices = |errors| events(errors, "count_over_time(vector(1)[W:1m])");
+    let raw = |ratio: &str| group_of(&json!({"raw": {"error_ratio_query": ratio}}));
+    let has_alert = |group: &Group| group.rules.iter().any(|rule| rule.name == "SLOMetricAbsent");
+
+    for group in [
+        slices("sum(count_over_time(down[W])) or vector(0)"),
+        slices("sum(sum_over_time(down[W])) or vector(0)"),
+        slices("sum(count_over_time(down[W]))"),
+        slices("sum_over_time(max(ALERTS{alertname='Down'})[W:1m])"),
+        raw("sum(count_over_time(down[W])) / count_over_time(vector(1)[W:1m]) or vector(0)"),
+    ] {
+        let memory = Memory::default();
+        memory.scrape("down", 10..11, 1.0);
+        assert!(!has_alert(&group), "{}", group.rules[1].expr);
+        assert_eq!(
+            memory.recount(&group, START + HOUR),
+            0,
+            "the time after a failure is no sample of the period"
+        );
+    }
+    assert!(has_alert(&slices("count_over_time((max(up) == 0)[W:1m])")));
+    assert!(has_alert(&raw("1 - sum_over_time(up[W]) / count_over_time(up[W])")));
+}
+
 /// Leaves out the rules that are slow without optimisation.
 fn is_quick(name: &str) -> bool {
     !name.ends_with("rate1w") && !name.contains("coverage")
@@ -470,6 +621,7 @@ fn impossible_ratios_and_unmatched_errors_are_flagged() {
         ("sum(rate(requests[W])) - sum(rate(good[W]))", TOTAL, Some("impossible_ratio")),
         ("sum(rate(good[W]))", TOTAL, Some("impossible_ratio")),
         (FAILED, grouped, Some("unmatched_errors")),
+        (FAILED, "sum(rate(requests[W])) > 100", None),
         (&format!("{grouped_errors} or vector(0)"), grouped, None),
     ] {
         let memory = Memory::default();

@@ -7,7 +7,7 @@ use super::MINUTE;
 use super::indicator::parse;
 
 /// The window of the rates that the budget adds up, ms.
-const COUNTED_WINDOW: i64 = 5 * MINUTE;
+pub(super) const COUNTED_WINDOW: i64 = 5 * MINUTE;
 
 /// `selector` without a range or modifiers.
 pub(super) fn selector_text(selector: &Selector) -> String {

@@ -1,6 +1,7 @@
 //! Computes the past of an SLO's series from stored samples, and writes what differs from what was recorded.
 //!
-//! Every update compares first, so any node can repeat it. Times for which the inputs have expired keep their samples.
+//! Every update compares first, so any node can repeat it. Times for which inputs have expired keep their samples: that shows
+//! in selectors without samples, or in a recount that finds less than the same queries have recorded.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ use model::seam::BoxFuture;
 use model::{Failure, Labels, Matcher, Sample, StepGrid, TimeRange, stale_nan};
 use promql::ParseOptions;
 
-use super::counting::{exact_rates, presence};
-use super::indicator::Indicator;
+use super::counting::{COUNTED_WINDOW, exact_rates, presence};
+use super::indicator::{Indicator, distinct};
 use super::rules::{
     ABSENT, COVERAGE, ERRORS, EVENTS, INVALID, LONG_WINDOWS, RATIO, REVISION, SELECTOR_ABSENT, SHORT_WINDOWS,
 };
@@ -24,6 +25,10 @@ const MAX_GAP: i64 = 3 * DAY;
 const SAMPLE_REACH: i64 = 10 * MINUTE;
 /// The relative difference that rounding can cause.
 const ROUNDING: f64 = 1e-9;
+/// A recount at other seconds of the minute can find less by this share, although no sample is gone.
+const RECOUNT_TOLERANCE: f64 = 1e-3;
+/// The revision of counts that belong in no budget.
+const NO_REVISION: f64 = 0.0;
 
 /// The series of the SLO's tenant.
 pub(super) trait Store: Sync {
@@ -57,6 +62,8 @@ pub(super) struct Change {
 pub(super) enum Update<'r> {
     /// The series that the budget adds up. One whose values are off by less than this share of their sum stays as it is.
     Counts { tolerance: f64 },
+    /// The same before the last day. No check corrects these any more, so finding less than they have means that samples are gone.
+    OldCounts,
     /// The series of a rule, where they have no value.
     Fill(&'r Rule),
     /// The series of a rule, wherever it has a result.
@@ -68,7 +75,7 @@ impl Update<'_> {
 
     /// The distance of the samples, ms.
     pub(super) fn step(self) -> i64 {
-        if matches!(self, Self::Counts { .. }) { MINUTE } else { 5 * MINUTE }
+        if matches!(self, Self::Counts { .. } | Self::OldCounts) { MINUTE } else { 5 * MINUTE }
     }
 }
 
@@ -88,8 +95,8 @@ pub(crate) struct History {
     pub(super) id: String,
     pub(super) period: SloPeriod,
     pub(super) revision: u64,
-    /// The revision of counts that were recorded without one.
-    unmarked_revision: u64,
+    /// What the versions that recorded no revision counted as events while there were none.
+    guard_values: Vec<f64>,
     /// The matchers of its series in its scope, and in this cluster.
     own: String,
     own_local: String,
@@ -98,6 +105,8 @@ pub(crate) struct History {
     is_ratio: bool,
     /// An expression that has a value at the times whose inputs are stored.
     has_inputs: Option<String>,
+    /// The same for the times at which every selector has samples from before the window.
+    has_all_inputs: Option<String>,
     traffic: Vec<Vec<Matcher>>,
     subtrahends: Vec<Vec<Matcher>>,
 }
@@ -105,7 +114,7 @@ pub(crate) struct History {
 impl History {
     pub(super) fn new(slo: &Slo, scope: RuleScope, options: &ParseOptions) -> Result<Self, String> {
         let (indicator, findings) = slo.indicator.normalized("5m", options)?;
-        let counts = match &indicator {
+        let mut counts = match &indicator {
             Indicator::Events { errors, total } => vec![
                 (EVENTS.to_owned(), exact_rates(total, MAX_GAP, options)?),
                 (ERRORS.to_owned(), exact_rates(errors, MAX_GAP, options)?),
@@ -113,21 +122,29 @@ impl History {
             Indicator::Ratio(ratio) => vec![(format!("{RATIO}5m"), format!("({ratio}) < Inf"))],
         };
 
-        let traffic = indicator.traffic_selectors();
-        let revision = slo.revision(options)?;
+        for (_, expr) in &mut counts {
+            *expr = findings.inputs.where_buckets_exist(std::mem::take(expr), COUNTED_WINDOW);
+        }
+
+        let selectors =
+            distinct(indicator.queries().into_iter().flat_map(|(_, query)| query.selectors()).collect());
+        let presences: Vec<String> = selectors
+            .into_iter()
+            .filter_map(|selector| presence(&[selector], SAMPLE_REACH, COUNTED_WINDOW))
+            .collect();
         let scope_value = if scope == RuleScope::Local { "" } else { GLOBAL };
         Ok(Self {
             id: slo.id(),
             period: slo.period,
-            revision,
-            // The versions that recorded no revision counted guards as events.
-            unmarked_revision: if findings.inventing_guards.is_empty() { revision } else { 0 },
+            revision: slo.revision(options)?,
+            guard_values: findings.inventing_guards.iter().map(|guard| guard.value).collect(),
             own: slo.matchers(scope),
             own_local: format!("{SLO_ID_LABEL}={:?}, {SCOPE_LABEL}={scope_value:?}", slo.id()),
             counts,
             is_ratio: matches!(indicator, Indicator::Ratio(_)),
-            has_inputs: presence(&traffic, SAMPLE_REACH, 0),
-            traffic: traffic.into_iter().map(|selector| selector.matchers).collect(),
+            has_inputs: findings.inputs.presence(SAMPLE_REACH, 0),
+            has_all_inputs: (!presences.is_empty()).then(|| presences.join(" and ")),
+            traffic: findings.inputs.traffic.into_iter().map(|selector| selector.matchers).collect(),
             subtrahends: findings.subtrahends,
         })
     }
@@ -184,7 +201,7 @@ impl History {
         grid: StepGrid,
     ) -> Result<Updated, Failure> {
         let (has_inputs, change) = match update {
-            Update::Counts { tolerance } => self.count(store, group, grid, tolerance).await?,
+            Update::Counts { .. } | Update::OldCounts => self.count(store, group, update, grid).await?,
             Update::Fill(rule) | Update::Replace(rule) => {
                 let mut computed = compute(store, rule, &self.derived_expr(rule), grid).await?;
                 let stored = self.read(store, &rule.name, grid).await?;
@@ -226,8 +243,8 @@ impl History {
         &self,
         store: &dyn Store,
         group: &Group,
+        update: Update<'_>,
         grid: StepGrid,
-        tolerance: f64,
     ) -> Result<(bool, Change), Failure> {
         let rule_of = |name: &str| {
             let rule = group.rules.iter().find(|rule| rule.name == name && !rule.is_alerting());
@@ -238,7 +255,7 @@ impl History {
             Some(expr) => compute(store, revision_rule, &format!("{} * {expr}", self.revision), grid).await?,
             None => Columns::new(),
         };
-        let is_known = has_value(&wanted, grid);
+        let mut is_known = has_value(&wanted, grid);
         let has_inputs = is_known.contains(&true);
 
         let mut stored = Columns::new();
@@ -251,6 +268,21 @@ impl History {
         let has_counts = has_value(&stored, grid);
         let revisions = self.read(store, REVISION, grid).await?;
         let has_revision = has_value(&revisions, grid);
+        let is_own = |step: usize| {
+            revisions
+                .values()
+                .filter_map(|values| values[step])
+                .all(|revision| revision as u64 == self.revision)
+        };
+        let recounted: Vec<usize> =
+            (0..grid.count).filter(|step| is_known[*step] && has_counts[*step] && is_own(*step)).collect();
+        let lost = if matches!(update, Update::OldCounts) && self.finds_less(&wanted, &stored, &recounted) {
+            recounted
+        } else {
+            self.steps_with_lost_errors(store, &wanted, &stored, recounted, grid).await?
+        };
+        lost.into_iter().for_each(|step| is_known[step] = false);
+
         stored.extend(revisions);
         keep_unknown_steps(&mut wanted, &stored, &is_known);
 
@@ -258,9 +290,44 @@ impl History {
         let revision_series = revision_rule.recorded(&Labels::empty()).map_err(Failure::invalid)?;
         let revisions = wanted.entry(revision_series).or_insert_with(|| vec![None; grid.count]);
         for step in (0..grid.count).filter(|step| has_counts[*step] && !has_revision[*step]) {
-            revisions[step].get_or_insert(self.unmarked_revision as f64);
+            let is_invented = self.guard_values.contains(&sum(&stored, EVENTS, &[step]))
+                && sum(&stored, ERRORS, &[step]) == 0.0;
+            revisions[step].get_or_insert(if is_invented { NO_REVISION } else { self.revision as f64 });
         }
+
+        let tolerance = if let Update::Counts { tolerance } = update { tolerance } else { ROUNDING };
         Ok((has_inputs, corrections(&wanted, &stored, grid, tolerance)))
+    }
+
+    /// Whether a recount of `steps` misses errors or events. It is meant to miss the events of guards.
+    fn finds_less(&self, wanted: &Columns, stored: &Columns, steps: &[usize]) -> bool {
+        let mut names = self
+            .counts
+            .iter()
+            .map(|(name, _)| name)
+            .filter(|name| *name != EVENTS || self.guard_values.is_empty());
+        names.any(|name| is_less(sum(wanted, name, steps), sum(stored, name, steps), RECOUNT_TOLERANCE))
+    }
+
+    /// Those of `steps` at which a recount misses errors while a selector lacks samples.
+    async fn steps_with_lost_errors(
+        &self,
+        store: &dyn Store,
+        wanted: &Columns,
+        stored: &Columns,
+        mut steps: Vec<usize>,
+        grid: StepGrid,
+    ) -> Result<Vec<usize>, Failure> {
+        let errors = if self.is_ratio { format!("{RATIO}5m") } else { ERRORS.to_owned() };
+        steps
+            .retain(|step| is_less(sum(wanted, &errors, &[*step]), sum(stored, &errors, &[*step]), ROUNDING));
+        if let Some(expr) = self.has_all_inputs.as_ref().filter(|_| !steps.is_empty()) {
+            for series in store.evaluate(expr, grid).await? {
+                let is_complete = column(&series, grid);
+                steps.retain(|step| is_complete[*step].is_none());
+            }
+        }
+        Ok(steps)
     }
 
     /// What an instant selector of one of its metrics finds.
@@ -293,6 +360,16 @@ fn column(series: &Series, grid: StepGrid) -> Vec<Option<f64>> {
 /// For each step, whether any series has a value.
 fn has_value(columns: &Columns, grid: StepGrid) -> Vec<bool> {
     (0..grid.count).map(|step| columns.values().any(|values| values[step].is_some())).collect()
+}
+
+/// The sum of the series of one metric at `steps`.
+fn sum(columns: &Columns, name: &str, steps: &[usize]) -> f64 {
+    let series = columns.iter().filter(|(labels, _)| labels.metric_name() == name);
+    series.flat_map(|(_, values)| steps.iter().filter_map(|step| values[*step])).sum()
+}
+
+fn is_less(found: f64, recorded: f64, tolerance: f64) -> bool {
+    recorded - found > tolerance * recorded.abs()
 }
 
 /// Gives `wanted` all series of `stored`, and their values at the steps that are not known.

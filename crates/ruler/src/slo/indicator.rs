@@ -4,16 +4,16 @@ use std::sync::LazyLock;
 
 use model::number::{format_float, format_float_g};
 use model::{MatchOp, Matcher};
-use promql::ast::{AggregateOp, Binary, BinaryOp, Cardinality, Selector};
+use promql::ast::{AggregateOp, Binary, BinaryOp, Selector};
 use promql::{Expr, ExprKind, ParseOptions, ValueType};
 use regex::Regex;
+
+use super::inputs::{Inputs, traffic_selectors};
+use super::operands::{adds_counts, fill_absent_operands, is_filtered};
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
 static WINDOW: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"\{\{ *\.window *\}\}").expect("a valid pattern"));
-
-/// Keeps the operands of a sum apart until they are added.
-const OPERAND_LABEL: &str = "sloth_operand";
 
 /// The queries of an SLO, as templates or as expressions.
 #[derive(Clone, Debug)]
@@ -26,9 +26,20 @@ pub(super) enum Indicator<Q> {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// The removed guards whose value is not zero.
-    pub(super) inventing_guards: Vec<String>,
+    pub(super) inventing_guards: Vec<Guard>,
     /// The selectors of good events, whose absence counts as errors.
     pub(super) subtrahends: Vec<Vec<Matcher>>,
+    pub(super) inputs: Inputs,
+    /// Whether there can be errors without a total, as below a minimum of traffic.
+    pub(super) is_total_filtered: bool,
+}
+
+/// A part of a query that stands in for missing events.
+#[derive(Debug)]
+pub(super) struct Guard {
+    pub(super) text: String,
+    /// The result of the query without events.
+    pub(super) value: f64,
 }
 
 /// A query of an indicator for one window, as it is written.
@@ -65,42 +76,36 @@ impl Indicator<String> {
         window: &str,
         options: &ParseOptions,
     ) -> Result<(Indicator<Expr>, Findings), String> {
+        let parse = |template: &str| parse_query(template, window, options);
+        let written = match self {
+            Self::Events { errors, total } => {
+                Indicator::Events { errors: parse(errors)?, total: parse(total)? }
+            }
+            Self::Ratio(ratio) => Indicator::Ratio(parse(ratio)?),
+        };
+
         let mut findings = Findings::default();
-        let mut normalize = |template: &str, role: Role| -> Result<Expr, String> {
-            let mut expr = parse_query(template, window, options)?;
+        let mut normalize = |query: &Expr, role: Role| -> Result<Expr, String> {
+            let mut expr = query.clone();
             match_all_spellings_of_bounds(&mut expr);
             // The guard of a ratio decides what an idle window counts as, which is its author's choice.
             if role != Role::Ratio {
                 remove_guards(&mut expr, role, &mut findings.inventing_guards);
             }
-            count_absent_operands_as_zero(&mut expr, options, &mut findings.subtrahends)?;
+            findings.is_total_filtered |= role == Role::Total && is_filtered(&expr);
+            fill_absent_operands(&mut expr, options, &mut findings)?;
             Ok(expr)
         };
 
-        let indicator = match self {
-            Self::Events { errors, total } => Indicator::Events {
+        let indicator = match &written {
+            Indicator::Events { errors, total } => Indicator::Events {
                 errors: normalize(errors, Role::Errors)?,
                 total: normalize(total, Role::Total)?,
             },
-            Self::Ratio(ratio) => Indicator::Ratio(normalize(ratio, Role::Ratio)?),
+            Indicator::Ratio(ratio) => Indicator::Ratio(normalize(ratio, Role::Ratio)?),
         };
+        findings.inputs.traffic = traffic_selectors(&written, &indicator);
         Ok((indicator, findings))
-    }
-}
-
-impl Indicator<Expr> {
-    /// The selectors that have samples as long as the service reports, even if it is idle.
-    pub(super) fn traffic_selectors(&self) -> Vec<Selector> {
-        let mut selectors = match self {
-            // A total without selectors counts slices of time.
-            Self::Events { errors, total } if total.selectors().is_empty() => errors.selectors(),
-            Self::Events { total: query, .. } | Self::Ratio(query) => query.selectors(),
-        };
-        // Next to a range, an instant selector only filters or adds labels, and may outlive the service.
-        if selectors.iter().any(|(_, range)| range.is_some()) {
-            selectors.retain(|(_, range)| range.is_some());
-        }
-        distinct(selectors)
     }
 }
 
@@ -122,14 +127,14 @@ enum Role {
     Ratio,
 }
 
-fn without_parentheses(expr: &Expr) -> &Expr {
+pub(super) fn without_parentheses(expr: &Expr) -> &Expr {
     match &expr.kind {
         ExprKind::Paren(inner) => without_parentheses(inner),
         _ => expr,
     }
 }
 
-fn number(expr: &Expr) -> Option<f64> {
+pub(super) fn number(expr: &Expr) -> Option<f64> {
     match &without_parentheses(expr).kind {
         ExprKind::Number { value, .. } => Some(*value),
         ExprKind::Call(call) if call.function.name == "vector" => call.args.first().and_then(number),
@@ -179,7 +184,7 @@ fn with_all_spellings(matcher: &Matcher) -> Option<Matcher> {
 }
 
 /// Removes what only guards against an empty result or a division by zero. The rules handle both themselves.
-fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<String>) {
+fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     while let Some((guarded, guard)) = split_guard(expr, role) {
         inventing.extend(guard);
         *expr = guarded;
@@ -192,7 +197,8 @@ fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<String>) {
         ExprKind::Call(call) => call.function.name == "clamp_min",
         ExprKind::Binary(binary) => match binary.op {
             BinaryOp::Mul | BinaryOp::Div => binary.matching.is_none(),
-            _ => adds_counts(binary),
+            BinaryOp::Add | BinaryOp::Sub => return remove_guards_of_operands(expr, role, inventing),
+            _ => false,
         },
         _ => false,
     };
@@ -201,21 +207,33 @@ fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<String>) {
     }
 }
 
-/// If the outermost operation is a guard: what it guards, and its text if it invents events.
-fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<String>)> {
+/// A sum or difference keeps its guards unless its absent operands are filled in instead.
+fn remove_guards_of_operands(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
+    let mut unguarded = expr.clone();
+    let mut removed = Vec::new();
+    unguarded.children_mut().into_iter().for_each(|operand| remove_guards(operand, role, &mut removed));
+    if matches!(&unguarded.kind, ExprKind::Binary(binary) if adds_counts(binary)) {
+        *expr = unguarded;
+        inventing.extend(removed);
+    }
+}
+
+/// If the outermost operation is a guard: what it guards, and the guard if it invents events.
+fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
+    let inventing = |text: String, value: Option<f64>| Some(Guard { text, value: value.unwrap_or(1.0) });
     let (guarded, guard) = match &expr.kind {
         ExprKind::Call(call) if call.function.name == "clamp_min" => {
             let minimum = call.args.get(1).and_then(number).filter(|minimum| *minimum > 0.0)?;
-            (call.args.first()?, Some(format!("clamp_min(…, {minimum})")))
+            (call.args.first()?, inventing(format!("clamp_min(…, {minimum})"), Some(minimum)))
         }
         ExprKind::Binary(binary) if !binary.return_bool => {
             let Binary { lhs, rhs, .. } = &**binary;
             match binary.op {
                 BinaryOp::Or if is_zero(rhs) => (lhs, None),
-                BinaryOp::Or if is_default_value(rhs) => (lhs, Some(format!("or {rhs}"))),
+                BinaryOp::Or if is_default_value(rhs) => (lhs, inventing(format!("or {rhs}"), number(rhs))),
                 BinaryOp::Gt | BinaryOp::Ne if role == Role::Total && number(rhs) == Some(0.0) => (lhs, None),
                 BinaryOp::Add if role == Role::Total && number(rhs).is_some() => {
-                    (lhs, Some(format!("+ {rhs}")))
+                    (lhs, inventing(format!("+ {rhs}"), number(rhs)))
                 }
                 _ => return None,
             }
@@ -244,81 +262,4 @@ fn is_zero(expr: &Expr) -> bool {
 fn is_default_value(expr: &Expr) -> bool {
     let is_absent_call = matches!(&without_parentheses(expr).kind, ExprKind::Call(call) if call.function.name.starts_with("absent"));
     is_absent_call || expr.selectors().is_empty()
-}
-
-/// With an offset, the operands are readings of one counter, and a missing one is not zero.
-fn is_count(expr: &Expr) -> bool {
-    let selectors = expr.selectors();
-    let mut offsets = selectors.iter().map(|(selector, range)| (range, selector.modifiers.offset_ms));
-    !selectors.is_empty() && offsets.all(|(range, offset)| range.is_some() || offset == 0)
-}
-
-fn is_one_to_one(binary: &Binary) -> bool {
-    binary
-        .matching
-        .as_ref()
-        .is_some_and(|matching| matching.cardinality == Cardinality::OneToOne && !matching.fills())
-}
-
-fn adds_counts(binary: &Binary) -> bool {
-    matches!(binary.op, BinaryOp::Add | BinaryOp::Sub)
-        && is_one_to_one(binary)
-        && is_count(&binary.lhs)
-        && is_count(&binary.rhs)
-}
-
-/// In PromQL, `all - good` is empty when nothing has succeeded, and `timeouts + failures` when one of them never occurred.
-fn count_absent_operands_as_zero(
-    expr: &mut Expr,
-    options: &ParseOptions,
-    subtrahends: &mut Vec<Vec<Matcher>>,
-) -> Result<(), String> {
-    // Its operands are gauges.
-    if matches!(expr.kind, ExprKind::Subquery(_)) {
-        return Ok(());
-    }
-    for child in expr.children_mut() {
-        count_absent_operands_as_zero(child, options, subtrahends)?;
-    }
-
-    let ExprKind::Binary(binary) = &expr.kind else { return Ok(()) };
-    let (text, subtrahend) = if adds_counts(binary) {
-        (sum_of_operands(binary), (binary.op == BinaryOp::Sub).then_some(&binary.rhs))
-    } else if let Some(Binary { lhs: good, rhs: all, .. }) = subtracted_share(binary) {
-        (format!("({} - (({good}) or 0 * ({all})) / ({all}))", binary.lhs), Some(good))
-    } else {
-        return Ok(());
-    };
-    let selectors = subtrahend.into_iter().flat_map(Expr::selectors);
-    subtrahends.extend(selectors.map(|(selector, _)| selector.matchers.clone()));
-    *expr = parse(&text, options)?;
-    Ok(())
-}
-
-/// An aggregation instead of `or`, which would repeat the operands and so double in size with each further one.
-fn sum_of_operands(binary: &Binary) -> String {
-    let matching = binary.matching.as_ref();
-    let mut labels: Vec<String> =
-        matching.iter().flat_map(|matching| &matching.labels).map(|name| golang::quote(name)).collect();
-    let grouping = if matching.is_some_and(|matching| matching.on) {
-        "by"
-    } else {
-        labels.push(OPERAND_LABEL.to_owned());
-        "without"
-    };
-
-    let sign = if binary.op == BinaryOp::Sub { "-" } else { "" };
-    let left = format!(r#"label_replace({}, "{OPERAND_LABEL}", "left", "", "")"#, binary.lhs);
-    let right = format!(r#"label_replace({sign}({}), "{OPERAND_LABEL}", "right", "", "")"#, binary.rhs);
-    format!("sum {grouping} ({}) ({left} or {right})", labels.join(", "))
-}
-
-/// The division in `1 - good / all`.
-fn subtracted_share(binary: &Binary) -> Option<&Binary> {
-    let ExprKind::Binary(share) = &without_parentheses(&binary.rhs).kind else { return None };
-    let matches_all_labels =
-        share.matching.as_ref().is_some_and(|matching| !matching.on && matching.labels.is_empty());
-    let is_share = share.op == BinaryOp::Div && is_one_to_one(share) && matches_all_labels;
-    (binary.op == BinaryOp::Sub && number(&binary.lhs).is_some() && is_share && is_count(&share.lhs))
-        .then_some(&**share)
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use model::Labels;
 use promql::{Expr, ParseOptions};
 
-use super::counting::{exact_rates, presence, selector_text};
-use super::indicator::{Indicator, distinct, parse_query};
+use super::counting::{COUNTED_WINDOW, exact_rates, presence, selector_text};
+use super::indicator::{Findings, Indicator, distinct, parse_query};
 use super::{HOUR, History, MINUTE, SLO_ID_LABEL, Slo, Texts};
 use crate::{Defaults, Group, GroupSpec, RuleFile, RuleScope, RuleSpec};
 
@@ -64,9 +64,10 @@ impl Slo {
 
     /// Its rules, as in a rule file.
     pub fn rules(&self, scope: RuleScope, options: &ParseOptions) -> Result<GroupSpec, String> {
-        let (indicator, _) = self.indicator.normalized("5m", options)?;
+        let (indicator, findings) = self.indicator.normalized("5m", options)?;
         let mut recorder = Recorder {
             slo: self,
+            findings: &findings,
             own: self.matchers(scope),
             revision: self.revision(options)?,
             rules: Vec::new(),
@@ -79,7 +80,7 @@ impl Slo {
         recorder.record_validity();
 
         let mut rules = recorder.rules;
-        rules.extend(self.alerting_rules(scope, &indicator.traffic_selectors()));
+        rules.extend(self.alerting_rules(scope, &findings.inputs));
         Ok(GroupSpec { name: format!("sloth-slo-{}", self.id()), rules, ..GroupSpec::default() })
     }
 
@@ -105,6 +106,7 @@ impl Slo {
 /// Collects the recording rules of an SLO.
 struct Recorder<'s> {
     slo: &'s Slo,
+    findings: &'s Findings,
     own: String,
     revision: u64,
     rules: Vec<RuleSpec>,
@@ -145,8 +147,10 @@ impl Recorder<'_> {
 
     fn record_counts(&mut self, indicator: &Indicator<Expr>, options: &ParseOptions) -> Result<(), String> {
         if let Indicator::Events { errors, total } = indicator {
-            self.record(EVENTS, exact_rates(total, MAX_GAP, options)?, &[]);
-            self.record(ERRORS, exact_rates(errors, MAX_GAP, options)?, &[]);
+            for (name, query) in [(EVENTS, total), (ERRORS, errors)] {
+                let rates = exact_rates(query, MAX_GAP, options)?;
+                self.record(name, self.findings.inputs.where_buckets_exist(rates, COUNTED_WINDOW), &[]);
+            }
         }
         self.record(REVISION, format!("vector({})", self.revision), &[]);
         Ok(())
@@ -158,6 +162,8 @@ impl Recorder<'_> {
                 Indicator::Events { errors, total } => ratio(&errors.to_string(), &total.to_string()),
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
+            let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
+            let expr = self.findings.inputs.where_buckets_exist(expr, window_ms);
             self.record(&format!("{RATIO}{window}"), expr, &[("sloth_window", window)]);
         }
         Ok(())
@@ -210,7 +216,7 @@ impl Recorder<'_> {
     /// These read no recorded series, so they hold however long ago the service was last seen.
     fn record_absence(&mut self, indicator: &Indicator<Expr>) {
         let window = self.slo.no_data.as_ref().map_or(NO_DATA_WINDOW, |alert| alert.window);
-        if let Some(present) = presence(&indicator.traffic_selectors(), window, 0) {
+        if let Some(present) = self.findings.inputs.presence(window, 0) {
             self.record(ABSENT, format!("0 * {present} or vector(1)"), &[]);
         }
 
@@ -235,7 +241,7 @@ impl Recorder<'_> {
         let impossible = format!("group without (sloth_window) ({recent} or {of_period})");
         self.record(INVALID, impossible, &[("sloth_problem", "impossible_ratio")]);
 
-        if matches!(self.slo.indicator, Indicator::Events { .. }) {
+        if matches!(self.slo.indicator, Indicator::Events { .. }) && !self.findings.is_total_filtered {
             let unmatched = format!("group({} > 0 unless {})", self.latest(ERRORS), self.latest(EVENTS));
             self.record(INVALID, unmatched, &[("sloth_problem", "unmatched_errors")]);
         }

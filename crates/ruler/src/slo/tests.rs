@@ -114,6 +114,9 @@ fn a_ratio_as_objective_and_a_guard_that_invents_events_are_warnings() {
         warnings("[{{.window}}]))", "[{{.window}}])) or vector(1)").contains("`or vector(1)` is ignored")
     );
     assert_eq!(warnings("# a comment", "or vector(0)"), "");
+    let slices = "or vector(0)\"\n      total_query: count_over_time(vector(1)[{{.window}}:1m])";
+    let queries = "# a comment\"\n      total_query: sum(rate(requests[{{.window}}]))";
+    assert!(warnings(queries, slices).ends_with("no no-data alert and no backfill"));
 }
 
 #[test]
