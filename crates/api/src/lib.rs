@@ -19,6 +19,7 @@ mod http;
 mod metrics;
 mod options;
 mod params;
+mod read_permits;
 mod router;
 mod state;
 
@@ -38,6 +39,7 @@ pub use handlers::rejections::Rejections;
 pub use handlers::rejections::list::{NodeResponse, PeerLists};
 pub use handlers::top_queries::RecentQueries;
 pub use metrics::ApiMetrics;
+pub use read_permits::ReadPermits;
 pub use router::{endpoints, router};
 pub use state::{
     AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, ImportSpaceCheck,

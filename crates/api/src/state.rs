@@ -15,7 +15,6 @@ use model::seam::{BoxFuture, Clock, ClusterView, SampleSink, StorageView, Target
 use model::{Labels, TenantId};
 use prometheus_client::registry::Registry;
 use query::Frontend;
-use tokio::sync::Semaphore;
 
 use crate::banner::Notifications;
 use crate::http::web::WebSource;
@@ -106,8 +105,8 @@ pub struct ApiState {
     pub web: WebSource,
     /// What pages show at their top.
     pub notifications: Arc<Notifications>,
-    /// Places for remote reads; more wait.
-    pub reads: Arc<Semaphore>,
+    /// Limits concurrent remote reads.
+    pub reads: crate::ReadPermits,
     /// Memory for write requests.
     pub writes: WritePermits,
     /// Write requests that were rejected.

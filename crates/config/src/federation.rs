@@ -78,6 +78,7 @@ pub(crate) fn read(block: &mut Section<'_>, found: &mut crate::Isobar) {
             required,
             label,
             hedge_after,
+            trust_silences: region.bool_or("trust_silences", false),
             digest_max_age,
             ha: found.ha.clone(),
         });

@@ -64,6 +64,10 @@ pub struct Region {
     pub link: Arc<dyn RegionLink>,
     /// Whether an answer without it is an error, unless a partial one was asked for.
     pub required: bool,
+    /// Whether this node has rights there that its clients, or those of other regions, may not have.
+    pub has_credentials: bool,
+    /// See [`RegionConfig::trust_silences`](crate::RegionConfig::trust_silences).
+    pub trust_silences: bool,
     /// The way there for the parts of queries.
     gate: Arc<Gate>,
     /// Its series as they are stored, for who wants them so.

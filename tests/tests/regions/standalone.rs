@@ -127,7 +127,19 @@ fn a_region_gets_the_changes_of_silences_that_it_missed_from_another_frontend() 
     ensure!(call(&cut_off, "", "DELETE", &expired, &Value::Null)?.0 == 200);
     cut_off.kill()?;
 
-    let connected = frontend(&us.address)?;
+    // The administrators of eu could have written these, so the credentials for us need trust in eu.
+    let with_credentials = |us: &Node, trust: &str| {
+        let regions =
+            [listed("eu", &eu.address, trust), listed("us", &us.address, "authorization: {credentials: x}")];
+        standalone_frontend(dir.path(), &regions, &[])
+    };
+    let mut wary = with_credentials(&us, "")?;
+    wary.wait_for("it lacks 2 silences")?;
+    ensure!(get(&us, &expired)?["status"]["state"] == "expired");
+    ensure!(us.get(&created)?.0 == 404 && get(&us, &extended)?["endsAt"] != silence["endsAt"]);
+    wary.kill()?;
+
+    let connected = with_credentials(&us, "trust_silences: true")?;
     us.eventually(PATIENCE, "us has all three changes", |us| {
         let has_all = get(us, &created)?["status"]["state"] == "active"
             && get(us, &extended)?["endsAt"] == silence["endsAt"]

@@ -20,8 +20,17 @@ pub struct RegionSilences {
 }
 
 /// The latest version of each silence, by tenant and ID.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct LatestSilences(BTreeMap<(Option<String>, String), (String, Silence)>);
+
+impl Silence {
+    /// Whether passing it on from `region` mutes no alert about another region. Any administrator there may have written it.
+    pub fn is_harmless_from(&self, region: &str, now: i64) -> bool {
+        let scope = self.scope();
+        let is_own = scope.regions == [region] && scope.source_regions.is_some_and(|names| names == [region]);
+        is_own || self.span(now) == SilenceState::Expired
+    }
+}
 
 impl LatestSilences {
     /// Considers the versions of `region` for a frontend that has tenants or not.

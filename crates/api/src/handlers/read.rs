@@ -43,11 +43,6 @@ async fn answer(
     let tenant = tenant(parts, state)?;
     let asked = super::region::for_frontend(state, &Params::of_url(&parts.uri)?)?;
     let own = asked.is_some();
-    // A frontend's own reads, which wait for this, may have all places here.
-    let _place = match own {
-        true => None,
-        false => Some(state.reads.acquire().await.map_err(|_| ApiError::stopping())?),
-    };
     let limit = settings.max_form_bytes;
     let packed = read_limited(body, limit, settings.body_timeout).await?;
     let refused = |error: DecodeError| match error {
@@ -56,6 +51,17 @@ async fn answer(
     };
     let body = snappy::decompress(&packed, limit).map_err(refused)?;
     let request = remote_read::decode(&body).map_err(refused)?;
+    // A frontend's own reads, which wait for this one, may have all permits here.
+    let _permit = match own {
+        true => None,
+        false => Some(
+            state
+                .reads
+                .acquire(selected_regions(state, &request.queries))
+                .await
+                .map_err(|_| ApiError::stopping())?,
+        ),
+    };
     let (frontend, external) = match asked {
         Some(frontend) => (frontend, Labels::empty()),
         None => (&state.frontend, external_labels(state, &tenant, &request.queries)),
@@ -67,6 +73,17 @@ async fn answer(
         ResponseKind::Chunks => chunks(state, frontend, &options, question).await?,
     };
     held(response, &options.memory)
+}
+
+/// The regions that some of `queries` may read.
+fn selected_regions(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
+    let selects = |query: &ReadQuery, label: &str| {
+        query.matchers.iter().all(|matcher| matcher.name() != query::REGION_LABEL || matcher.matches(label))
+    };
+    let is_selected = |region: &query::Region| {
+        region.label.as_ref().is_none_or(|label| queries.iter().any(|query| selects(query, label)))
+    };
+    state.federation.regions().into_iter().filter(is_selected).map(|region| region.name).collect()
 }
 
 /// The external labels, and the replica label that `queries` select. A Prometheus selects its own external labels, and

@@ -475,7 +475,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         external_labels: Arc::new(move || shown_external.lock().clone()),
         web: Arc::clone(&web),
         notifications: Arc::clone(&notifications),
-        reads: Arc::new(tokio::sync::Semaphore::new(2)),
+        reads: api::ReadPermits::new(2),
         writes: WritePermits::default(),
         rejections: Arc::default(),
         ha: None,

@@ -75,6 +75,8 @@ pub struct RegionConfig {
     pub label: Option<String>,
     /// How long an endpoint may be silent before it is probed, and how long the probe may take before the next one is asked too.
     pub hedge_after: Duration,
+    /// Whether the silences that it stores are passed on to regions that need credentials.
+    pub trust_silences: bool,
     /// For how long a digest of its labels may spare it a question; zero = never.
     pub digest_max_age: Duration,
     /// If enabled, a Prometheus is read without its replica label, as its remote write is stored.
@@ -82,6 +84,13 @@ pub struct RegionConfig {
 }
 
 impl RegionConfig {
+    /// Whether requests to it authenticate in any way.
+    pub(super) fn has_credentials(&self) -> bool {
+        let HttpConfig { auth, tls, headers, .. } = &self.http;
+        let is_in_url = self.endpoints.iter().any(|url| url.expose().contains('@'));
+        *auth != http_client::Auth::None || tls.cert.is_some() || !headers.is_empty() || is_in_url
+    }
+
     /// Whether its endpoints are replicas that scrape independently, and so have different samples.
     pub fn is_pair(&self) -> bool {
         self.kind == StoreKind::Prometheus && self.endpoints.len() > 1

@@ -112,6 +112,8 @@ impl Regions {
             is_isobar: config.kind.is_isobar(),
             digests: age.map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.common.clock))),
             required: config.required,
+            has_credentials: config.has_credentials(),
+            trust_silences: config.trust_silences,
             link,
             gate,
             store: (!config.kind.is_isobar()).then(|| Arc::clone(&store)),

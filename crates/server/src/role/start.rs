@@ -142,10 +142,10 @@ pub(super) fn serve(
 }
 
 /// The permits of remote reads.
-pub(super) fn read_permits(flags: &ServeFlags) -> Arc<tokio::sync::Semaphore> {
-    Arc::new(tokio::sync::Semaphore::new(match flags.read_concurrency {
+pub(super) fn read_permits(flags: &ServeFlags) -> api::ReadPermits {
+    api::ReadPermits::new(match flags.read_concurrency {
         // As upstream: no limit.
         0 => tokio::sync::Semaphore::MAX_PERMITS,
         most => most.min(tokio::sync::Semaphore::MAX_PERMITS),
-    }))
+    })
 }

@@ -116,6 +116,24 @@ async fn repair_region(
     outcome
 }
 
+/// Sends a region what it lacks of `trusted`. Fails if it lacks more of `all`.
+async fn repair_from_trusted(
+    state: &Arc<ApiState>,
+    source: &ListSource,
+    stored: &RegionSilences,
+    (all, trusted): (&LatestSilences, &LatestSilences),
+) -> Result<usize, String> {
+    let sent = repair_region(state, source, stored, trusted).await?;
+    let missed =
+        all.missed_by(&source.name, stored, state.settings.default_tenant.as_str(), state.clock.now_ms());
+    match missed.values().map(Vec::len).sum::<usize>() {
+        count if sent == 0 && count > 0 => Err(format!(
+            "it lacks {count} silences that only regions without trust_silences have; set that key, or create them again"
+        )),
+        _ => Ok(sent),
+    }
+}
+
 async fn send_batch(
     state: &Arc<ApiState>,
     source: &ListSource,
@@ -157,16 +175,24 @@ impl SilenceRepair {
         }
         let polled = join_all(polls).await;
 
+        // What may be sent with credentials: a region's administrators must not gain this node's rights in other regions.
+        let (mut trusted, now) = (latest.clone(), state.clock.now_ms());
         for (source, _, region) in polled.iter().filter(|(_, has_responded, _)| *has_responded) {
-            let silences = region.last.state.as_ref().map_or(&[][..], |stored| &stored.silences);
-            latest.add(&source.name, silences, state.settings.tenancy);
+            let mut silences =
+                region.last.state.as_ref().map(|stored| stored.silences.clone()).unwrap_or_default();
+            latest.add(&source.name, &silences, state.settings.tenancy);
+            silences.retain(|silence| source.is_trusted || silence.is_harmless_from(&source.name, now));
+            trusted.add(&source.name, &silences, state.settings.tenancy);
         }
 
-        let latest = &latest;
+        let (latest, trusted) = (&latest, &trusted);
         let mut repairs = Vec::new();
         for (source, has_responded, region) in polled {
             repairs.push(async move {
                 let outcome = match region.last.state.as_ref().filter(|_| has_responded) {
+                    Some(stored) if source.has_credentials => {
+                        repair_from_trusted(state, source, stored, (latest, trusted)).await
+                    }
                     Some(stored) => repair_region(state, source, stored, latest).await,
                     None => Ok(0),
                 };

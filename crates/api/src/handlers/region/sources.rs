@@ -22,6 +22,10 @@ pub(super) struct ListSource {
     pub(super) name: String,
     pub(super) is_federation: bool,
     pub(super) is_isobar: bool,
+    /// See [`query::Region::has_credentials`].
+    pub(super) has_credentials: bool,
+    /// Whether its administrators may use this node's credentials for silences, as those of this cluster can anyway.
+    pub(super) is_trusted: bool,
     /// `None` for this cluster.
     pub(super) link: Option<Arc<dyn RegionLink>>,
 }
@@ -29,8 +33,11 @@ pub(super) struct ListSource {
 /// The listed regions, and this cluster if it is not among them; none on a node without regions.
 pub(super) fn including_own(state: &ApiState) -> Vec<ListSource> {
     let listed = state.federation.regions().into_iter();
+    let own = state.federation.listed_self().map(|region| region.name);
     let mut all: Vec<ListSource> = listed
         .map(|region| ListSource {
+            has_credentials: region.has_credentials,
+            is_trusted: region.trust_silences || own.as_ref() == Some(&region.name),
             name: region.name,
             is_federation: region.is_federation,
             is_isobar: region.is_isobar,
@@ -39,7 +46,15 @@ pub(super) fn including_own(state: &ApiState) -> Vec<ListSource> {
         .collect();
     if !all.is_empty() && state.rules.is_some() && state.federation.listed_self().is_none() {
         let name = state.settings.region.as_deref().unwrap_or("local").to_owned();
-        all.push(ListSource { name, is_federation: false, is_isobar: true, link: None });
+        let has_credentials = all.iter().any(|source| source.has_credentials);
+        all.push(ListSource {
+            name,
+            has_credentials,
+            is_trusted: true,
+            is_federation: false,
+            is_isobar: true,
+            link: None,
+        });
     }
     all
 }

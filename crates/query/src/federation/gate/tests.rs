@@ -114,6 +114,8 @@ fn with_lab(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockR
         is_isobar: true,
         digests: None,
         required,
+        has_credentials: false,
+        trust_silences: false,
         gate: gate_to(name, &mock),
         link: mock,
         raw: Arc::new(MemorySource::new()),
