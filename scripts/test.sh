@@ -48,7 +48,10 @@ lint_scripts() {
 }
 lint_web_ui() {
     command -v npx >/dev/null || { skip lint "npx (Node.js) is not installed"; return; }
-    npx --yes eslint@9.39.5 --config crates/api/ui/eslint.config.js crates/api/ui
+    npx --yes eslint@9.39.5 --config crates/api/ui/eslint.config.js crates/api/ui || return
+    local typed
+    mapfile -t typed < <(grep -rlx --include='*.js' '// @ts-check' crates/api/ui)
+    npx --yes --package typescript@5.9.3 tsc --noEmit --allowJs --strict --target es2024 --module es2022 "${typed[@]}"
 }
 lint_python() {
     local python file files status=0

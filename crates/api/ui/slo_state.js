@@ -1,3 +1,4 @@
+// @ts-check
 // The state of SLOs, for their list and their pages. It is read from recorded series, so it includes the SLOs of other regions
 // and those that Sloth generated.
 

@@ -1,3 +1,4 @@
+// @ts-check
 // How the state of SLOs is shown: as rows of a table, and as the summary of one SLO.
 
 import { el, note } from "./base.js";

@@ -21,7 +21,7 @@ pub(super) struct Inputs {
 }
 
 impl Inputs {
-    /// An expression that is 1, without labels, if they have samples in the range. `None` if that cannot be told.
+    /// An expression that is 1, without labels, if they have samples in the range. `None` if that cannot be determined.
     pub(super) fn presence(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
         let mut tests = vec![presence(&self.traffic, range_ms, offset_ms)?];
         tests.extend(self.buckets.iter().filter_map(|buckets| presence(buckets, range_ms, offset_ms)));
