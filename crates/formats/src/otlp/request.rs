@@ -334,9 +334,9 @@ impl<'a> Walk<'a> {
         // Equal points of one request, as after a collector has removed an attribute, are not retries of each other.
         let name = xxh3_64_with_seed(metric.sent_name.as_bytes(), self.scope_hash);
         let earlier = self.equal_deltas.entry(hash_of(wire, name)).or_default();
-        let sender = self.scope_hash.wrapping_add(*earlier);
+        let seed = self.scope_hash.wrapping_add(*earlier);
         *earlier += 1;
-        let origin = DeltaOrigin::new(point.start(), point.timestamp(), sender, hash_of(wire, sender)).pack();
+        let origin = DeltaOrigin::new(point.start(), point.timestamp(), hash_of(wire, seed)).pack();
         self.out.deltas.starts[before.0..].fill(origin);
         self.out.deltas.histogram_starts[before.1..].fill(origin);
         outcome

@@ -11,7 +11,8 @@ pub const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
 const ORIGINS: i64 = -(1 << 60);
 
 const AGE_BITS: u32 = 20;
-const SENDER_BITS: u32 = 16;
+/// Where the hash of the data point begins. The bits between it and the age are unused.
+const POINT_SHIFT: u32 = 36;
 
 /// The start timestamp of a stored sample as users see it; 0 = unknown.
 pub fn visible_start(stored: i64) -> i64 {
@@ -23,9 +24,7 @@ pub fn visible_start(stored: i64) -> i64 {
 pub struct DeltaOrigin {
     /// The length of its interval, ms. Unknown beyond 17 minutes.
     pub age_ms: u32,
-    /// A hash of its resource and scope.
-    pub sender: u16,
-    /// A hash of these and the whole data point, of [`Self::POINT_BITS`].
+    /// A hash of its resource, its scope and the whole data point, of [`Self::POINT_BITS`].
     pub point: u32,
 }
 
@@ -33,19 +32,14 @@ impl DeltaOrigin {
     /// The size of `point`.
     pub const POINT_BITS: u32 = 24;
 
-    /// That of a delta from `start` to `timestamp`, with the hashes of its sender and its data point.
-    pub fn new(start: i64, timestamp: i64, sender: u64, point: u64) -> Self {
-        Self {
-            age_ms: age_ms(start, timestamp),
-            sender: (sender as u16).max(1),
-            point: low_bits(point, Self::POINT_BITS).max(1),
-        }
+    /// That of a delta from `start` to `timestamp`, with the hash of its data point.
+    pub fn new(start: i64, timestamp: i64, point: u64) -> Self {
+        Self { age_ms: age_ms(start, timestamp), point: low_bits(point, Self::POINT_BITS).max(1) }
     }
 
     /// The value that replaces the delta's start timestamp.
     pub fn pack(self) -> i64 {
-        let hashes = i64::from(self.point) << SENDER_BITS | i64::from(self.sender);
-        ORIGINS - (hashes << AGE_BITS | i64::from(self.age_ms))
+        ORIGINS - (i64::from(self.point) << POINT_SHIFT | i64::from(self.age_ms))
     }
 
     /// Reverses [`Self::pack`]. Older nodes send the start timestamp itself.
@@ -54,11 +48,7 @@ impl DeltaOrigin {
             return Self { age_ms: age_ms(start, timestamp), ..Self::default() };
         }
         let bits = ORIGINS.abs_diff(start);
-        Self {
-            age_ms: low_bits(bits, AGE_BITS),
-            sender: (bits >> AGE_BITS) as u16,
-            point: low_bits(bits >> (AGE_BITS + SENDER_BITS), Self::POINT_BITS),
-        }
+        Self { age_ms: low_bits(bits, AGE_BITS), point: low_bits(bits >> POINT_SHIFT, Self::POINT_BITS) }
     }
 }
 
@@ -80,10 +70,10 @@ mod tests {
         let now = 1_700_000_000_000;
         for (start, hash, age_ms) in [(now - 60_000, u64::MAX, 60_000), (0, 0, 0), (1, 7, 0), (now + 1, 7, 0)]
         {
-            let origin = DeltaOrigin::new(start, now, hash, hash);
+            let origin = DeltaOrigin::new(start, now, hash);
             assert_eq!((origin.age_ms, visible_start(origin.pack())), (age_ms, 0));
             assert_eq!(DeltaOrigin::unpack(origin.pack(), now), origin);
-            assert_eq!(DeltaOrigin::unpack(start, now), DeltaOrigin { age_ms, sender: 0, point: 0 });
+            assert_eq!(DeltaOrigin::unpack(start, now), DeltaOrigin { age_ms, point: 0 });
         }
     }
 }

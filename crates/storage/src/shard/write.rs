@@ -20,5 +20,4 @@ pub(super) mod plan_extras;
 pub(super) mod plan_order;
 mod plan_pairs;
 pub(super) mod planner;
-mod recent_deltas;
 pub(super) mod seal;

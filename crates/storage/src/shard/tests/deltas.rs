@@ -37,7 +37,7 @@ fn deltas_of(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
     let mut out = deltas(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
     for (at, (start, end, _)) in points.iter().enumerate() {
         let point = (worker + 1) << 20 | *end as u64;
-        let origin = DeltaOrigin::new(START + start, START + end, worker + 1, point).pack();
+        let origin = DeltaOrigin::new(START + start, START + end, point).pack();
         (out.samples[at].timestamp, out.starts[at]) = (START + end, origin);
         (out.histograms[at].0, out.histogram_starts[at]) = (START + end, origin);
     }
@@ -108,19 +108,20 @@ fn deltas_with_the_same_timestamp_are_all_counted() {
 }
 
 #[test]
-fn a_second_worker_with_the_same_resource_and_milliseconds_is_no_retry() {
+fn a_second_worker_with_the_same_resource_and_milliseconds_is_no_retry_after_a_failover() {
     let mut node = Node::new();
     node.write(deltas_of(0, &[(0, 1000, 1)]));
     let first = deltas_of(0, &[(1000, 2000, 1)]);
     let mut second = first.clone();
-    let origin = DeltaOrigin::new(START + 1000, START + 2000, 1, 77).pack();
+    let origin = DeltaOrigin::new(START + 1000, START + 2000, 77).pack();
     (second.starts[0], second.histogram_starts[0]) = (origin, origin);
     for _retry in 0..2 {
         for batch in [&first, &second, &first, &second] {
             assert!(node.write(batch.clone()).rejected.is_empty());
+            node.crash();
         }
         assert_eq!(totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
-        node.crash();
+        node.shard.flush().unwrap();
     }
 }
 
@@ -131,17 +132,6 @@ fn a_delta_without_a_free_millisecond_is_rejected() {
     let report = node.write(deltas_of(1, &[(0, 1, 1), (0, 2, 1)]));
     assert_eq!(report.rejected, [(RejectReason::DuplicateTimestamp, 2)].into());
     assert_eq!(totals(&node).last(), Some(&(1001, 1001.0)));
-}
-
-#[test]
-fn the_receipts_of_a_single_sender_repeat() {
-    let mut node = Node::new();
-    for end in (1..10).map(|second| second * 1000) {
-        node.write(deltas_of(0, &[(end - 1000, end, 1)]));
-    }
-    let mut starts = stored(&node, 0).starts;
-    starts.dedup();
-    assert_eq!(starts.len(), 3, "the zero, the first delta, and all others");
 }
 
 #[test]

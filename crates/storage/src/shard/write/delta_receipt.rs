@@ -1,13 +1,15 @@
 //! The receipt that each sample of a running total has in the place of its start timestamp. It says which delta the sample
 //! was stored for, so every leader recognises a retry from the stored samples alone.
+//!
+//! A series with a single sender pays for these hashes too: the first delta of a second worker can come at any time, and
+//! may differ from a retry only in nanoseconds that are not stored.
 
 use model::seam::{DELTA_RECEIPTS, DeltaOrigin};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::head::source::StoredSample;
 
-/// Distances below [`DELTA_RECEIPTS`] at which the kinds of receipts begin and end.
-const CONSECUTIVE: i64 = 1;
+/// Distances below [`DELTA_RECEIPTS`] at which the receipts of deltas begin and end.
 const IDENTIFIED: i64 = 1 << 20;
 const END: i64 = IDENTIFIED + (1 << (u16::BITS + DeltaOrigin::POINT_BITS));
 
@@ -16,9 +18,6 @@ const END: i64 = IDENTIFIED + (1 << (u16::BITS + DeltaOrigin::POINT_BITS));
 pub(super) enum Receipt {
     /// None: the sample is the initial zero, or it adds out-of-order deltas that have receipts of their own.
     Empty,
-    /// The delta of this sender that spans the time since the previous sample. A series with one sender repeats this
-    /// receipt, which then takes no space.
-    Consecutive { sender: u16 },
     /// The delta with this hash of its times and value, and this [`DeltaOrigin::point`].
     Identified { content: u16, point: u32 },
 }
@@ -36,13 +35,11 @@ impl Receipt {
         Self::Identified { content: xxh3_64(words.as_flattened()) as u16, point: origin.point }
     }
 
-    /// Whether the two name the same delta or sender. What passed through an older node has no origin, and matches any.
+    /// Whether the two name the same delta. What passed through an older node has no origin, and matches any.
     pub(super) fn matches(self, other: Self) -> bool {
-        let agree = |a: u32, b: u32| a == b || a == 0 || b == 0;
         match (self, other) {
-            (Self::Consecutive { sender: a }, Self::Consecutive { sender: b }) => agree(a.into(), b.into()),
             (Self::Identified { content, point: a }, Self::Identified { content: other, point: b }) => {
-                content == other && agree(a, b)
+                content == other && (a == b || a == 0 || b == 0)
             }
             _ => false,
         }
@@ -52,7 +49,6 @@ impl Receipt {
         DELTA_RECEIPTS
             - match self {
                 Self::Empty => 0,
-                Self::Consecutive { sender } => CONSECUTIVE + i64::from(sender),
                 Self::Identified { content, point } => {
                     IDENTIFIED + (i64::from(point) << u16::BITS | i64::from(content))
                 }
@@ -63,7 +59,6 @@ impl Receipt {
     pub(super) fn from_start(start: i64) -> Option<Self> {
         match DELTA_RECEIPTS.saturating_sub(start) {
             0 => Some(Self::Empty),
-            code @ CONSECUTIVE..IDENTIFIED => Some(Self::Consecutive { sender: (code - CONSECUTIVE) as u16 }),
             code @ IDENTIFIED..END => {
                 let bits = code - IDENTIFIED;
                 Some(Self::Identified { content: bits as u16, point: (bits >> u16::BITS) as u32 })
@@ -81,14 +76,12 @@ mod tests {
     fn receipts_are_distinct_from_each_other_and_from_real_starts() {
         for receipt in [
             Receipt::Empty,
-            Receipt::Consecutive { sender: 0 },
-            Receipt::Consecutive { sender: u16::MAX },
             Receipt::Identified { content: 0, point: 0 },
             Receipt::Identified { content: u16::MAX, point: (1 << DeltaOrigin::POINT_BITS) - 1 },
         ] {
             assert_eq!(Receipt::from_start(receipt.to_start()), Some(receipt));
         }
-        for start in [0, -1, i64::MAX, i64::MIN, DeltaOrigin::default().pack()] {
+        for start in [0, -1, DELTA_RECEIPTS - 1, i64::MAX, i64::MIN, DeltaOrigin::default().pack()] {
             assert_eq!(Receipt::from_start(start), None);
         }
     }

@@ -21,7 +21,6 @@ use super::delta_receipt::Receipt;
 use super::lookup::SampleLookup;
 use super::plan_order::{BatchOrder, RETRY};
 use super::planner::{PendingBatch, PlanWork, Planner, Resolved};
-use super::recent_deltas::RecentDeltas;
 use crate::entry::SlotId;
 use crate::head::DAY_MS;
 use crate::head::source::{NEVER, StoredSample};
@@ -80,7 +79,6 @@ struct Accumulator<'a, 'b> {
     cumulative: ShardBatch,
     totals: Vec<RunningTotal>,
     rejected: Vec<(usize, i64, RejectReason)>,
-    recent: &'a mut RecentDeltas,
 }
 
 impl Planner {
@@ -116,9 +114,8 @@ impl Planner {
             places.push(place_and_newest);
         }
 
-        let recent = &mut self.recent_deltas;
         let mut accumulator =
-            Accumulator { order, look_up, cumulative, totals: Vec::new(), rejected: Vec::new(), recent };
+            Accumulator { order, look_up, cumulative, totals: Vec::new(), rejected: Vec::new() };
         for (at, (deltas, (place, newest))) in
             deltas_by_series(batch, &resolved).iter().zip(places).enumerate()
         {
@@ -198,7 +195,7 @@ impl Accumulator<'_, '_> {
             self.append(series, timestamp, delta);
         } else if self.order.window.accepts(timestamp, series.newest) {
             let before = series.place.and_then(|place| self.total_before(place, timestamp));
-            let unchanged = before.map_or_else(|| zero_like(&delta.value), |(_, total)| total);
+            let unchanged = before.unwrap_or_else(|| zero_like(&delta.value));
             self.push(timestamp, &unchanged, delta.identity());
             series.out_of_order.push(delta.value.clone());
         } else {
@@ -222,9 +219,10 @@ impl Accumulator<'_, '_> {
             let stored =
                 place.and_then(|place| Some((place, self.look_up.get_with_start(place, timestamp)?)));
             let Some((place, (value, start))) = stored else { return Ok(Some(timestamp)) };
-            let receipt = Receipt::from_start(start);
-            let is_retry = receipt.is_some_and(|receipt| receipt.matches(identity))
-                || timestamp == delta.timestamp && self.is_implied_by(place, (&value, receipt), delta);
+            let is_retry = match Receipt::from_start(start) {
+                Some(receipt) => receipt.matches(identity),
+                None => timestamp == delta.timestamp && self.was_stored_without_receipt(place, &value, delta),
+            };
             if !is_retry {
                 continue;
             }
@@ -240,37 +238,16 @@ impl Accumulator<'_, '_> {
         Err(RejectReason::DuplicateTimestamp)
     }
 
-    /// Whether the sample at the timestamp of `delta` was stored for it, although its receipt does not name it.
-    fn is_implied_by(
-        &mut self,
-        place: SlotId,
-        (value, receipt): (&StoredSample, Option<Receipt>),
-        delta: &Delta,
-    ) -> bool {
-        let consecutive = Receipt::Consecutive { sender: delta.origin.sender };
-        if receipt.is_some_and(|receipt| !receipt.matches(consecutive)) {
-            return false;
-        }
-        let (previous, before) = self.total_before(place, delta.timestamp).unzip();
-        let includes_it = is_same(value, &sum(before.as_ref(), &delta.value));
-        match receipt {
-            Some(_) => {
-                includes_it
-                    && previous == delta.start()
-                    && !self.recent.has_other_point(place, delta.timestamp, delta.origin.point)
-            }
-            // An older leader marked an out-of-order delta with an out-of-order sample alone.
-            None => includes_it || !self.look_up.has_in_order(place, delta.timestamp..=delta.timestamp),
-        }
+    /// Whether an older leader stored `value`, at the timestamp of `delta`, for that delta.
+    fn was_stored_without_receipt(&mut self, place: SlotId, value: &StoredSample, delta: &Delta) -> bool {
+        let before = self.total_before(place, delta.timestamp);
+        let includes_delta = is_same(value, &sum(before.as_ref(), &delta.value));
+        // Such a leader marked an out-of-order delta with an out-of-order sample alone.
+        includes_delta || !self.look_up.has_in_order(place, delta.timestamp..=delta.timestamp)
     }
 
     /// Adds `delta` to the total, in a sample after the newest one.
     fn append(&mut self, series: &mut Series, timestamp: i64, delta: &Delta) {
-        let is_consecutive =
-            series.total.is_some() && timestamp == delta.timestamp && delta.start() == Some(series.newest);
-        if let Some(place) = series.place.filter(|_| is_consecutive) {
-            self.recent.insert(place, timestamp, delta.origin.point);
-        }
         if series.total.is_none() {
             // Without it, `increase` and aggregations would take the first delta for the counter's earlier life.
             let earliest =
@@ -280,20 +257,15 @@ impl Accumulator<'_, '_> {
                 self.push_total(series.at, zero_at, &zero_like(&delta.value), Receipt::Empty);
             }
         }
-        let receipt = if is_consecutive {
-            Receipt::Consecutive { sender: delta.origin.sender }
-        } else {
-            delta.identity()
-        };
         let total = sum(series.total.as_ref(), &delta.value);
-        self.push_total(series.at, timestamp, &total, receipt);
+        self.push_total(series.at, timestamp, &total, delta.identity());
         (series.total, series.newest) = (Some(total), timestamp);
     }
 
-    /// The timestamp and value of the last in-order total before `timestamp`.
-    fn total_before(&mut self, place: SlotId, timestamp: i64) -> Option<(i64, StoredSample)> {
+    /// The last in-order total before `timestamp`.
+    fn total_before(&mut self, place: SlotId, timestamp: i64) -> Option<StoredSample> {
         let before = self.look_up.newest_in_order(place, timestamp - MAX_GAP_MS..=timestamp - 1)?;
-        Some((before, self.stored_total(place, before)?))
+        self.stored_total(place, before)
     }
 
     /// The sample at `timestamp`, unless a total cannot continue from it, as from a staleness marker.

@@ -19,7 +19,6 @@ use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasWork;
 use super::plan_order::PlannedTimes;
 use super::plan_pairs::Pairs;
-use super::recent_deltas::RecentDeltas;
 use crate::entry::{Base, EntryHead, SeriesDef, SlotId, SourceDef, WriteBuilder};
 use crate::head::Head;
 use crate::head::fences::Fences;
@@ -55,7 +54,6 @@ pub(crate) struct Planner {
     pub(in crate::shard) samples: Vec<PlanSample>,
     pub(in crate::shard) planned: PlannedTimes,
     pub(in crate::shard) pairs: Pairs,
-    pub(super) recent_deltas: RecentDeltas,
     /// Fences that may not be applied yet.
     pub(in crate::shard) fences: Fences,
     /// `RetryAppendsTwice`: what is there already is not recognised.
