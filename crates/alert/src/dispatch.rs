@@ -287,8 +287,7 @@ async fn work(shared: &Arc<DispatcherShared>, over: &CancellationToken) -> Lease
             }
             let quorum = *shared.quorum.lock();
             state.expire(&loaded.config, quorum, now);
-            state.standby_delay = shared.global.lock().standby.delay;
-            state.complete_elsewhere = Arc::clone(&shared.global.lock().standby.complete_elsewhere);
+            state.set_standby(&shared.global.lock().standby);
             let is_held = Arc::clone(&shared.hold.lock());
             let notifications = state.flush_unless_held(&loaded.config, now, &|alert| is_held(alert, now));
             if cleans {

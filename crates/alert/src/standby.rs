@@ -23,6 +23,8 @@ pub struct Standby {
     pub complete_here: BTreeSet<String>,
     /// The same of the regions that responded to the last poll.
     pub complete_elsewhere: CompleteAlerts,
+    /// The regions that did not respond to the last poll, unless they are known to evaluate no global rules.
+    pub unreachable: Arc<BTreeSet<String>>,
 }
 
 /// That of a new lease holder, which first has to learn what other regions have sent.
@@ -34,6 +36,7 @@ impl Default for Standby {
             delay: STANDBY_DELAY,
             complete_here: BTreeSet::new(),
             complete_elsewhere: Arc::default(),
+            unreachable: Arc::default(),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | firing | resolved later, with all regions that it rests on here | it is muted until it is confirmed again |
 //! | firing on a partial result | not firing on a complete one | it is not notified while that region responds |
+//! | firing | unknown, and that region is unreachable | its group is repeated early, in case that region has resolved it |
 //! | resolved, or unknown | firing, on a region that was missing here | its group is not reported as resolved |
 //!
 //! Findings are persisted, so those of a region that has become unreachable still count.
@@ -197,6 +198,18 @@ impl State {
                 && !matches!(self.findings.get(&(fingerprint, region.clone())), Some(Finding::Firing { .. }))
         };
         is_partial && !alert.is_resolved(now) && self.complete_elsewhere.iter().any(refutes)
+    }
+
+    /// Whether an unreachable region may resolve the alert's `group`, because it does not know of the alert.
+    pub(super) fn may_be_resolved_elsewhere(&self, group: &GroupId, alert: &Alert) -> bool {
+        // Only a region that can read the source region resolves its group, and then it sees this alert too.
+        if !model::scope::is_global(&group.1) || group.1.get(model::scope::SOURCE_REGION_LABEL).is_some() {
+            return false;
+        }
+        self.unreachable_regions.iter().any(|region| {
+            let finding = self.findings.get(&(alert.fingerprint(), region.clone()));
+            !matches!(finding, Some(Finding::Firing { .. }))
+        })
     }
 
     /// Whether the alert was valid only before this region's last outage, and its rule has not been evaluated since.

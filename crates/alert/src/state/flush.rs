@@ -14,6 +14,9 @@ use crate::route::Route;
 const MIN_TRIES: i64 = 10_000;
 /// How often a group with held alerts is checked, ms.
 const HOLD_CHECK: i64 = 1000;
+/// The longest repeat interval of a group that an unreachable region may resolve, ms. Below the default `group_interval`, so
+/// that every flush repeats it.
+const PARTITION_REPEAT: i64 = 4 * 60_000;
 
 /// Somebody is to be told something.
 #[derive(Clone, Debug, PartialEq)]
@@ -210,13 +213,12 @@ impl State {
         if self.intents.get(&key).is_some_and(|intent| intent.deadline > now) {
             return Decision::Busy;
         }
-        let (known, repeat) = (self.log.get(&key), route.timers.repeat);
+        let known = self.log.get(&key);
         let alerts: Vec<&Alert> =
             alerts.iter().filter(|alert| !self.is_too_old_to_notify(alert, known, now)).collect();
         let (resolved, firing): (Vec<&Alert>, Vec<&Alert>) =
             alerts.iter().partition(|alert| alert.is_resolved(now));
-        // A repeat says that the incident is still going on.
-        let repeat = if firing.iter().any(|alert| self.is_confirmed(alert)) { repeat } else { i64::MAX };
+        let repeat = self.repeat_interval(due, integration, &firing);
         let set =
             |alerts: &[&Alert]| alerts.iter().map(|alert| alert.fingerprint()).collect::<BTreeSet<u64>>();
         let (firing, resolved) = (set(&firing), set(&resolved));
@@ -249,6 +251,20 @@ impl State {
             deadline,
             message,
         }))
+    }
+
+    /// After how long a group with these `firing` alerts is notified again, ms.
+    fn repeat_interval(&self, due: &Due<'_>, integration: &Integration, firing: &[&Alert]) -> i64 {
+        let mut confirmed = firing.iter().filter(|alert| self.is_confirmed(alert)).peekable();
+        // A repeat says that the incident is still going on.
+        if confirmed.peek().is_none() {
+            return i64::MAX;
+        }
+
+        let repeat = due.route.timers.repeat;
+        let is_at_risk = integration.send_resolved
+            && confirmed.any(|alert| self.may_be_resolved_elsewhere(due.id, alert));
+        if is_at_risk { repeat.min(PARTITION_REPEAT) } else { repeat }
     }
 
     /// Notes by what the service knows a message that it has taken, or that it does not know the one before any more. Before

@@ -102,9 +102,11 @@ pub struct State {
     /// Who was told what, by number.
     pub journal: TrackedMap<u64, Arc<Delivery>>,
     /// How long notifications of global alerts wait for another region, ms.
-    pub standby_delay: i64,
+    standby_delay: i64,
     /// See [`crate::Standby::complete_elsewhere`].
-    pub(crate) complete_elsewhere: crate::standby::CompleteAlerts,
+    complete_elsewhere: crate::standby::CompleteAlerts,
+    /// See [`crate::Standby::unreachable`].
+    unreachable_regions: Arc<std::collections::BTreeSet<String>>,
     /// What other regions have found about global alerts, by fingerprint and region.
     findings: TrackedMap<(u64, String), findings::Finding>,
     /// Since when this node has held the lease and seen the quorum without interruption, ms.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::findings::Findings;
 use super::log::reason;
 use super::{GroupId, LogEntry, LogKey, State, group_key};
-use crate::{Alert, Config, Route, Silence};
+use crate::{Alert, Config, Route, Silence, Standby};
 
 /// How often a deferred flush looks at the notification log, ms.
 const RECHECK: i64 = 1_000;
@@ -36,6 +36,13 @@ pub(super) fn is_global_group(key: &LogKey) -> bool {
 }
 
 impl State {
+    /// Takes over the result of the last poll of the other regions.
+    pub fn set_standby(&mut self, standby: &Standby) {
+        self.standby_delay = standby.delay;
+        self.complete_elsewhere = Arc::clone(&standby.complete_elsewhere);
+        self.unreachable_regions = Arc::clone(&standby.unreachable);
+    }
+
     /// The log of global groups, the state of their alerts, and the visible silences that may match a global alert with one of these names.
     pub fn shared(
         &self,

@@ -138,6 +138,7 @@ impl State {
             findings: TrackedMap::known(findings),
             running_since: 0,
             complete_elsewhere: Arc::default(),
+            unreachable_regions: Arc::default(),
         };
         (state, errors)
     }

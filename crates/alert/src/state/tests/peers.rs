@@ -161,3 +161,22 @@ fn an_alert_on_a_partial_result_waits_while_a_region_with_a_complete_one_does_no
         assert_eq!(us.flush(2), FIRST);
     }
 }
+
+#[test]
+fn a_group_that_an_unreachable_region_may_resolve_is_repeated_with_every_flush() {
+    for (is_unreachable, knows_alert, is_repeated) in
+        [(true, false, true), (true, true, false), (false, false, false)]
+    {
+        let (mut eu, mut us) = (bench(), bench());
+        if knows_alert {
+            evaluate(&mut eu, 0, true, &["us"], &[]);
+        }
+        sync(&eu, &mut us, 0);
+        us.state.unreachable_regions = Arc::new(is_unreachable.then(|| "other".to_owned()).into_iter().collect());
+        evaluate(&mut us, 0, true, &["us"], &["eu"]);
+        assert_eq!(us.flush(1), FIRST);
+        us.outcome(true);
+
+        assert_eq!(us.flush(6).len(), usize::from(is_repeated), "{is_unreachable} {knows_alert}");
+    }
+}

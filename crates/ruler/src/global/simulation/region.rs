@@ -156,7 +156,7 @@ impl Region {
         let (mut state, now) = (self.state.lock(), self.world.now_ms());
         quorum.extend(now);
         state.expire(&self.config, *quorum, now);
-        state.standby_delay = self.standby.lock().delay;
+        state.set_standby(&self.standby.lock());
         for notification in state.flush(&self.config, now) {
             let describe = |alert: &alert::Alert| {
                 let label = |name| alert.labels.get(name).unwrap();
@@ -204,6 +204,7 @@ impl Region {
             let is_catching_up = !manager.has_evaluated_since(&group, self.peer.since).unwrap();
             let mut standby = self.standby.lock();
             *standby = standby.after_poll(Some(REGIONS[self.index]), is_catching_up, peer.into_iter());
+            standby.unreachable = Arc::new(peer.is_none().then(|| REGIONS[other].to_owned()).into_iter().collect());
         }
     }
 

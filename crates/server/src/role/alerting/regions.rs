@@ -59,6 +59,8 @@ impl GlobalGroups {
 struct PeerRegion {
     last: PeerResponse,
     is_failing: bool,
+    /// False until it has responded.
+    has_no_global_rules: bool,
 }
 
 impl PeerRegion {
@@ -77,6 +79,7 @@ impl PeerRegion {
         if latest.version != self.last.version {
             self.last = latest;
         }
+        self.has_no_global_rules = self.last.state.is_none();
         // Even if it is unchanged: an entry is skipped while this region's evaluation is behind.
         if let Some(state) = &self.last.state {
             alerting.merge(region.name.clone(), Arc::clone(state)).await?;
@@ -139,10 +142,13 @@ pub(super) async fn follow(
             active.clone().map(|(name, peer)| (name.clone(), peer.last.complete_alerts.clone())).collect();
         let active = active.map(|(name, peer)| (name.as_str(), peer.last.is_catching_up));
         let complete_here = groups.complete_alerts();
+        let unreachable = peers.iter().filter(|(_, peer)| peer.is_failing && !peer.has_no_global_rules);
+        let unreachable = unreachable.map(|(name, _)| name.clone()).collect();
         let ahead = alerting.with_global(|global| {
             global.standby = global.standby.after_poll(own.as_deref(), is_catching_up, active);
             global.standby.complete_here = complete_here;
             global.standby.complete_elsewhere = Arc::new(complete_elsewhere);
+            global.standby.unreachable = Arc::new(unreachable);
             global.standby.ahead.clone()
         });
         gauge.set(i64::from(!ahead.is_empty()));
