@@ -50,7 +50,9 @@ pub use restore::{GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, restor
 pub use rule::{Defaults, Group, Rule, RuleKind};
 pub use sample::{Sample, SampleValue, vector};
 pub use scope::{RuleScope, check_global_names};
-pub use seam::{AlertSink, CoordinationStore, Queries, RegionalResult, SeriesVisitor, TimedQueryResult};
+pub use seam::{
+    AlertSink, CoordinationStore, Queries, RegionFilter, RegionalResult, SeriesVisitor, TimedQueryResult,
+};
 pub use slo::{SLO_ID_LABEL, SLO_RETENTION, Slo, SloPeriod, parse_slos};
 pub use step::{Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, step};
 pub use templates::{TemplateEnvironment, TemplateQueryResults, Text};

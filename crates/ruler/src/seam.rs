@@ -21,6 +21,9 @@ pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);
 /// The result of a global rule's expression, and the regions behind it. Those that were unavailable are known after an error too.
 pub type RegionalResult = (Result<Vec<Sample>, Failure>, Coverage);
 
+/// Selects regions by the value of their region label.
+pub type RegionFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
+
 /// Gets the position of a selector, and a series that it matches.
 pub type SeriesVisitor = Box<dyn FnMut(usize, &SeriesData) + Send>;
 
@@ -52,12 +55,14 @@ pub trait Queries: Send + Sync {
         Box::pin(join_all(exprs.into_iter().map(one)))
     }
 
-    /// As [`Queries::instant`] for a global rule, whose result may lack regions.
+    /// As [`Queries::instant`] for a global rule, whose result may lack regions. It does not depend on the regions
+    /// whose label `_depends_on` rejects.
     fn instant_over_regions<'a>(
         &'a self,
         tenant: &'a TenantId,
         expr: &'a str,
         time: i64,
+        _depends_on: &'a RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
         Box::pin(async move { (self.instant(tenant, expr, time, "").await, Coverage::default()) })
     }

@@ -262,8 +262,8 @@ impl State {
         }
 
         let repeat = due.route.timers.repeat;
-        let is_at_risk = integration.send_resolved
-            && confirmed.any(|alert| self.may_be_resolved_elsewhere(due.id, alert));
+        let is_at_risk =
+            integration.send_resolved && confirmed.any(|alert| self.may_be_resolved_elsewhere(due.id, alert));
         if is_at_risk { repeat.min(PARTITION_REPEAT) } else { repeat }
     }
 

@@ -106,7 +106,7 @@ pub struct State {
     /// See [`crate::Standby::complete_elsewhere`].
     complete_elsewhere: crate::standby::CompleteAlerts,
     /// See [`crate::Standby::unreachable`].
-    unreachable_regions: Arc<std::collections::BTreeSet<String>>,
+    unreachable_regions: Arc<BTreeSet<String>>,
     /// What other regions have found about global alerts, by fingerprint and region.
     findings: TrackedMap<(u64, String), findings::Finding>,
     /// Since when this node has held the lease and seen the quorum without interruption, ms.

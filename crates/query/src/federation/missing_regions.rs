@@ -72,6 +72,8 @@ impl Warnings {
 #[derive(Clone, Debug, Default)]
 pub struct MissingRegions {
     asked: bool,
+    /// Regions that are waited for only briefly, because the result does not depend on them.
+    dispensable: BTreeSet<String>,
     /// Why, by region.
     noted: Arc<Mutex<BTreeMap<String, String>>>,
     incomplete: Arc<Mutex<BTreeSet<String>>>,
@@ -89,6 +91,17 @@ impl MissingRegions {
     #[must_use]
     pub fn with_provenance(self, provenance: Provenance) -> Self {
         Self { provenance, ..self }
+    }
+
+    /// Waits only briefly for these regions.
+    #[must_use]
+    pub fn with_dispensable(self, dispensable: BTreeSet<String>) -> Self {
+        Self { dispensable, ..self }
+    }
+
+    /// Whether the result is complete without `region`.
+    pub fn is_dispensable(&self, region: &str) -> bool {
+        self.dispensable.contains(region)
     }
 
     pub(crate) fn asked(&self) -> bool {

@@ -71,11 +71,14 @@ impl RunningGroup {
 
         let last_read = time - self.group.interval;
         let (attempts, outages) = (AtomicUsize::new(0), Mutex::new(&mut state.outages));
+        let depends_on = |label: &str| sources.may_depend_on(label);
         let attempt = || -> BoxFuture<'_, _> {
             Box::pin(async {
                 attempts.fetch_add(1, Ordering::Relaxed);
-                let (result, mut coverage) =
-                    self.queries.instant_over_regions(&self.group.tenant, &rule.expr, time).await;
+                let (result, mut coverage) = self
+                    .queries
+                    .instant_over_regions(&self.group.tenant, &rule.expr, time, &depends_on)
+                    .await;
                 sources.narrow(&mut coverage);
                 outages.lock().note(&coverage.unavailable, &(last_read..self.shared.clock.now_ms()));
                 if is_strict && !coverage.unavailable.is_empty() {

@@ -145,7 +145,8 @@ impl RunningGroup {
         if query.is_empty() {
             return true;
         }
-        let (result, coverage) = self.queries.instant_over_regions(&self.group.tenant, query, time).await;
+        let (result, coverage) =
+            self.queries.instant_over_regions(&self.group.tenant, query, time, &|_| true).await;
         result.is_ok_and(|samples| samples.is_empty()) && !coverage.unavailable.contains(region)
     }
 

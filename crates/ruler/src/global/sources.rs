@@ -76,18 +76,21 @@ impl Recordings {
 }
 
 impl Sources {
+    /// Whether a selector can match series of the region with this label.
+    pub(super) fn may_depend_on(&self, label: &str) -> bool {
+        // An empty value selects what other regions have recorded.
+        let allows = |matcher: &Matcher| {
+            matcher.name() != REGION_LABEL || matcher.value().is_empty() || matcher.matches(label)
+        };
+        self.selectors.iter().any(|matchers| matchers.iter().all(allows))
+    }
+
     /// Removes the regions that it cannot depend on. A selector of a recorded series is sent to all of them.
     pub(super) fn narrow(&self, coverage: &mut Coverage) {
         let Coverage { labels, own_region, with_data, unavailable, degraded, gaps, missing, .. } = coverage;
         let may_depend_on = |region: &String| {
-            let Some(label) = labels.get(region).filter(|_| own_region.as_ref() != Some(region)) else {
-                return true;
-            };
-            // An empty value selects what other regions have recorded.
-            let allows = |matcher: &Matcher| {
-                matcher.name() != REGION_LABEL || matcher.value().is_empty() || matcher.matches(label)
-            };
-            self.selectors.iter().any(|matchers| matchers.iter().all(allows))
+            own_region.as_ref() == Some(region)
+                || labels.get(region).is_none_or(|label| self.may_depend_on(label))
         };
         for regions in [with_data, unavailable, degraded, gaps, missing] {
             regions.retain(may_depend_on);

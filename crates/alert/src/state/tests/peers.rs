@@ -172,7 +172,8 @@ fn a_group_that_an_unreachable_region_may_resolve_is_repeated_with_every_flush()
             evaluate(&mut eu, 0, true, &["us"], &[]);
         }
         sync(&eu, &mut us, 0);
-        us.state.unreachable_regions = Arc::new(is_unreachable.then(|| "other".to_owned()).into_iter().collect());
+        us.state.unreachable_regions =
+            Arc::new(is_unreachable.then(|| "other".to_owned()).into_iter().collect());
         evaluate(&mut us, 0, true, &["us"], &["eu"]);
         assert_eq!(us.flush(1), FIRST);
         us.outcome(true);

@@ -16,6 +16,9 @@ const STALL: Duration = Duration::from_secs(1);
 /// The part of a query's remaining time that is kept for evaluating without a region is a fifth, but at most this.
 const MAX_RESERVE: Duration = Duration::from_secs(10);
 
+/// The wait for a region that can only fill gaps in what others have recorded.
+const DISPENSABLE_WAIT: Duration = Duration::from_secs(1);
+
 /// Whether the shards of `reader` stand for regions.
 pub(crate) fn has_regions(reader: &dyn ShardReader) -> bool {
     reader.region(ShardId(0)).is_some()
@@ -55,9 +58,11 @@ impl FanOut<'_> {
         if self.may_omit(shards) {
             left -= (left / 5).min(MAX_RESERVE);
         }
-        let of_region = super::region_of(self.reader, shards)
-            .and_then(|region| self.time_left.lock().get(&region).copied());
-        now + of_region.map_or(left, |of_region| of_region.min(left))
+        let Some(region) = super::region_of(self.reader, shards) else { return now + left };
+        if self.lacks.is_some_and(|lacks| lacks.is_dispensable(&region)) {
+            left = left.min(DISPENSABLE_WAIT);
+        }
+        now + self.time_left.lock().get(&region).map_or(left, |of_region| left.min(*of_region))
     }
 
     /// The outcome of a request that has reached its [`FanOut::response_deadline`].

@@ -167,6 +167,19 @@ async fn a_short_query_timeout_omits_an_optional_region() {
 }
 
 #[tokio::test]
+async fn a_dispensable_region_is_omitted_before_its_timeout() {
+    let (frontend, lab) = two_regions(true);
+    *lab.delay.lock() = HOUR;
+    let missing = MissingRegions::new(true).with_dispensable(["lab".to_owned()].into());
+    let options = Options { lacks: Some(missing.clone()), ..Options::of(TenantId::anonymous()) };
+
+    frontend.instant("sum(up)", 0, &options).await.unwrap();
+
+    // The region's own timeout has another message.
+    assert_eq!(missing.list(), ["region lab is not available: no response within the query's timeout"]);
+}
+
+#[tokio::test]
 async fn the_timeout_of_a_region_covers_both_round_trips_of_a_join() {
     let lab =
         MockRegion { delay: Mutex::new(SECOND * 3 / 5), timeout: Some(SECOND), ..MockRegion::default() };

@@ -204,7 +204,8 @@ impl Region {
             let is_catching_up = !manager.has_evaluated_since(&group, self.peer.since).unwrap();
             let mut standby = self.standby.lock();
             *standby = standby.after_poll(Some(REGIONS[self.index]), is_catching_up, peer.into_iter());
-            standby.unreachable = Arc::new(peer.is_none().then(|| REGIONS[other].to_owned()).into_iter().collect());
+            standby.unreachable =
+                Arc::new(peer.is_none().then(|| REGIONS[other].to_owned()).into_iter().collect());
         }
     }
 
@@ -245,6 +246,7 @@ impl Queries for Region {
         _: &'a TenantId,
         expr: &'a str,
         time: i64,
+        _: &'a crate::RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
         Box::pin(self.query(expr, time))
     }

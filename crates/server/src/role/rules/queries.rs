@@ -10,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use query::{Federation, Frontend, MissingRegions, Options, Provenance, RawSelection, Value};
-use ruler::{Coverage, LastSample, RegionalResult, RuleScope, Sample, vector};
+use ruler::{Coverage, LastSample, RegionFilter, RegionalResult, RuleScope, Sample, vector};
 
 use super::region_outages::RegionOutages;
 
@@ -52,15 +52,27 @@ impl RuleQueries {
         }
     }
 
-    async fn evaluate(&self, tenant: &TenantId, expr: &str, time: i64) -> RegionalResult {
+    async fn evaluate(
+        &self,
+        tenant: &TenantId,
+        expr: &str,
+        time: i64,
+        depends_on: &RegionFilter<'_>,
+    ) -> RegionalResult {
         let own_region = self.federation.listed_self().map(|region| region.name);
         let provenance = Provenance::new(own_region.clone());
+        let dispensable = self.federation.regions().into_iter().filter(|region| {
+            own_region.as_ref() != Some(&region.name)
+                && region.label.as_deref().is_some_and(|label| !depends_on(label))
+        });
         // Always collected, to count every missing region by name.
-        let lacks = MissingRegions::new(true).with_provenance(provenance.clone());
+        let lacks = MissingRegions::new(true)
+            .with_provenance(provenance.clone())
+            .with_dispensable(dispensable.map(|region| region.name).collect());
         let options = Options { lacks: Some(lacks.clone()), ..Options::of(tenant.clone()) };
         let outcome = self.frontend.instant(expr, time, &options).await;
         let (missing, warnings) = (lacks.regions(), lacks.list().join("; "));
-        for region in &missing {
+        for region in missing.iter().filter(|region| !lacks.is_dispensable(region)) {
             self.missing.get_or_create(&[("region", region.clone())]).inc();
         }
 
@@ -130,7 +142,7 @@ impl ruler::Queries for RuleQueries {
         _rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
         Box::pin(async move {
-            let (result, coverage) = self.evaluate(tenant, expr, time).await;
+            let (result, coverage) = self.evaluate(tenant, expr, time, &|_| true).await;
             let is_allowed = self.scope == RuleScope::Partial || coverage.unavailable.is_empty();
             if is_allowed { result } else { Err(unavailable(coverage.warnings)) }
         })
@@ -141,8 +153,9 @@ impl ruler::Queries for RuleQueries {
         tenant: &'a TenantId,
         expr: &'a str,
         time: i64,
+        depends_on: &'a RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
-        Box::pin(self.evaluate(tenant, expr, time))
+        Box::pin(self.evaluate(tenant, expr, time, depends_on))
     }
 
     fn instants<'a>(
