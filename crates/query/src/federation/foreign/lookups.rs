@@ -71,7 +71,7 @@ impl Session<'_> {
     }
 
     /// The label names that the series of `selectors` are stored with.
-    async fn stored_names(
+    pub(super) async fn stored_names(
         &self,
         selectors: &[Vec<Matcher>],
         range: TimeRange,

@@ -13,7 +13,7 @@ use model::seam::{SelectRequest, SeriesData, SeriesIter};
 use model::{Code, Failure, Labels, LabelsBuilder, Matcher, StepGrid, TimeRange};
 
 use super::json::{invalid_response, selector};
-use super::replica_label::{ReplicaRead, split_by_replica_label};
+use super::replica_label::split_by_replica_label;
 use super::session::{Fields, Session};
 use crate::StoreKind;
 use crate::federation::download::{Charge, TRUNCATED};
@@ -99,17 +99,14 @@ impl SeriesIter for MergedSeries {
 impl Session<'_> {
     /// With staleness markers and native histograms.
     pub(super) async fn select_by_remote_read(&self, request: &SelectRequest) -> Result<Selection, Failure> {
-        let matchers = self.profile.external.widened(&request.matchers);
-        let reads = if self.profile.has_remote_read {
-            // Prometheus would pass a matcher on the replica label to its remote store, and get the series of all replicas.
-            vec![ReplicaRead { matchers: matchers.clone(), added: self.profile.replica.clone() }]
-        } else {
-            split_by_replica_label(&matchers, &self.profile.replica)
-        };
+        if self.profile.has_remote_read {
+            return self.select_with_remote_store(request).await;
+        }
 
+        let matchers = self.profile.external.widened(&request.matchers);
         let mut all = Vec::new();
         let mut charge = Charge::new(self.budget);
-        for read in reads {
+        for read in split_by_replica_label(&matchers, &self.profile.replica) {
             for mut series in self.read_series(&read.matchers, request.range, &mut charge).await? {
                 series.set_labels(self.profile.without_replica(&read.without_added(series.labels())));
                 if matches(&request.matchers, series.labels()) {
@@ -117,10 +114,29 @@ impl Session<'_> {
                 }
             }
         }
+        Ok(Selection { series: all, charge })
+    }
 
-        if self.profile.has_remote_read {
-            self.collect_warnings(matchers, request.range).await?;
+    /// The same from a Prometheus that has a `remote_read` itself.
+    async fn select_with_remote_store(&self, request: &SelectRequest) -> Result<Selection, Failure> {
+        // Prometheus would pass a matcher on the replica label to its remote store, and get the series of all replicas.
+        let mut matchers = request.matchers.clone();
+        matchers.retain(|matcher| self.profile.replica.get(matcher.name()).is_none());
+        let matchers = self.profile.external.widened(&matchers);
+
+        let mut charge = Charge::new(self.budget);
+        let returned = self.read_series(&matchers, request.range, &mut charge).await?;
+        // After the read, so that it knows every series that was returned.
+        let stored = self.stored_labels(&matchers, request.range).await?;
+
+        let mut all = Vec::new();
+        for mut series in returned {
+            if let Some(labels) = stored.resolve(series.labels(), &request.matchers)? {
+                series.set_labels(labels);
+                all.push(series);
+            }
         }
+        self.collect_warnings(matchers, request.range).await?;
         Ok(Selection { series: all, charge })
     }
 

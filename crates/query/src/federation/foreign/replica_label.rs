@@ -1,8 +1,17 @@
 //! Tells the replica label that Prometheus adds in remote read from a series' own label of that name.
 //!
-//! A response does not show which of the two a label is. So series with and without their own are read separately.
+//! A response does not show which of the two a label is. So series with and without their own are read separately. That
+//! does not work on a server with a remote store, whose list of series is consulted instead ([`StoredLabels`]).
 
-use model::{Labels, MatchOp, Matcher};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use model::{Code, Failure, Labels, MatchOp, Matcher, TimeRange};
+
+use super::Store;
+use super::session::Session;
+use crate::Warnings;
+use crate::federation::external::{ExternalLabels, matches};
 
 /// One remote read.
 pub(super) struct ReplicaRead {
@@ -13,8 +22,13 @@ pub(super) struct ReplicaRead {
 
 impl ReplicaRead {
     pub(super) fn without_added(&self, labels: &Labels) -> Labels {
-        labels.filtered(|name| self.added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
+        without(labels, &self.added)
     }
+}
+
+/// `labels` without those that `added` has with the same value.
+fn without(labels: &Labels, added: &Labels) -> Labels {
+    labels.filtered(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
 }
 
 /// Reads that together find each series of `matchers` once, and perhaps more, on a server with the external labels `replica`.
@@ -37,4 +51,63 @@ pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> 
         }
     }
     reads
+}
+
+/// The labels that series have on a server, without the replica labels that remote read adds.
+pub(super) struct StoredLabels {
+    replica: Labels,
+    /// By the labels in a response. Empty if no series has a replica label with the server's value.
+    by_returned: BTreeMap<Labels, BTreeSet<Labels>>,
+}
+
+impl StoredLabels {
+    fn new(replica: &Labels, series: Vec<Labels>) -> Self {
+        let added = ExternalLabels(Some(replica.clone()));
+        let mut by_returned = BTreeMap::<_, BTreeSet<_>>::new();
+        for labels in series {
+            by_returned.entry(added.added_to(labels.clone())).or_default().insert(labels);
+        }
+        Self { replica: replica.clone(), by_returned }
+    }
+
+    /// The labels of a `returned` series, if `matchers` select it. Fails if it may be either of two series.
+    pub(super) fn resolve(&self, returned: &Labels, matchers: &[Matcher]) -> Result<Option<Labels>, Failure> {
+        let is_selected = |labels: &Labels| matches(matchers, labels);
+        let Some(stored) = self.by_returned.get(returned) else {
+            return Ok(Some(without(returned, &self.replica)).filter(is_selected));
+        };
+
+        let selected = stored.iter().find(|labels| is_selected(labels));
+        if selected.is_some() && stored.len() > 1 {
+            let reason = format!(
+                "a Prometheus with remote_read has the series {returned:?} both with and without its external label {:?}, and \
+                 returns them alike: give that label a name or value that no target uses",
+                self.replica
+            );
+            return Err(Failure::new(Code::Execution, reason));
+        }
+        Ok(selected.cloned())
+    }
+}
+
+impl Session<'_> {
+    /// Those of the series of `matchers`, none of which may be on a replica label.
+    pub(super) async fn stored_labels(
+        &self,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Result<StoredLabels, Failure> {
+        let replica = &self.profile.replica;
+        let with_own =
+            replica.iter().map(|(name, value)| [matchers, &[Matcher::equal(name, value)]].concat());
+        let with_own: Vec<_> = with_own.collect();
+
+        // Prometheus looks up label names in its own storage only, which is cheap, and always warns of that.
+        let store = Store { warnings: Some(Warnings::default()), ..self.store.clone() };
+        let local = Session { store: &store, profile: Arc::clone(&self.profile), ..*self };
+        let has_own = !with_own.is_empty() && !local.stored_names(&with_own, range).await?.is_empty();
+
+        let series = if has_own { self.series(matchers, range).await? } else { Vec::new() };
+        Ok(StoredLabels::new(replica, series))
+    }
 }
