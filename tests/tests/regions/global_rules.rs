@@ -134,6 +134,14 @@ fn series_that_two_regions_record_count_once() -> Result<()> {
     ] {
         ensure!(frontend.value(query, None)? == value, "{query}");
     }
+    for (query, has_info) in [
+        ("global:errors{__region__=~'.*'}", true),
+        ("{__name__=~'global:.*'}", true),
+        ("global:errors{job='none'}", false),
+        ("none{__region__=~'.*'}", false),
+    ] {
+        ensure!(frontend.get(&asking(query))?.1.contains("series of global rules") == has_info, "{query}");
+    }
     let cost = frontend.api(&asking("global:errors / sum(errors)"))?["stats"]["isobar"].take();
     ensure!(cost["movedSeries"] == 2, "both record it, and the sum is still pushed down: {cost}");
     ensure!(frontend.get("/federate?match[]=global:errors")?.1.matches("\nglobal:errors").count() == 1);

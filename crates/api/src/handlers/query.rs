@@ -20,7 +20,7 @@ use crate::http::body::{stream_json, success};
 use crate::http::held::held;
 use crate::options::{lacks, options, parsed_selectors, selectors};
 use crate::params::{Params, parse_duration_ns};
-use crate::state::SharedState;
+use crate::state::{ApiState, SharedState};
 
 const TRUNCATED: &str = "results truncated due to limit";
 
@@ -35,7 +35,7 @@ pub(crate) async fn query(State(state): SharedState, params: Params) -> Result<R
     let timer = QueryTimer::start(&state, &params, 0);
     let outcome = state.frontend.instant(text, time_ms, &options).await?;
     timer.succeeded(outcome.stats.samples);
-    held(answer(outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
+    held(answer(&state, outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
 }
 
 pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
@@ -62,13 +62,23 @@ pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Re
     let timer = QueryTimer::start(&state, &params, end.saturating_sub(start));
     let outcome = state.frontend.range(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
     timer.succeeded(outcome.stats.samples);
-    held(answer(outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
+    held(answer(&state, outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
 }
 
-fn answer(outcome: QueryOutcome, text: &str, limit: usize, stats: &str, lacks: &MissingRegions) -> Response {
+fn answer(
+    state: &ApiState,
+    outcome: QueryOutcome,
+    text: &str,
+    limit: usize,
+    stats: &str,
+    lacks: &MissingRegions,
+) -> Response {
     let QueryOutcome { mut value, annotations, stats: figures } = outcome;
-    let (mut warnings, infos) = notes(&annotations, text);
+    let (mut warnings, mut infos) = notes(&annotations, text);
     warnings.extend(lacks.list());
+    if is_empty(&value) {
+        infos.extend(state.federation.explain_empty_result(text));
+    }
     if limit > 0 && truncate(&mut value, limit) {
         warnings.push(TRUNCATED.into());
     }
@@ -84,6 +94,14 @@ fn answer(outcome: QueryOutcome, text: &str, limit: usize, stats: &str, lacks: &
         stream_json(ResultEncoder::new(value, figures, &warnings, &infos).lacking(&lacks.regions())),
         lacks,
     )
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Vector(samples) => samples.is_empty(),
+        Value::Matrix(series) => series.is_empty(),
+        Value::Scalar(_) | Value::String(..) => false,
+    }
 }
 
 fn truncate(value: &mut Value, limit: usize) -> bool {

@@ -11,6 +11,7 @@ use model::scope::{GLOBAL, REGION_LABEL, SCOPE_LABEL};
 use model::seam::{SelectRequest, SeriesSource};
 use model::{Failure, METRIC_NAME, MatchOp, Matcher};
 
+use super::Federation;
 use crate::distributed::candidates;
 
 /// Begins the error of a partial; a JSON list of metric names follows. Earlier frontends transfer all raw series after any error.
@@ -27,6 +28,35 @@ pub(crate) fn selected_name(matchers: &[Matcher]) -> Option<&str> {
     let name =
         matchers.iter().find(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)?;
     matchers.iter().all(|matcher| matcher.name() != REGION_LABEL).then(|| name.value())
+}
+
+/// Whether a selector is for recorded series, by the colon in their names, and omits those of global rules although its
+/// matchers accept a series without a region.
+fn omits_unexpectedly(matchers: &[Matcher]) -> bool {
+    let names_recorded = |one: &Matcher| {
+        let is_positive = matches!(one.op(), MatchOp::Equal | MatchOp::Regex);
+        one.name() == METRIC_NAME && is_positive && one.value().replace("(?:", "").contains(':')
+    };
+    matchers.iter().any(names_recorded)
+        && matchers.iter().filter(|one| one.name() == REGION_LABEL).all(Matcher::matches_empty)
+        && !selects_only(matchers)
+        && selected_name(matchers).is_none()
+}
+
+impl Federation {
+    /// The info for an empty result of `query`, if that may be because it omits the series of global rules.
+    pub fn explain_empty_result(&self, query: &str) -> Option<String> {
+        if !self.regions.load().1.iter().any(|region| region.label.is_some()) {
+            return None;
+        }
+        let expr = promql::parse(query, &promql::ParseOptions::ALL).ok()?;
+        expr.selectors().iter().any(|(selector, _)| omits_unexpectedly(&selector.matchers)).then(|| {
+            format!(
+                "PromQL info: series of global rules are selected only by a metric name without a matcher on {REGION_LABEL}, \
+                 or by {REGION_LABEL}=\"\""
+            )
+        })
+    }
 }
 
 /// `request` for the series of global rules alone, if it selects any.
