@@ -53,7 +53,7 @@ pub use matcher::{matcher_text, matchers_text, matches_value, parse_matcher, par
 pub use notify::{MAX_REPLY, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;
-pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState};
+pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState, matcher_of_any};
 pub use snapshot::{AlertStatus, GroupStatus, Snapshot};
 pub use standby::Standby;
 pub use state::QuorumSpan;

@@ -1,6 +1,7 @@
 //! Silences: their author, matchers, start and end.
 
 mod repair;
+mod retention;
 mod scope;
 
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use model::{Labels, MatchOp, Matcher, TenantId};
 use serde::{Deserialize, Serialize};
 
 pub use self::repair::{LatestSilences, RegionSilences};
-pub use self::scope::SilenceScope;
+pub use self::scope::{SilenceScope, matcher_of_any};
 use crate::encoding::matchers;
 use crate::schedule::Schedule;
 

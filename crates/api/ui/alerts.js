@@ -75,7 +75,8 @@ async function load(filters) {
   const alerts = rules.data.alerts;
   const selected = alerts.filter(alertTest(filters.filter.join(",")));
   const tells = receivers.length > 0 || regions.names.length > 0;
-  const groups = tells ? await alertmanager("alerts/groups", { params: { ...inRegions(), ...filters } }) : [];
+  const listed = tells ? await alertmanager("alerts/groups", { params: { ...inRegions(), ...filters } }) : [];
+  const groups = listed.filter((group) => !group.external);
   // Other stores have no Alertmanager API.
   const grouped = new Set(groups.map(({ labels }) => labels.__region__));
   const addsRules = !tells || (regions.names.length > 0 && !filters.receiver.length);

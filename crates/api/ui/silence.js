@@ -101,7 +101,7 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
     }
     let found;
     try {
-      found = await alertmanager("alerts", { params: { filter }, signal });
+      found = (await alertmanager("alerts", { params: { filter }, signal })).filter((alert) => !alert.external);
     } catch (error) {
       if (signal.aborted) return;
       preview.replaceChildren(errorNote(error));

@@ -12,7 +12,7 @@ use tests::peer::{Helper, of_prometheus3, start_prometheus};
 use tests::tier;
 use tests::wire::WriteRequest;
 
-use super::{asking, listed, metric, standalone_frontend, write_to};
+use super::{PATIENCE, asking, listed, metric, standalone_frontend, write_to};
 
 const INTERVAL_MS: i64 = 15_000;
 const SCRAPES: i64 = 200;
@@ -163,6 +163,85 @@ fn aggregations_see_the_scrapes_of_both_replicas_and_a_targets_own_replica_label
         ensure!((value - expected).abs() < 1e-9, "{query}: {data}");
     }
     ensure!(frontend.api("/api/v1/series?match[]=lag")?.as_array().map(Vec::len) == Some(3));
+    Ok(())
+}
+
+#[test]
+fn a_targets_own_replica_label_is_kept_on_servers_with_a_remote_store() -> Result<()> {
+    let Some(binary) = prometheus_binary() else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let now_ms = SystemClock::new().now_ms();
+    let write = |server: &Prometheus, series: &[(&str, &str)]| {
+        let mut request = WriteRequest::default();
+        for (name, replica) in series {
+            let labels = [("__name__", *name), ("replica", *replica)];
+            request = request.series(&labels[..2 - usize::from(replica.is_empty())], &[(now_ms, 10.0)], None);
+        }
+        write_to(&server.address, &request.body())
+    };
+
+    let archive = start(&binary, &dir.path().join("archive"), "")?;
+    write(&archive, &[("archived", "0"), ("archived", "1"), ("both", "0"), ("both", "1")])?;
+    let replica = |name: &str| -> Result<Prometheus> {
+        let config = format!(
+            "global: {{external_labels: {{replica: '{name}'}}}}
+remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true}}]",
+            archive.address
+        );
+        let server = start(&binary, &dir.path().join(name), &config)?;
+        write(&server, &[("lag", "0"), ("lag", "1"), ("lag", "2"), ("plain", "")])?;
+        write(&server, &[("both", "0"), ("both", "1"), ("both", "2")])?;
+        Ok(server)
+    };
+    let servers = [replica("0")?, replica("1")?];
+    let frontend = standalone_frontend(dir.path(), &[pair(&servers[0], &servers[1])], &[])?;
+
+    for (query, expected) in [
+        ("sum(lag)", "30"),
+        ("sum(lag{replica='0'})", "10"),
+        ("sum(lag{replica!='0'})", "20"),
+        ("sum(plain{replica=''})", "10"),
+        ("sum(archived)", "10"),
+        ("sum(archived{replica!='2'})", "10"),
+        ("sum(both{replica='2'})", "10"),
+    ] {
+        let response = response(&frontend, &asking(query))?;
+        let value = &response["data"]["result"][0]["value"][1];
+        ensure!(value == expected && response["warnings"].is_null(), "{query}: {response}");
+    }
+
+    // Each server reads one of these back from the archive, and removes its label.
+    let (status, body) = frontend.get(&asking("sum(both)"))?;
+    ensure!(status != 200 && body.contains("a name or value that no target uses"), "{status} {body}");
+    Ok(())
+}
+
+#[test]
+fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> {
+    let Some(binary) = prometheus_binary() else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let rules = "[{alert: Down, expr: vector(1)}, {alert: Pending, expr: vector(1), for: 1h}]";
+    std::fs::write(
+        dir.path().join("rules.yml"),
+        format!("groups: [{{name: g, interval: 1s, rules: {rules}}}]"),
+    )?;
+    let server = start(&binary, &dir.path().join("eu"), "rule_files: [../rules.yml]")?;
+    let mut frontend =
+        standalone_frontend(dir.path(), &[listed("eu", &server.address, "kind: prometheus")], &[])?;
+
+    let alerts = frontend.eventually(PATIENCE, "the alert fires", |frontend| {
+        Ok(Some(response(frontend, "/api/v2/alerts")?).filter(|alerts| alerts[0].is_object()))
+    })?;
+    ensure!(alerts[0]["labels"] == json!({"alertname": "Down", "__region__": "eu"}), "{alerts}");
+    ensure!(alerts[0]["external"] == true && alerts[1].is_null(), "{alerts}");
+    let groups = response(&frontend, "/api/v2/alerts/groups")?;
+    ensure!(groups[0]["alerts"][0]["fingerprint"] == alerts[0]["fingerprint"], "{groups}");
+    for filter in ["filter=alertname%3DOther", "filter=__region__%3Dus", "active=false", "receiver=team"] {
+        ensure!(response(&frontend, &format!("/api/v2/alerts?{filter}"))? == json!([]), "{filter}");
+    }
+
+    drop(server);
+    ensure!(frontend.get("/api/v2/alerts")?.0 == 503);
     Ok(())
 }
 

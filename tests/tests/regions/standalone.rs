@@ -153,3 +153,53 @@ fn a_region_gets_the_changes_of_silences_that_it_missed_from_another_frontend() 
     );
     Ok(())
 }
+
+#[test]
+fn a_silence_is_listed_with_what_it_mutes_and_keeps_that_when_it_is_edited_or_recreated() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let za = alone(dir.path(), "za")?;
+    let address = tests::node::free_address()?;
+    let regions = [listed("eu", &address, ""), listed("za", &za.address, "")].join(", ");
+    std::fs::write(
+        dir.path().join("global.yml"),
+        "groups: [{name: g, rules: [{alert: E, expr: absent_metric}]}]",
+    )?;
+    let config = format!("isobar: {{federation: {{regions: [{regions}], rule_files: [global.yml]}}}}");
+    std::fs::write(dir.path().join("eu.yml"), config)?;
+    let mut eu = Node::start(&dir.path().join("eu"), &["--config.file=eu.yml", "--region=eu"])?;
+    let regions = [listed("eu", &eu.address, ""), listed("za", &za.address, "")];
+    let frontend = standalone_frontend(dir.path(), &regions, &[])?;
+
+    ensure!(za.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+    eu.eventually(PATIENCE, "eu knows its global alerts", |eu| {
+        Ok(eu.get("/api/v1/region/silences")?.1.contains(r#"["E"]"#).then_some(()))
+    })?;
+    let create = |node: &Node, silence: &Value| -> Result<Value> {
+        let (_, report) = call(node, "", "POST", "/api/v2/silences", silence)?;
+        let id = report["silenceID"].as_str().with_context(|| report.to_string())?;
+        Ok(call(&frontend, "", "GET", &format!("/api/v2/silence/{id}"), &Value::Null)?.1)
+    };
+
+    for (node, matcher, added) in [
+        (&eu, ("alertname", "E"), &["__local_region__=eu"][..]),
+        (&eu, ("job", "db"), &["__region__=eu|"]),
+        (&eu, ("alertname", "Local"), &["__region__=eu"]),
+        (&za, ("alertname", "E"), &["__scope__=global", "__region__=za"]),
+        (&frontend, ("alertname", "E"), &[]),
+    ] {
+        let mut silence = create(node, &silence_of(&[matcher]))?;
+        let text = |one: &Value| format!("{}={}", one["name"], one["value"]).replace('"', "");
+        let shown: Vec<_> =
+            silence["matchers"].as_array().context("matchers")?[1..].iter().map(text).collect();
+        ensure!(shown == added, "{silence}");
+
+        silence["comment"] = "edited".into();
+        let edited = create(&frontend, &silence)?;
+        ensure!(edited["id"] == silence["id"] && edited["matchers"] == silence["matchers"], "{edited}");
+
+        silence["id"] = "".into();
+        let recreated = create(&frontend, &silence)?;
+        ensure!(recreated["matchers"] == silence["matchers"], "{recreated}");
+    }
+    Ok(())
+}

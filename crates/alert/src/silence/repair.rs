@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Silence, SilenceState};
-use crate::state::SILENCE_RETENTION;
 
 /// The silences that frontends have created in a region, without the matchers that confine them to tenants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -70,8 +69,7 @@ impl LatestSilences {
                 Some(own) if own.is_copy() && is_in_scope => own.updated_at <= latest.updated_at,
                 Some(own) => own.updated_at < latest.updated_at,
                 None if latest.span(now) == SilenceState::Expired => false,
-                // It may have been expired and forgotten here, while the region that still has it was unreachable.
-                None if latest.updated_at + SILENCE_RETENTION <= now => false,
+                None if latest.may_be_forgotten(now) => false,
                 None => {
                     let has_global_alerts = tenant.as_ref().is_none_or(|tenant| tenant == default_tenant);
                     is_in_scope || has_global_alerts && latest.may_mute_global(&stored.global_alerts)

@@ -3,6 +3,8 @@
 //! The scope is an annotation, so that regions of an earlier version store it too. They do not understand it: a silence of
 //! certain regions also has the matcher `__scope__!="global"`, so that it mutes too few global alerts there and not too many.
 
+use std::sync::Arc;
+
 use model::scope::{GLOBAL, SCOPE_LABEL, SOURCE_REGION_LABEL, is_global};
 use model::{Labels, MatchOp, Matcher};
 use serde::{Deserialize, Serialize};
@@ -30,10 +32,28 @@ pub struct SilenceScope {
     /// Whether its author wrote `__scope__="global"`, which otherwise marks a copy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     only_global: bool,
+    /// The latest end of any of its versions, ms. Silences of earlier versions of Isobar have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) latest_end: Option<i64>,
 }
 
 fn only_global() -> Matcher {
     Matcher::equal(SCOPE_LABEL, GLOBAL)
+}
+
+/// A matcher of exactly these values of a label. `None` only if they are too many for a regular expression.
+pub fn matcher_of_any(name: &str, values: &[String]) -> Option<Matcher> {
+    let escaped = |value: &String| -> String {
+        let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
+        value.chars().flat_map(escape).collect()
+    };
+    match values {
+        [] => Some(Matcher::equal(name, "")),
+        [only] => Some(Matcher::equal(name, only.as_str())),
+        _ => {
+            Matcher::new(name, MatchOp::Regex, values.iter().map(escaped).collect::<Vec<_>>().join("|")).ok()
+        }
+    }
 }
 
 fn is_not_global(matcher: &Matcher) -> bool {
@@ -48,7 +68,7 @@ impl Silence {
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    fn set_scope(&mut self, scope: &SilenceScope) {
+    pub(super) fn set_scope(&mut self, scope: &SilenceScope) {
         self.annotations.insert(SCOPE_ANNOTATION.to_owned(), serde_json::json!(scope).to_string());
     }
 
@@ -58,14 +78,21 @@ impl Silence {
         self.annotations.remove(COPIED_FROM);
     }
 
-    /// Makes it a silence of `regions`. If it `is_restricted` to them, so are the global alerts that it mutes.
-    pub fn assign_to_regions(&mut self, regions: Vec<String>, is_restricted: bool, tenant: Option<String>) {
-        let is_restricted = is_restricted && self.allows(SCOPE_LABEL, GLOBAL);
+    /// Makes it a silence of `regions`. With `source_regions`, it mutes only the global alerts about those.
+    pub fn assign_to_regions(
+        &mut self,
+        regions: Vec<String>,
+        source_regions: Option<Vec<String>>,
+        tenant: Option<String>,
+    ) {
+        let source_regions = source_regions.filter(|_| self.allows(SCOPE_LABEL, GLOBAL));
+        let is_restricted = source_regions.is_some();
         let scope = SilenceScope {
-            source_regions: is_restricted.then(|| regions.clone()),
+            source_regions,
             regions,
             tenant,
             only_global: self.matchers.contains(&only_global()),
+            latest_end: Some(self.ends_at),
         };
         self.set_scope(&scope);
         if is_restricted {
@@ -81,10 +108,25 @@ impl Silence {
             ("alertname", MatchOp::Regex) => !matches_value(matcher, "?"),
             _ => false,
         };
-        if !self.matchers.iter().any(names_alerts) {
-            let source_regions = Some(vec![region.to_owned(), String::new()]);
-            self.set_scope(&SilenceScope { source_regions, ..SilenceScope::default() });
-        }
+        let spares_others = !self.matchers.iter().any(names_alerts);
+        self.set_scope(&SilenceScope {
+            source_regions: spares_others.then(|| vec![region.to_owned(), String::new()]),
+            latest_end: Some(self.ends_at),
+            ..SilenceScope::default()
+        });
+    }
+
+    /// What other evaluating regions get. If it was created in a region, a matcher repeats which global alerts it spares:
+    /// an earlier version ignores the scope, and would mute more than this region does.
+    pub(crate) fn for_peers(self: &Arc<Self>) -> Arc<Self> {
+        let scope = self.scope();
+        let is_direct = scope.regions.is_empty() && !self.is_copy();
+        let Some(regions) = scope.source_regions.filter(|_| is_direct) else { return Arc::clone(self) };
+
+        let mut shared = Self::clone(self);
+        // The matcher on the tenant must stay last.
+        shared.matchers.splice(..0, matcher_of_any(SOURCE_REGION_LABEL, &regions));
+        Arc::new(shared)
     }
 
     /// Whether it is a copy, which mutes only global alerts.
@@ -127,9 +169,13 @@ impl Silence {
     }
 
     /// Whether it may mute a global alert with one of these names.
-    pub(crate) fn may_mute_global<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> bool {
-        (self.allows(SCOPE_LABEL, GLOBAL) || self.scope().source_regions.is_some())
-            && names.into_iter().any(|name| self.allows("alertname", name))
+    pub fn may_mute_global<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> bool {
+        self.allows_global() && names.into_iter().any(|name| self.allows("alertname", name))
+    }
+
+    /// Whether its author has not excluded global alerts.
+    pub fn allows_global(&self) -> bool {
+        self.allows(SCOPE_LABEL, GLOBAL) || self.scope().source_regions.is_some()
     }
 
     /// Whether `matchers`, which are this silence's, select an alert within its scope.
@@ -150,6 +196,7 @@ impl Silence {
                 None => self.annotations.remove(name),
             };
         }
+        self.note_end(known.ends_at);
     }
 
     /// The `updated_at` of its next version. The latest version wins between regions, whose clocks may differ.

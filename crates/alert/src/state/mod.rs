@@ -171,7 +171,7 @@ impl State {
         self.regroup(config, now);
     }
 
-    /// Fails if the owner of `silence` has no room for another under `max_silences`. Its oldest expired one gives way.
+    /// Fails if the owner of `silence` has no room for another under `max_silences`. The expired one that other regions need least gives way.
     pub(crate) fn make_room_for(
         &mut self,
         silence: &Silence,
@@ -194,7 +194,7 @@ impl State {
             return Err(format!("exceeded maximum number of silences: max_silences is {limit}"));
         }
         if let Some(id) =
-            others().filter(is_expired).min_by_key(|other| other.ends_at).map(|other| other.id.clone())
+            others().filter(is_expired).min_by_key(|other| other.latest_end()).map(|other| other.id.clone())
         {
             self.silences.remove(&id);
         }
@@ -291,7 +291,7 @@ impl State {
         self.alerts.retain(|fingerprint, alert| {
             alert.ends_at + ALERT_RETENTION > now || grouped.contains(fingerprint)
         });
-        self.silences.retain(|_, silence| silence.ends_at + SILENCE_RETENTION > now);
+        self.clean_silences(now);
         // Sheds the silences that have expired since it was built.
         self.index.reset();
         // A global alert is not repeated while it is unconfirmed, which does not make it news again.

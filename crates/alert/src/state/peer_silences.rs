@@ -11,6 +11,8 @@ use crate::{Config, Silence, SilenceState};
 
 /// The annotation of a silence that was copied from another region, and mutes only global alerts.
 pub const COPIED_FROM: &str = "copied_from_region";
+/// The most expired silences that are kept for other regions only. They must not take the room of new ones.
+const MAX_UNLISTED: usize = MAX_SILENCES / 10;
 
 impl State {
     /// The visible silences that may match a global alert with one of these names.
@@ -20,7 +22,7 @@ impl State {
         is_visible: impl Fn(&Silence) -> bool,
     ) -> Vec<Arc<Silence>> {
         let may_match = |silence: &&Arc<Silence>| is_visible(silence) && silence.may_mute_global(names);
-        self.silences.values().filter(may_match).cloned().collect()
+        self.silences.values().filter(may_match).map(Silence::for_peers).collect()
     }
 
     /// Takes over the silences that are newer in `region`. Returns the number for which there is no room.
@@ -36,9 +38,12 @@ impl State {
                         ..Silence::clone(silence)
                     };
                     merged.keep_scope_of(own);
+                    merged.note_end(silence.latest_end());
                     merged
                 }
-                None if silence.span(now) == SilenceState::Expired => continue,
+                None if silence.span(now) == SilenceState::Expired || silence.may_be_forgotten(now) => {
+                    continue;
+                }
                 None if self.silences.len() >= MAX_SILENCES => {
                     left_out += 1;
                     continue;
@@ -83,8 +88,23 @@ impl State {
             _ if silence.span(now) == SilenceState::Expired => {}
             _ => self.make_room_for(&silence, config, now)?,
         }
+        if let Some(own) = self.silences.get(&silence.id) {
+            silence.note_end(own.latest_end());
+        }
         self.silences.insert(silence.id.clone(), Arc::new(silence));
         self.index.reset();
         Ok(())
+    }
+
+    /// Forgets the silences that are no longer listed, unless another region may have yet to learn of their end.
+    pub(super) fn clean_silences(&mut self, now: i64) {
+        self.silences.retain(|_, silence| silence.is_listed(now) || silence.latest_end() > now);
+
+        let unlisted = self.silences.values().filter(|silence| !silence.is_listed(now));
+        let mut unlisted: Vec<_> = unlisted.map(|silence| (silence.ends_at, silence.id.clone())).collect();
+        unlisted.sort_unstable();
+        for (_, id) in unlisted.iter().rev().skip(MAX_UNLISTED) {
+            self.silences.remove(id);
+        }
     }
 }

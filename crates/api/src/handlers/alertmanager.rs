@@ -292,7 +292,7 @@ fn push_field(out: &mut String, name: &str, value: &str) {
 }
 
 /// A time with three digits of the second, as upstream's models have it.
-fn moment(ms: i64) -> String {
+pub(crate) fn moment(ms: i64) -> String {
     let text = time::format_rfc3339(ms - ms.rem_euclid(1000));
     format!("{}.{:03}Z", text.trim_end_matches('Z'), ms.rem_euclid(1000))
 }

@@ -7,8 +7,8 @@ const NAMES: [&str; 3] = ["eu", "us", "za"];
 
 fn silence_for(regions: &[&str], matchers: &str) -> Silence {
     let mut silence = Silence { matchers: parse_matchers(matchers).unwrap(), ..maintenance() };
-    let names = regions.iter().map(|name| (*name).to_owned()).collect();
-    silence.assign_to_regions(names, regions.len() < NAMES.len(), None);
+    let names: Vec<_> = regions.iter().map(|name| (*name).to_owned()).collect();
+    silence.assign_to_regions(names.clone(), (regions.len() < NAMES.len()).then_some(names), None);
     silence
 }
 
@@ -78,7 +78,15 @@ fn a_silence_created_in_a_region_mutes_alerts_about_others_only_if_it_names_them
         let mut silence = Silence { matchers: parse_matchers(matchers).unwrap(), ..maintenance() };
         silence.spare_other_regions("eu");
         assert_eq!(muted_by(&silence, START), [true, true, names_them, true], "{matchers}");
-        assert_eq!(muted_by(&silence.copied_from("eu"), START), [false, true, names_them, true]);
+
+        let mut copy = Arc::new(silence).for_peers().copied_from("eu");
+        assert_eq!(muted_by(&copy, START), [false, true, names_them, true], "{matchers}");
+        copy.clear_scope();
+        assert_eq!(
+            muted_by(&copy, START),
+            [false, true, names_them, true],
+            "a standby that ignores the scope"
+        );
     }
 }
 
@@ -110,12 +118,77 @@ fn a_region_gets_the_creation_extension_and_expiry_that_it_missed() {
     assert_eq!(repair(&mut regions, &[0, 1, 2], later), 0);
 }
 
-#[test]
-fn a_region_that_returns_after_days_does_not_revive_a_forgotten_silence() {
+const MONTH: i64 = 6 * SILENCE_RETENTION;
+
+/// Brings the first two regions up to date with each other, by a frontend or as peers.
+fn exchange(regions: &mut [Bench; 3], has_frontend: bool, now: i64) {
+    regions.iter_mut().for_each(|region| region.state.clean(now));
+    if has_frontend {
+        repair(regions, &[0, 1], now);
+        return;
+    }
+    for (from, to) in [(0, 1), (1, 0)] {
+        let shared = regions[from].state.shared_silences(&["A".to_owned()].into(), |_| true);
+        regions[to].state.merge_silences(NAMES[from], &shared, now);
+    }
+}
+
+/// Regions of which only eu has a silence for a month, created on a frontend or in eu itself.
+fn with_long_silence(has_frontend: bool) -> [Bench; 3] {
+    let mut silence =
+        Silence { matchers: parse_matchers("job=db").unwrap(), ends_at: START + MONTH, ..maintenance() };
+    match has_frontend {
+        true => silence.assign_to_regions(NAMES.map(str::to_owned).into(), None, None),
+        false => silence.spare_other_regions("eu"),
+    }
     let mut regions = NAMES.map(|_| bench());
-    let silence = Silence { ends_at: START + 2 * SILENCE_RETENTION, ..silence_for(&NAMES, "job=db") };
     regions[0].state.set_silence(silence, "id", START).unwrap();
-    assert_eq!(repair(&mut regions, &[0, 1, 2], START + SILENCE_RETENTION), 0);
+    regions
+}
+
+#[test]
+fn a_region_that_returns_after_weeks_ends_a_silence_that_was_expired_or_shortened_meanwhile() {
+    for (has_frontend, is_shortened) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut regions = with_long_silence(has_frontend);
+        exchange(&mut regions, has_frontend, START);
+        let us = &mut regions[1].state;
+        if is_shortened {
+            let shortened = Silence { ends_at: START + 2 * MINUTE, ..Silence::clone(&us.silences["id"]) };
+            assert_eq!(us.set_silence(shortened, "other", START + MINUTE).unwrap(), "id");
+        } else {
+            us.expire_silence("id", START + MINUTE);
+        }
+
+        let back = START + MONTH / 2;
+        exchange(&mut regions, has_frontend, back);
+        assert_eq!(muted_in(&regions, back)[..2], [Some([false; 4]); 2]);
+        assert!(!regions[0].state.silences["id"].is_listed(back));
+
+        exchange(&mut regions, has_frontend, START + MONTH + 1);
+        assert_eq!(muted_in(&regions, back), [None; 3], "it is forgotten in the end");
+    }
+}
+
+#[test]
+fn a_region_that_returns_after_weeks_gets_a_silence_that_still_holds() {
+    for has_frontend in [true, false] {
+        let mut regions = with_long_silence(has_frontend);
+        let back = START + MONTH / 2;
+        exchange(&mut regions, has_frontend, back);
+        assert_eq!(muted_in(&regions, back)[1], Some([has_frontend, true, has_frontend, true]));
+    }
+}
+
+#[test]
+fn a_silence_of_an_earlier_version_is_not_copied_once_its_expiry_may_be_forgotten() {
+    for (now, is_copied) in [(START + MINUTE, true), (START + SILENCE_RETENTION, false)] {
+        let mut regions = NAMES.map(|_| bench());
+        let silence =
+            Silence { matchers: parse_matchers("job=db").unwrap(), ends_at: START + MONTH, ..maintenance() };
+        regions[0].state.set_silence(silence, "id", START).unwrap();
+        exchange(&mut regions, false, now);
+        assert_eq!(muted_in(&regions, now)[1].is_some(), is_copied);
+    }
 }
 
 #[test]
@@ -123,7 +196,7 @@ fn a_silence_is_repaired_only_for_its_own_tenant() {
     for (claimed, is_repaired) in [(Some("a"), true), (Some("b"), false), (None, false)] {
         let mut silence =
             Silence { id: "id".into(), tenant: Some("a".into()), updated_at: START, ..maintenance() };
-        silence.assign_to_regions(NAMES.map(str::to_owned).into(), false, claimed.map(str::to_owned));
+        silence.assign_to_regions(NAMES.map(str::to_owned).into(), None, claimed.map(str::to_owned));
         let mut latest = LatestSilences::default();
         latest.add("eu", &[silence], true);
 

@@ -18,6 +18,7 @@ use super::{
     push_map,
 };
 use crate::encode::{push_list, push_string};
+use crate::handlers::region::alerting::is_region_matcher;
 use crate::http::body::json_text;
 use crate::http::offload::compute;
 use crate::params::Params;
@@ -75,6 +76,7 @@ pub(crate) async fn list(State(state): SharedState, params: Params) -> Result<Re
         silences.retain(|silence| {
             // A filter asks for the very matcher, not for what it matches.
             states.contains(&(silence.state(now), true))
+                && silence.is_listed(now)
                 && filter.iter().all(|wanted| silence.matchers.contains(wanted))
         });
         silences.sort_by_key(|silence| order(silence, now));
@@ -257,11 +259,12 @@ pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<R
     // Only a frontend chooses the ID, and the scope with it.
     if params.get("new_id").is_empty() {
         silence.clear_scope();
-        let names_region = silence.matchers.iter().any(|matcher| matcher.name() == query::REGION_LABEL);
-        if names_region && !state.federation.regions().is_empty() {
-            return Err(RequestRejection::bad(
-                "alerts have no label __region__: create the silence on a frontend or with all_regions=true, or match source_region",
-            ));
+        let on_region = silence.matchers.iter().find(|matcher| is_region_matcher(matcher));
+        if let Some(matcher) = on_region.filter(|_| !state.federation.regions().is_empty()) {
+            return Err(RequestRejection::bad(format!(
+                "alerts have no label {}: create the silence on a frontend or with all_regions=true, or match source_region",
+                matcher.name()
+            )));
         }
         if let LocalRegion::Named(region) = state.federation.local_region()
             && !state.federation.regions().is_empty()

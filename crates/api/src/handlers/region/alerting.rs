@@ -1,5 +1,7 @@
 //! The Alertmanager API over all regions: the default on a standalone frontend, and elsewhere with `all_regions=true`.
 
+mod other_stores;
+mod reach;
 mod silences;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +10,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use http::{Method, StatusCode};
 use model::scope::SOURCE_REGION_LABEL;
 use model::seam::BoxFuture;
@@ -17,6 +19,7 @@ use model::{Labels, Matcher, TenantId};
 use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
+pub(crate) use self::reach::is_region_matcher;
 use super::lists::{is_global, items, label};
 use super::sources::{self, ListSource};
 use super::{MISSING_REGIONS, for_frontend, with_missing};
@@ -98,15 +101,12 @@ type Responses<'s> = Vec<(&'s ListSource, Value)>;
 
 /// Whether the matchers on the region allow `source`. A federation decides for its own regions.
 fn allows(matchers: &[Matcher], source: &ListSource) -> bool {
-    let mut of_region = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
-    source.is_federation || of_region.all(|matcher| alert::matches_value(matcher, &source.name))
+    source.is_federation || reach::allows_local(matchers, &source.name)
 }
 
 /// Whether the matchers on the region allow a global alert, as they would in a silence.
 fn allows_source_region(matchers: &[Matcher], alert: &Value) -> bool {
-    let region = alert["labels"][SOURCE_REGION_LABEL].as_str();
-    let mut of_region = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
-    of_region.all(|matcher| region.is_some_and(|region| alert::matches_value(matcher, region)))
+    reach::allows_global(matchers, alert["labels"][SOURCE_REGION_LABEL].as_str().unwrap_or_default())
 }
 
 impl AllRegions {
@@ -160,11 +160,13 @@ impl AllRegions {
             self.note(&source.name, &error);
         }
         if all.is_empty() && has_failed {
-            return Err(rejection.unwrap_or_else(|| {
-                ApiError::busy(self.missing.list().join("; "), Duration::from_secs(2)).into()
-            }));
+            return Err(rejection.unwrap_or_else(|| self.unavailable()));
         }
         Ok(all)
+    }
+
+    fn unavailable(&self) -> RequestRejection {
+        ApiError::busy(self.missing.list().join("; "), Duration::from_secs(2)).into()
     }
 
     fn note(&self, region: &str, error: &str) {
@@ -181,7 +183,7 @@ impl AllRegions {
     /// `path` with the parameters for `source`, whose alerts have no region label.
     fn path_for(&self, source: &ListSource, path: &str, names: &[&str]) -> (String, Vec<u8>) {
         let names_region =
-            |text: &str| alert::parse_matcher(text).is_ok_and(|matcher| matcher.name() == REGION_LABEL);
+            |text: &str| alert::parse_matcher(text).is_ok_and(|matcher| is_region_matcher(&matcher));
         let passed = self.params.pairs().iter().filter(|(name, value)| {
             names.contains(&name.as_str()) && (source.is_federation || !names_region(value))
         });
@@ -203,7 +205,15 @@ impl AllRegions {
     async fn alerts(&self, resource: &str) -> Result<Value, RequestRejection> {
         let (mut all, mut global) = (Vec::<Value>::new(), BTreeMap::new());
         let filter = self.filter()?;
-        for (source, mut data) in self.list(&format!("/api/v2/{resource}")).await? {
+        let path = format!("/api/v2/{resource}");
+        let (of_isobar, of_others) = join(self.list(&path), self.alerts_of_other_stores(resource)).await;
+        let (mut responses, of_others) = (of_isobar?, of_others?);
+        responses.extend(of_others);
+        if responses.is_empty() && !self.missing.regions().is_empty() {
+            return Err(self.unavailable());
+        }
+
+        for (source, mut data) in responses {
             for mut item in data.as_array_mut().map(std::mem::take).unwrap_or_default() {
                 if is_global(&item) {
                     if resource == "alerts" && !allows_source_region(&filter, &item) {

@@ -24,7 +24,7 @@ use crate::http::body::json_text;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-const PATH: &str = "/api/v1/region/silences";
+pub(super) const PATH: &str = "/api/v1/region/silences";
 const INTERVAL: Duration = Duration::from_secs(3);
 /// A slow region delays the repair of the others by no more than this.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,19 +1,24 @@
-//! Silences over regions. One silence has the same ID in each region. Clients restrict it by a matcher on the region label,
-//! which is stored as its [`SilenceScope`].
+//! Silences over regions. One silence has the same ID in each region. Clients restrict it by [matchers](super::reach),
+//! which are stored as its [`SilenceScope`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use alert::{LatestSilences, Silence, SilenceScope};
+use alert::{LatestSilences, RegionSilencesResponse, Silence, SilenceScope};
 use axum::extract::Request;
+use futures::future::{join, join_all};
 use http::{Method, StatusCode};
 use model::{Matcher, TenantId};
 use query::REGION_LABEL;
 use serde_json::{Value, json};
 
+use super::reach::{GlobalReach, allows_global, is_region_matcher, region_matchers};
 use super::{AllRegions, ListSource, RequestRejection, Responses, allows};
 use crate::handlers::alertmanager::is_on;
 use crate::handlers::alertmanager::silences::{checked, decode, new_id, push_silence, read};
-use crate::handlers::region::silence_repair::SilenceRepair;
+use crate::handlers::region::silence_repair::{self, SilenceRepair};
+
+/// The names of the global alerts that each region evaluates, for the regions that have stated them.
+type GlobalAlertNames<'s> = BTreeMap<&'s str, BTreeSet<String>>;
 
 fn not_found() -> RequestRejection {
     RequestRejection::Said(StatusCode::NOT_FOUND, "silence not found".into())
@@ -28,20 +33,6 @@ fn regions_of<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
     responses.iter().flat_map(names).collect()
 }
 
-fn region_matcher(regions: &[&str]) -> Value {
-    let escaped = |name: &&str| {
-        name.chars()
-            .flat_map(|c| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]))
-            .collect::<String>()
-    };
-    let value = if let [only] = regions {
-        (*only).to_owned()
-    } else {
-        regions.iter().map(escaped).collect::<Vec<_>>().join("|")
-    };
-    json!({"name": REGION_LABEL, "value": value, "isRegex": regions.len() > 1, "isEqual": true})
-}
-
 fn decoded(silence: &Value) -> Result<Silence, RequestRejection> {
     decode(silence.to_string().as_bytes())
 }
@@ -52,8 +43,8 @@ fn encoded(silence: &Silence) -> String {
     text
 }
 
-fn is_region_matcher(matcher: &Matcher) -> bool {
-    matcher.name() == REGION_LABEL
+fn has_region_matcher(silence: &Value) -> bool {
+    decoded(silence).is_ok_and(|silence| silence.matchers.iter().any(is_region_matcher))
 }
 
 /// Keeps those of the `versions` of a silence that are fully in effect, or else the closest to that, and returns the latest.
@@ -84,52 +75,109 @@ impl AllRegions {
         let is_original = |(_, one): &&(&ListSource, Value)| one["annotations"][alert::COPIED_FROM].is_null();
         let originals: Responses<'_> = versions.iter().filter(is_original).cloned().collect();
         names.extend(regions_of(&originals).into_iter().map(str::to_owned));
-        if names.is_empty() {
-            names.extend(regions_of(versions).into_iter().map(str::to_owned));
-        }
         names.into_iter().collect()
     }
 
-    /// One silence from its versions, of which `versions` keeps the current ones.
-    fn merged(&self, versions: &mut Responses<'_>) -> Option<Value> {
-        let mut merged = keep_current(versions)?;
-        let mut silence = decoded(&merged).ok()?;
-        let scope = silence.scope();
-        let listed = self.listed_regions(versions, &scope);
+    /// Runs `request`, and meanwhile finds out which global alerts the regions evaluate.
+    async fn with_global_alerts<T>(&self, request: impl Future<Output = T>) -> (T, GlobalAlertNames<'_>) {
+        let mut calls = Vec::new();
+        for source in self.sources.iter().filter(|source| source.is_isobar && !source.is_federation) {
+            calls.push(async move {
+                let path = silence_repair::PATH;
+                let response =
+                    source.alerting(&self.state, self.tenant.as_ref(), Method::GET, path, Vec::new()).await;
+                // `request` reports a region that is unavailable. An earlier version responds with 404.
+                let response = response.ok().filter(|response| response.status().is_success())?;
+                let stored: RegionSilencesResponse = serde_json::from_slice(response.body()).ok()?;
+                Some((source.name.as_str(), stored.state.unwrap_or_default().global_alerts))
+            });
+        }
+        let (outcome, names) = join(request, join_all(calls)).await;
+        (outcome, names.into_iter().flatten().collect())
+    }
 
-        let has_region_matcher = |one: &Value| {
-            one["matchers"].as_array().into_iter().flatten().any(|one| one["name"] == REGION_LABEL)
+    /// The global alerts that `silence` mutes. A region that has not stated its global alerts may evaluate any.
+    fn global_reach(
+        &self,
+        silence: &Silence,
+        versions: &Responses<'_>,
+        names: &GlobalAlertNames<'_>,
+    ) -> GlobalReach {
+        let may_evaluate = |source: &ListSource| match names.get(source.name.as_str()) {
+            Some(names) => silence.may_mute_global(names),
+            None => source.is_isobar && silence.allows_global(),
         };
+        if !self.sources.iter().any(may_evaluate) {
+            return GlobalReach::NotApplicable;
+        }
+
+        // Frontends copy only their own silences to the regions that evaluate global rules.
+        let scope = silence.scope();
+        if scope.regions.is_empty() && !versions.iter().any(|(source, _)| may_evaluate(source)) {
+            return GlobalReach::Nothing;
+        }
+        scope
+            .source_regions
+            .map_or(GlobalReach::All, |regions| GlobalReach::About(regions.into_iter().collect()))
+    }
+
+    /// The matchers that state what `silence`, the latest of `versions`, mutes.
+    fn listed_matchers(
+        &self,
+        silence: &Silence,
+        versions: &Responses<'_>,
+        names: &GlobalAlertNames<'_>,
+    ) -> Option<Vec<Matcher>> {
+        let scope = silence.scope();
+        // A federation has done this for its regions, and the copy of a region's own silence has complete matchers.
+        let is_nested =
+            matches!(&versions[..], [(source, one)] if source.is_federation && has_region_matcher(one));
+        if is_nested || silence.is_copy() && scope.regions.is_empty() {
+            return Some(silence.matchers.clone());
+        }
+
+        let listed = self.listed_regions(versions, &scope);
         let covers = |source: &ListSource| match versions.iter().find(|(other, _)| other.name == source.name)
         {
-            Some((_, one)) => !has_region_matcher(one),
-            None => listed.contains(&source.name),
+            Some((_, one)) if source.is_federation => !has_region_matcher(one),
+            _ => listed.contains(&source.name),
         };
         let is_restricted = !scope.regions.is_empty() && scope.source_regions.is_some();
         let is_everywhere =
             !is_restricted && self.sources.iter().filter(|source| source.is_isobar).all(covers);
 
-        silence.matchers = silence.authored_matchers();
-        silence.matchers.retain(|matcher| !is_region_matcher(matcher));
+        let mut matchers = silence.authored_matchers();
+        matchers.retain(|matcher| !is_region_matcher(matcher));
+        matchers.extend(region_matchers(
+            &listed,
+            is_everywhere,
+            self.global_reach(silence, versions, names),
+        )?);
+        Some(matchers)
+    }
+
+    /// One silence from its versions, of which `versions` keeps the current ones.
+    fn merged(&self, versions: &mut Responses<'_>, names: &GlobalAlertNames<'_>) -> Option<Value> {
+        let mut merged = keep_current(versions)?;
+        let mut silence = decoded(&merged).ok()?;
+        silence.matchers = self.listed_matchers(&silence, versions, names)?;
         merged["matchers"] = serde_json::from_str::<Value>(&encoded(&silence)).ok()?["matchers"].take();
-        let listed: Vec<&str> = listed.iter().map(String::as_str).collect();
-        merged["matchers"].as_array_mut()?.extend((!is_everywhere).then(|| region_matcher(&listed)));
         merged["regions"] = regions_of(versions).into();
         Some(merged)
     }
 
     pub(super) async fn silences(&self) -> Result<Value, RequestRejection> {
         let (filter, mut by_id) = (self.filter()?, BTreeMap::<String, Responses<'_>>::new());
-        for (source, mut list) in self
-            .send(Method::GET, |source| Some(self.path_for(source, "/api/v2/silences", &["filter"])))
-            .await?
-        {
+        let lists =
+            self.send(Method::GET, |source| Some(self.path_for(source, "/api/v2/silences", &["filter"])));
+        let (lists, names) = self.with_global_alerts(lists).await;
+        for (source, mut list) in lists? {
             for silence in list.as_array_mut().into_iter().flatten() {
                 by_id.entry(silence["id"].to_string()).or_default().push((source, silence.take()));
             }
         }
         let selected = by_id.into_values().filter_map(|mut versions| {
-            let silence = self.merged(&mut versions)?;
+            let silence = self.merged(&mut versions, &names)?;
             let is_selected = versions
                 .iter()
                 .any(|(source, _)| source.is_selected(&self.params) && allows(&filter, source));
@@ -152,7 +200,14 @@ impl AllRegions {
     }
 
     pub(super) async fn silence(&self, id: &str) -> Result<Value, RequestRejection> {
-        self.merged(&mut self.by_id(Method::GET, id).await?).ok_or_else(not_found)
+        Ok(self.find_silence(id).await?.0)
+    }
+
+    /// A silence as it is listed, and its current versions.
+    async fn find_silence(&self, id: &str) -> Result<(Value, Responses<'_>), RequestRejection> {
+        let (versions, names) = self.with_global_alerts(self.by_id(Method::GET, id)).await;
+        let mut versions = versions?;
+        Ok((self.merged(&mut versions, &names).ok_or_else(not_found)?, versions))
     }
 
     pub(super) async fn expire_silence(&self, id: &str) -> Result<Value, RequestRejection> {
@@ -169,8 +224,8 @@ impl AllRegions {
             return self.report_set(&new_id, &self.create_silence(silence, &new_id).await?);
         }
 
-        let mut versions = self.by_id(Method::GET, &old_id).await?;
-        let known = decoded(&self.merged(&mut versions).ok_or_else(not_found)?)?;
+        let (known, versions) = self.find_silence(&old_id).await?;
+        let known = decoded(&known)?;
         silence.schedule = silence.schedule.or(known.schedule);
         if known.matchers == silence.matchers {
             let keeps_start = known.starts_at / 1_000 == silence.starts_at / 1_000;
@@ -216,18 +271,32 @@ impl AllRegions {
         self.post_silences(new_id, silence_for).await
     }
 
+    /// The values of `source_region` to which `matchers` and the selected regions restrict a new silence, if they do.
+    fn source_regions(&self, matchers: &[Matcher]) -> Option<Vec<String>> {
+        let selects_all = self.sources.iter().all(|source| source.is_selected(&self.params));
+        if selects_all && matchers.iter().all(|matcher| matcher.name() != REGION_LABEL) {
+            return None;
+        }
+        let direct =
+            self.sources.iter().filter(|source| !source.is_federation && source.is_selected(&self.params));
+        let names = direct.map(|source| source.name.clone()).chain(selects_all.then(String::new));
+        Some(names.filter(|name| allows_global(matchers, name)).collect())
+    }
+
     async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
         let is_target =
             |source: &ListSource| source.is_selected(&self.params) && allows(&silence.matchers, source);
-        let is_restricted =
-            silence.matchers.iter().any(is_region_matcher) || !self.sources.iter().all(is_target);
         // A federation assigns the silence to its own regions.
         let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
         let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
 
         let mut stored = silence.clone();
         stored.matchers.retain(|matcher| !is_region_matcher(matcher));
-        stored.assign_to_regions(regions, is_restricted, self.tenant.as_ref().map(TenantId::to_string));
+        stored.assign_to_regions(
+            regions,
+            self.source_regions(&silence.matchers),
+            self.tenant.as_ref().map(TenantId::to_string),
+        );
         let silence_for = |source: &ListSource| {
             is_target(source).then(|| if source.is_federation { &silence } else { &stored }.clone())
         };

@@ -1,0 +1,112 @@
+//! The firing alerts of regions that are not Isobar, in the form of Alertmanager's API.
+//!
+//! They come from the rules of the store. Its own Alertmanager routes and silences them, so they have no receivers here, are
+//! always active, and are marked `external`.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use model::{Labels, Matcher};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{AllRegions, ListSource, RequestRejection, Responses, allows, is_region_matcher};
+use crate::handlers::alertmanager::{is_on, moment};
+
+/// For how long an alert is said to fire, ms; Prometheus uses the same by default.
+const VALIDITY: i64 = 4 * 60_000;
+
+#[derive(Deserialize)]
+struct AlertsResponse {
+    data: AlertList,
+}
+
+#[derive(Deserialize)]
+struct AlertList {
+    alerts: Option<Vec<RuleAlert>>,
+}
+
+#[derive(Deserialize)]
+struct RuleAlert {
+    labels: BTreeMap<String, String>,
+    annotations: Option<BTreeMap<String, String>>,
+    state: String,
+    #[serde(rename = "activeAt")]
+    active_at: Option<String>,
+}
+
+/// The firing alerts that match `filter` in a response of `/api/v1/alerts`.
+fn firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<Value>, String> {
+    let response: AlertsResponse =
+        serde_json::from_slice(body).map_err(|error| format!("invalid JSON: {error}"))?;
+
+    let mut all = Vec::new();
+    for rule_alert in response.data.alerts.into_iter().flatten().filter(|one| one.state == "firing") {
+        let labels = Labels::from_pairs(&rule_alert.labels).map_err(|error| error.to_string())?;
+        let matches = |one: &Matcher| alert::matches_value(one, labels.get(one.name()).unwrap_or_default());
+        if !filter.iter().all(|one| is_region_matcher(one) || matches(one)) {
+            continue;
+        }
+
+        let starts_at = rule_alert.active_at.as_deref().and_then(model::time::parse_rfc3339);
+        all.push(json!({
+            "labels": rule_alert.labels,
+            "annotations": rule_alert.annotations.unwrap_or_default(),
+            "fingerprint": format!("{:016x}", alert::fingerprint(&labels)),
+            "startsAt": moment(starts_at.unwrap_or(now)),
+            "updatedAt": moment(now),
+            "endsAt": moment(now + VALIDITY),
+            "receivers": [],
+            "status": {"state": "active", "silencedBy": [], "inhibitedBy": [], "mutedBy": []},
+            "external": true,
+        }));
+    }
+    Ok(all)
+}
+
+fn grouped_by_name(alerts: Vec<Value>) -> Vec<Value> {
+    let mut by_name = BTreeMap::<String, Vec<Value>>::new();
+    for alert in alerts {
+        let name = alert["labels"]["alertname"].as_str().unwrap_or_default().to_owned();
+        by_name.entry(name).or_default().push(alert);
+    }
+    let group = |(name, alerts): (String, Vec<Value>)| json!({"labels": {"alertname": name}, "receiver": {"name": ""}, "alerts": alerts, "external": true});
+    by_name.into_iter().map(group).collect()
+}
+
+impl AllRegions {
+    /// The `resource`, alerts or their groups, of each selected store that responds. The others are noted as missing.
+    pub(super) async fn alerts_of_other_stores(
+        &self,
+        resource: &str,
+    ) -> Result<Responses<'_>, RequestRejection> {
+        let filter = self.filter()?;
+        let has_receiver =
+            ["receiver", "receiver_matchers"].iter().any(|name| !self.params.get(name).is_empty());
+        if has_receiver || !is_on(&self.params, "active") {
+            return Ok(Vec::new());
+        }
+
+        let is_wanted = |source: &&ListSource| {
+            !source.is_isobar && source.is_selected(&self.params) && allows(&filter, source)
+        };
+        let tenant = &self.params.tenant();
+        let mut calls = Vec::new();
+        for source in self.sources.iter().filter(is_wanted) {
+            let Some(link) = &source.link else { continue };
+            calls.push(async move { (source, link.get(tenant, "/api/v1/alerts").await) });
+        }
+
+        let mut all = Vec::new();
+        for (source, body) in join_all(calls).await {
+            // A store without rules lacks the path.
+            let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
+            match body.and_then(|body| firing_alerts(&body, &filter, self.state.clock.now_ms())) {
+                Ok(alerts) if resource == "alerts" => all.push((source, alerts.into())),
+                Ok(alerts) => all.push((source, grouped_by_name(alerts).into())),
+                Err(error) => self.note(&source.name, &error),
+            }
+        }
+        Ok(all)
+    }
+}
