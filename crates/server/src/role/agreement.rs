@@ -190,9 +190,13 @@ impl ConfigComparison {
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
-        let retention =
-            Some(super::node::retention::rules(loaded, &rules.tenant)).filter(|rules| !rules.0.is_empty());
+        let retention = Some(super::node::retention::configured_rules(loaded, &rules.tenant))
+            .filter(|rules| !rules.0.is_empty());
         let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
+        // Earlier versions expand SLOs to other rules and set no retention for them. They do not publish the keys for SLOs, and so
+        // do not drift from this one.
+        let has_slos = loaded.has_slos();
+        let groups = summary.rule_files.unwrap_or_else(none);
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
             // Its user information is a secret.
@@ -210,7 +214,9 @@ impl ConfigComparison {
             ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
             ("tenant-limits", true, limits.map_or_else(none, |limits| digest(&limits.comparable_text()))),
             ("otlp-deltas", true, format!("{:?}", self.delta_mode).to_lowercase()),
-            ("rule-files", rule, summary.rule_files.unwrap_or_else(none)),
+            ("rule-files", rule && !has_slos, groups.clone()),
+            ("rule-and-slo-files", rule, if has_slos { groups } else { none() }),
+            ("slo-retention", store, if has_slos { "on" } else { "off" }.to_owned()),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
         ];

@@ -40,16 +40,20 @@ pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<Strin
     time.into_iter().chain(limit.map(|limit| ("retention-size".to_owned(), limit))).collect()
 }
 
-/// The retention rules of the file, and the minimum that its SLOs need.
-pub(in crate::role) fn rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+/// The retention rules of the file.
+pub(in crate::role) fn configured_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let row = |mut rule: config::RetentionRule| {
         let watermarks =
             rule.waits_for.iter().filter_map(|key| Watermark::matcher(&format!("{PREFIX}{key}")));
         rule.matchers.extend(watermarks);
         (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms)
     };
-    let mut rows: Vec<_> = loaded.isobar.retention_rules(default_tenant).into_iter().map(row).collect();
+    SelectorTable(loaded.isobar.retention_rules(default_tenant).into_iter().map(row).collect())
+}
 
+/// The same, and the minimum that its SLOs need.
+pub(super) fn rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+    let SelectorTable(mut rows) = configured_rules(loaded, default_tenant);
     if loaded.has_slos()
         && let Ok(of_slo) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
     {
