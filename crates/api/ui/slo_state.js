@@ -40,6 +40,7 @@ const QUERIES = {
   coverage: "slo:period_coverage:ratio{ID}",
   hours: "count_over_time(slo:objective:ratio{ID}[30d:1h])",
   absent: "slo:sli_absent:bool{ID}",
+  absentGroups: "slo:group_absent:info{ID}",
   absentSelectors: "slo:selector_absent:info{ID}",
   problems: "slo:sli_invalid:info{ID}",
   firing: 'ALERTS{ID, alertstate="firing"}',
@@ -111,7 +112,7 @@ function stateOf(ofGroup, ofSlo) {
   // Without a ratio, only its events show that a group is idle. Sloth records NaN instead.
   const reports = burnRate !== undefined || ofGroup("events").length > 0 || (absent === 0 && !ofSlo("events").length);
 
-  if (absent === 1) return "no data";
+  if (absent === 1 || ofGroup("absentGroups").length) return "no data";
   if (ofGroup("problems").length || remaining > 1.01) return "invalid";
   if (!reports) return "no data";
   if (remaining < 0) return "budget spent";
@@ -126,8 +127,11 @@ function stateOf(ofGroup, ofSlo) {
  * @returns {Labels[]}
  */
 function groupsOf(labels, ofSlo) {
-  const groups = [...ofSlo("remaining"), ...ofSlo("burnRates"), ...ofSlo("events")].map(({ metric }) =>
-    Object.entries(metric).filter(([name]) => name !== "sloth_window" && !(name in labels)));
+  const pairsOf = (/** @type {Sample} */ { metric }) =>
+    Object.entries(metric).filter(([name]) => name !== "sloth_window" && name !== "sloth_problem" && !(name in labels));
+  // A group that was never counted shows only in its problem.
+  const invalid = ofSlo("problems").map(pairsOf).filter((pairs) => pairs.length);
+  const groups = [...[...ofSlo("remaining"), ...ofSlo("burnRates"), ...ofSlo("events")].map(pairsOf), ...invalid];
   const distinct = new Map(groups.map((pairs) => [JSON.stringify(pairs), Object.fromEntries(pairs)]));
   const region = labels.__region__ ? { __region__: labels.__region__ } : undefined;
   return (distinct.size ? [...distinct.values()] : [{}]).map((group) => ({ ...group, ...region }));

@@ -16,6 +16,8 @@ import { badges } from "./series.js";
 const PROBLEMS = {
   impossible_ratio: "The error ratio is below 0 or above 1, so the queries do not count the same events.",
   unmatched_errors: "Errors are not counted: error_query returns series whose labels match no series of total_query.",
+  missing_bucket: "Some series of the histogram lack the bucket, so it is unknown which of their events are good.",
+  missing_good_events: "There is traffic, but the good events have no series and no errors are counted. This may be an outage.",
 };
 
 /** @param {Entry} entry */

@@ -1,16 +1,20 @@
 //! Service level objectives in Sloth's format.
 //!
-//! `file` reads them, and `indicator`, `operands` and `counting` rewrite their queries so that these count exactly the stored
-//! events. `inputs` tells when there is data to count.
+//! `file` reads them, and `indicator`, `operands`, `filters` and `counting` rewrite their queries so that these count exactly the
+//! stored events. `inputs`, `buckets` and `groups` tell when there is data to count.
 //! `rules` and `alerts` expand each SLO to a rule group. `history` computes its past from stored samples, and `backfill` decides
-//! when.
+//! when. `expiry` notices samples that are gone.
 
 mod alerts;
 mod backfill;
+mod buckets;
 #[cfg(test)]
 mod budget_tests;
 mod counting;
+mod expiry;
 mod file;
+mod filters;
+mod groups;
 mod history;
 mod indicator;
 mod inputs;
@@ -107,6 +111,8 @@ struct NoDataAlert {
     window: i64,
     /// Its `for`, ms.
     hold: i64,
+    /// How long a group without data is missed, ms. Zero if groups may disappear.
+    group_timeout: i64,
 }
 
 impl Slo {

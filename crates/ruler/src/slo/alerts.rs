@@ -1,10 +1,10 @@
 //! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid indicator.
 
 use super::counting::selector_text;
-use super::inputs::Inputs;
-use super::rules::{ABSENT, INVALID, RATIO, texts};
+use super::filters::label_list;
+use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, texts};
 use super::{AlertSettings, MINUTE, NoDataAlert, SLO_ID_LABEL, Slo, SloPeriod, Texts};
-use crate::{RuleScope, RuleSpec};
+use crate::RuleSpec;
 
 /// Pyrra's name for it.
 pub(super) const NO_DATA_ALERT: &str = "SLOMetricAbsent";
@@ -16,6 +16,14 @@ const SEVERITY_LABEL: &str = "sloth_severity";
 const SEVERITIES: [&str; 2] = ["page", "ticket"];
 /// For each severity, the pairs of windows that must both exceed a burn rate.
 const WINDOWS: [[[&str; 2]; 2]; 2] = [[["5m", "1h"], ["30m", "6h"]], [["2h", "1d"], ["6h", "3d"]]];
+
+/// The values of `sloth_problem`, and how a summary states them.
+const PROBLEMS: [(&str, &str); 4] = [
+    ("impossible_ratio", "its error ratio is below 0 or above 1"),
+    ("unmatched_errors", "the labels of its errors match no total"),
+    ("missing_bucket", "some series of its histogram lack the bucket"),
+    ("missing_good_events", "it has traffic, but its good events have no series, which may be an outage"),
+];
 
 const SERVICE: &str = "{{ $labels.sloth_service }}";
 const NAME: &str = "{{ $labels.sloth_slo }}";
@@ -37,16 +45,24 @@ fn literal(text: &str) -> String {
 }
 
 impl Slo {
-    pub(super) fn alerting_rules(&self, scope: RuleScope, inputs: &Inputs) -> Vec<RuleSpec> {
-        let own = self.matchers(scope);
-        let mut rules: Vec<RuleSpec> = (0..SEVERITIES.len())
-            .filter_map(|severity| self.burn_rate_rule(severity, &own, inputs))
-            .collect();
-        if let Some(alert) = self.no_data.as_ref().filter(|_| !inputs.traffic.is_empty()) {
-            rules.push(self.no_data_rule(alert, &own, inputs));
+    pub(super) fn alerting_rules(&self, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
+        let mut rules: Vec<RuleSpec> =
+            (0..SEVERITIES.len()).filter_map(|severity| self.burn_rate_rule(severity, recorder)).collect();
+        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.inputs().traffic.is_empty()) {
+            rules.push(self.no_data_rule(alert, recorder));
         }
-        rules.extend(self.invalid_rule(&own));
+        rules.extend(self.invalid_rule(&recorder.own));
         rules
+    }
+
+    /// A template for the labels of the alert's group, each after a space.
+    fn group_template(&self) -> String {
+        let configured: String = self.labels.keys().map(|name| format!(" {}", golang::quote(name))).collect();
+        let is_own = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
+        let label = "{{ $name }}={{ $value }}";
+        format!(
+            "{{{{ range $name, $value := $labels }}}}{{{{ if not ({is_own}) }}}} {label}{{{{ end }}}}{{{{ end }}}}"
+        )
     }
 
     /// The labels and runbook of the first of `severities` that is enabled, for an alert that is to reach the same people.
@@ -80,7 +96,8 @@ impl Slo {
         RuleSpec { alert: settings.name.clone(), expr, labels, annotations, ..RuleSpec::default() }
     }
 
-    fn burn_rate_rule(&self, severity: usize, own: &str, inputs: &Inputs) -> Option<RuleSpec> {
+    fn burn_rate_rule(&self, severity: usize, recorder: &Recorder<'_>) -> Option<RuleSpec> {
+        let own = &recorder.own;
         let settings = self.alerts[severity].as_ref()?;
         let budget = self.budget();
         let limits = self.period.burn_rate_limits()[severity];
@@ -96,12 +113,13 @@ impl Slo {
         let mut rule =
             self.alerting_rule(settings, SEVERITIES[severity], annotations, conditions.join(" or "));
         if self.no_data.is_some() {
-            keep_firing_without_data(&mut rule, own, inputs);
+            keep_firing_without_data(&mut rule, recorder);
         }
         Some(rule)
     }
 
-    fn no_data_rule(&self, alert: &NoDataAlert, own: &str, inputs: &Inputs) -> RuleSpec {
+    fn no_data_rule(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> RuleSpec {
+        let (own, inputs) = (&recorder.own, recorder.inputs());
         let mut settings = alert.settings.clone();
         if let Some(mut inherited) = self.routed_like([0, 1], &settings.name) {
             inherited.labels.extend(settings.labels);
@@ -109,22 +127,31 @@ impl Slo {
             settings = inherited;
         }
 
-        let selectors: Vec<String> =
-            inputs.traffic.iter().chain(inputs.buckets.iter().flatten()).map(selector_text).collect();
+        let selectors = inputs.traffic.iter().cloned().chain(inputs.bounds().flatten());
+        let selectors: Vec<String> = selectors.map(|selector| selector_text(&selector)).collect();
         let summary = format!(
-            "The SLO {NAME} of {SERVICE} has no data: no series matches {}",
+            "The SLO {NAME} of {SERVICE}{} has no data: no series matches {}",
+            self.group_template(),
             literal(&selectors.join(" or "))
         );
         let expr = format!("{ABSENT}{{{own}}} == 1");
-        let rule = self.alerting_rule(&settings, SEVERITIES[0], texts(&[("summary", &summary)]), expr);
+        let mut rule = self.alerting_rule(&settings, SEVERITIES[0], texts(&[("summary", &summary)]), expr);
+        if inputs.grouped_query.is_some() {
+            // The alert may overwrite the labels in which these differ.
+            let added = added_labels(&rule);
+            rule.expr = format!("max without ({added}) ({} or {GROUP_ABSENT}{{{own}}})", rule.expr);
+        }
         RuleSpec { hold: alert.hold, ..rule }
     }
 
     fn invalid_rule(&self, own: &str) -> Option<RuleSpec> {
         let settings = self.routed_like([1, 0], INVALID_ALERT)?;
-        let problem = "{{ if eq $labels.sloth_problem \"unmatched_errors\" }}the labels of its errors match no total\
-                       {{ else }}its error ratio is below 0 or above 1{{ end }}";
-        let summary = format!("The queries of the SLO {NAME} of {SERVICE} are wrong: {problem}");
+        let problem = PROBLEMS
+            .map(|(name, text)| {
+                format!(r#"{{{{ if eq $labels.sloth_problem "{name}" }}}}{text}{{{{ end }}}}"#)
+            })
+            .concat();
+        let summary = format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.group_template());
         let expr = format!("{INVALID}{{{own}}}");
         let rule = self.alerting_rule(&settings, SEVERITIES[1], texts(&[("summary", &summary)]), expr);
         Some(RuleSpec { hold: INVALID_HOLD, ..rule })
@@ -149,20 +176,31 @@ fn burn_rate_annotations(severity: &str, budget: f64) -> Texts {
     ])
 }
 
-/// The windows of a failing service empty when it dies, which must not resolve its alert.
-fn keep_firing_without_data(rule: &mut RuleSpec, own: &str, inputs: &Inputs) {
+/// The labels that an alert sets, except those that it copies from its series.
+fn added_labels(rule: &RuleSpec) -> String {
+    let is_copied = |name: &str, text: &str| text.replace(' ', "") == format!("{{{{$labels.{name}}}}}");
+    label_list(rule.labels.iter().filter(|(name, text)| !is_copied(name, text)).map(|(name, _)| name))
+}
+
+/// The windows of a failing service or group empty when it dies, which must not resolve its alert.
+fn keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
     // This ends before the shortest window has too few samples for a rate, and begins again once it has enough.
-    let Some(reports) = inputs.presence(2 * MINUTE, MINUTE) else { return };
+    let (range_ms, offset_ms) = (2 * MINUTE, MINUTE);
+    let Some(reports) = recorder.inputs().presence(range_ms, offset_ms) else { return };
 
     let severity =
         rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote(severity)).unwrap_or_default();
     let name = golang::quote(&rule.alert);
+    let own = &recorder.own;
     let firing =
         format!(r#"ALERTS{{{own}, alertname={name}, alertstate="firing", {SEVERITY_LABEL}={severity}}}"#);
-    let added: Vec<String> = rule.labels.keys().map(|name| golang::quote(name)).collect();
-    rule.expr = format!(
-        "{} or ignoring (alertname, {}) (0 * max without (alertstate) ({firing}) unless on () {reports})",
-        rule.expr,
-        added.join(", ")
-    );
+    let firing = format!("0 * max without (alertstate) ({firing})");
+    let added = added_labels(rule);
+
+    let mut kept = format!("{firing} unless on () {reports}");
+    if let Some(missing) = recorder.missing_groups(range_ms, offset_ms) {
+        let ignored = recorder.own_labels();
+        kept = format!("{kept} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}");
+    }
+    rule.expr = format!("{} or ignoring (alertname, {added}) ({kept})", rule.expr);
 }

@@ -134,14 +134,22 @@ impl<'g> Cluster<'g> {
         let (history, group) = (self.history, &self.running.group);
         let end = group.last_counted_time(self.present_slot());
         let period = TimeRange { after: end - history.period.ms(), until: end };
-        let start = history.first_complete_time(self, period).await?;
+        let mut start = history.first_complete_time(self, period).await?;
 
         tracing::info!(slo = history.id, is_corrected, "backfilling the budget of an SLO");
         let last_day = start.max(end - DAY);
         let mut updated = self.update_range(Update::EXACT_COUNTS, last_day, end).await;
-        let older = self.update_range(Update::OldCounts, start, last_day).await;
-        updated.has_inputs |= older.has_inputs;
-        updated.samples += older.samples;
+        if updated.errors_lost_until.is_none() {
+            updated.add(self.update_range(Update::OldCounts, start, last_day).await);
+        }
+        start = updated.errors_lost_until.unwrap_or(start);
+        if start > period.after {
+            tracing::warn!(
+                slo = history.id,
+                days = (start - period.after) / DAY,
+                "an SLO has older samples of its total than of its errors or good events; these days are not recomputed"
+            );
+        }
 
         // Evaluations until now have seen a part of the counts only.
         let end = self.present_slot() - group.query_offset;
@@ -180,7 +188,7 @@ impl<'g> Cluster<'g> {
         let mut steps = DAY / step;
         let mut backoff = BACKOFF.0;
         let mut total = Updated::default();
-        while end - start >= step {
+        while end - start >= step && total.errors_lost_until.is_none() {
             let grid = StepGrid::range(end - steps.min((end - start) / step) * step, end, step);
             let turn = shared.backfill.lock().await;
             let outcome = self.history.update(self, &self.running.group, update, grid).await;
@@ -188,8 +196,7 @@ impl<'g> Cluster<'g> {
 
             match outcome {
                 Ok(updated) => {
-                    total.has_inputs |= updated.has_inputs;
-                    total.samples += updated.samples;
+                    total.add(updated);
                     end = grid.start;
                     backoff = BACKOFF.0;
                 }

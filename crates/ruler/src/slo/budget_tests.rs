@@ -1,5 +1,7 @@
 //! Evaluates SLOs over samples in memory: the budget against the true counts, its history, and the alerts.
 
+mod missing_data;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use promql::ParseOptions;
 use serde_json::{Value as Json, json};
 
 use super::history::{Change, Store, Update};
-use super::rules::{ABSENT, ERRORS, EVENTS, REVISION};
+use super::rules::{ABSENT, ERRORS, EVENTS, REVISION, SELECTOR_SERIES};
 use super::{DAY, HOUR, MINUTE, SloPeriod, parse_slos};
 use crate::{
     AlertState, Defaults, EvaluationTime, Group, RuleScope, RuleState, SampleValue, Step,
@@ -33,7 +35,10 @@ fn labels(text: &str) -> Labels {
 
 /// An objective of 99 % over a week.
 fn group_of(sli: &Json) -> Group {
-    let alerting = json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}});
+    group_with_alerting(sli, &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}))
+}
+
+fn group_with_alerting(sli: &Json, alerting: &Json) -> Group {
     let slo = json!({"name": "slo", "objective": 99, "period": "7d", "sli": sli, "alerting": alerting});
     let file = json!({"version": "prometheus/v1", "service": "shop", "labels": {"team": "a"}, "slos": [slo]});
     let options = ParseOptions::default();
@@ -99,7 +104,7 @@ impl Memory {
         self.instant(expr, time).first().map(|sample| sample.value.float())
     }
 
-    /// Evaluates the rules whose name is `selected`, and returns the annotations of the firing alerts by name and severity.
+    /// Evaluates the rules whose name is `selected`, and returns the annotations of the firing alerts by name, severity and job.
     fn run(
         &self,
         group: &Group,
@@ -134,7 +139,9 @@ impl Memory {
         let alerts = states.iter().flat_map(|state| &state.alerts);
         let firing = alerts.filter(|(_, alert)| alert.state == AlertState::Firing);
         let key = |labels: &Labels| {
-            format!("{} {}", labels.get("alertname").unwrap(), labels.get("sloth_severity").unwrap())
+            let values =
+                ["alertname", "sloth_severity", "job"].into_iter().filter_map(|name| labels.get(name));
+            values.collect::<Vec<_>>().join(" ")
         };
         firing.map(|(labels, alert)| (key(labels), alert.annotations.clone())).collect()
     }
@@ -144,7 +151,7 @@ impl Memory {
         let mut states = Vec::new();
         for minute in minutes {
             self.run(group, &mut states, START + minute * MINUTE, |name| {
-                [EVENTS, ERRORS, REVISION].contains(&name)
+                [EVENTS, ERRORS, REVISION, SELECTOR_SERIES].contains(&name)
             });
         }
     }
@@ -163,8 +170,9 @@ impl Memory {
         let mut samples = 0;
         while end > start {
             let grid = StepGrid::range(start.max(end - length), end, MINUTE);
-            samples += block_on(history.update(self, group, update, grid)).unwrap().samples;
-            end = grid.start;
+            let updated = block_on(history.update(self, group, update, grid)).unwrap();
+            samples += updated.samples;
+            end = if updated.errors_lost_until.is_some() { start } else { grid.start };
         }
         samples
     }
@@ -333,6 +341,38 @@ fn evaluations_count_every_event_across_gaps_resets_and_guards() {
         memory.count(&group, -20..=ALL_MINUTES);
         memory.assert_error_ratio(&group, end, truth, &format!("seed {seed}: {errors} / {total}"));
         assert_eq!(memory.recount(&group, end), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn the_newest_events_count_fully() {
+    let samples = ("sum(sum_over_time(failed[W]))", "sum(count_over_time(failed[W]))");
+    for (errors, total) in [(FAILED, TOTAL), (ALL_MINUS_GOOD, TOTAL), samples] {
+        let (memory, mut random) = (Memory::default(), Random(1));
+        let group = events(errors, total);
+        let mut states = Vec::new();
+        let mut sums = [0.0; 2];
+        let mut truth = None;
+
+        // Two evaluations a minute, neither at its start.
+        for scrape in 0..30 {
+            let time = START + scrape * SCRAPE + 7_000;
+            let failed = if scrape == 0 { 0.0 } else { random.below(100) as f64 / 100.0 };
+            sums = [sums[0] + 1.0 - failed, sums[1] + failed];
+            for (series, value) in
+                [("requests{code='200'}", sums[0]), ("requests{code='500'}", sums[1]), ("failed", failed)]
+            {
+                memory.put(&labels(series), time, SampleValue::Float(value));
+            }
+
+            memory.run(&group, &mut states, time, |name| name.ends_with(":rate5m") || name == REVISION);
+            if let Some(truth) = truth {
+                memory.assert_error_ratio(&group, time, truth, &format!("{errors} at {scrape}"));
+            }
+            // The first sample of a counter is no event.
+            let events = scrape as f64 + if (errors, total) == samples { 1.0 } else { 0.0 };
+            truth = if scrape % 2 == 1 { Some(sums[1] / events) } else { truth };
+        }
     }
 }
 
@@ -515,6 +555,7 @@ fn expired_samples_erase_no_recorded_errors() {
         for (update, expired) in [
             (Update::EXACT_COUNTS, &["failures"][..]),
             (Update::EXACT_COUNTS, &["failures", "requests"]),
+            (Update::EXACT_COUNTS, &["failures{kind='a'}"]),
             (Update::OldCounts, &["failures"]),
             (Update::OldCounts, &["failures{kind='a'}"]),
         ] {
@@ -550,7 +591,7 @@ fn series_that_exist_only_during_failures_are_no_sign_of_life() {
     ] {
         let memory = Memory::default();
         memory.scrape("down", 10..11, 1.0);
-        assert!(!has_alert(&group), "{}", group.rules[1].expr);
+        assert!(!has_alert(&group), "{}", group.rules[2].expr);
         assert_eq!(
             memory.recount(&group, START + HOUR),
             0,
@@ -622,6 +663,7 @@ fn impossible_ratios_and_unmatched_errors_are_flagged() {
         ("sum(rate(good[W]))", TOTAL, Some("impossible_ratio")),
         (FAILED, grouped, Some("unmatched_errors")),
         (FAILED, "sum(rate(requests[W])) > 100", None),
+        (FAILED, "count_over_time((sum(rate(requests[2m])) > 100)[W:1m])", None),
         (&format!("{grouped_errors} or vector(0)"), grouped, None),
     ] {
         let memory = Memory::default();

@@ -1,10 +1,11 @@
 //! Expressions over the selectors of an SLO: rates that count each increment of a counter equally often, and tests for samples.
 
-use promql::ast::{Extended, MatrixSelector, Modifiers, Selector};
+use promql::ast::{BinaryOp, Extended, MatrixSelector, Modifiers, Selector};
 use promql::{Expr, ExprKind, ParseOptions, Span};
 
 use super::MINUTE;
 use super::indicator::parse;
+use super::operands::OPERAND_LABEL;
 
 /// The window of the rates that the budget adds up, ms.
 pub(super) const COUNTED_WINDOW: i64 = 5 * MINUTE;
@@ -13,6 +14,17 @@ pub(super) const COUNTED_WINDOW: i64 = 5 * MINUTE;
 pub(super) fn selector_text(selector: &Selector) -> String {
     let plain = Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() };
     Expr { kind: ExprKind::Selector(Box::new(plain)), span: Span::default() }.to_string()
+}
+
+/// `selector` without a range.
+pub(super) fn instant_text(selector: &Selector) -> String {
+    let plain = Selector { extended: Extended::None, ..selector.clone() };
+    Expr { kind: ExprKind::Selector(Box::new(plain)), span: Span::default() }.to_string()
+}
+
+/// `function` of the samples of `selector` in a range.
+pub(super) fn over_time(function: &str, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
+    format!("{function}({})", range_text(selector, range_ms, offset_ms, Extended::None))
 }
 
 /// `selector` over `range_ms`, `offset_ms` before its own time.
@@ -26,9 +38,8 @@ fn range_text(selector: &Selector, range_ms: i64, offset_ms: i64, extended: Exte
 /// An expression that is 1, without labels, if one of `selectors` has a sample in the range, and else empty. `None` without
 /// selectors.
 pub(super) fn presence(selectors: &[Selector], range_ms: i64, offset_ms: i64) -> Option<String> {
-    let present = |selector| {
-        format!("group(present_over_time({}))", range_text(selector, range_ms, offset_ms, Extended::None))
-    };
+    let present =
+        |selector| format!("group({})", over_time("present_over_time", selector, range_ms, offset_ms));
     let tests: Vec<String> = selectors.iter().map(present).collect();
     (!tests.is_empty()).then(|| format!("({})", tests.join(" or ")))
 }
@@ -39,6 +50,57 @@ pub(super) fn exact_rates(query: &Expr, max_gap: i64, options: &ParseOptions) ->
     let mut query = query.clone();
     rewrite_rates(&mut query, Position { max_gap: Some(max_gap), may_be_histogram: false }, options)?;
     Ok(format!("({query}) < Inf"))
+}
+
+/// A query for what the next four values of [`exact_rates`] will add up to if there are no further events. An event is in five
+/// of them, so their sum lacks a part of the newest events.
+pub(super) fn pending_rates(query: &Expr, options: &ParseOptions) -> Result<String, String> {
+    let mut query = query.clone();
+    weight_newest_minutes(&mut query, options)?;
+    Ok(format!("2 * ({query}) < Inf"))
+}
+
+/// Replaces each count by half of what is pending. That equals the count under steady traffic, so thresholds still apply.
+fn weight_newest_minutes(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
+    let parts: Option<Vec<String>> =
+        (1..COUNTED_WINDOW / MINUTE).map(|minutes| pending_part(expr, minutes)).collect();
+    if let Some(parts) = parts {
+        *expr = parse(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
+        return Ok(());
+    }
+
+    match &mut expr.kind {
+        ExprKind::Subquery(_) => Ok(()),
+        ExprKind::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Unless) => {
+            weight_newest_minutes(&mut binary.lhs, options)
+        }
+        _ => expr.children_mut().into_iter().try_for_each(|child| weight_newest_minutes(child, options)),
+    }
+}
+
+/// Half of what the last `minutes` add to `count`. `None` unless it is a call that adds up over the counted window.
+fn pending_part(count: &Expr, minutes: i64) -> Option<String> {
+    let ExprKind::Call(call) = &count.kind else { return None };
+    let function = call.function.name;
+    let (weight, extended) = match function {
+        "rate" => (minutes as f64 / 10.0, Extended::Anchored),
+        "increase" => (0.5, Extended::Anchored),
+        "count_over_time" | "sum_over_time" => (0.5, Extended::None),
+        _ => return None,
+    };
+
+    let mut range = call.args.first()?.clone();
+    match &mut range.kind {
+        ExprKind::Matrix(matrix) if matrix.range_ms == COUNTED_WINDOW => {
+            matrix.range_ms = minutes * MINUTE;
+            matrix.selector.extended = extended;
+        }
+        ExprKind::Subquery(subquery) if subquery.range_ms == COUNTED_WINDOW && extended == Extended::None => {
+            subquery.range_ms = minutes * MINUTE;
+        }
+        _ => return None,
+    }
+    Some(format!(r#"label_replace({weight} * {function}({range}), "{OPERAND_LABEL}", "{minutes}", "", "")"#))
 }
 
 /// What follows from the expressions around a call.

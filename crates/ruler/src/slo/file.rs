@@ -8,7 +8,7 @@ use promql::ParseOptions;
 
 use super::alerts::NO_DATA_ALERT;
 use super::indicator::{Indicator, parse_query};
-use super::rules::NO_DATA_WINDOW;
+use super::rules::{GROUP_TIMEOUT, NO_DATA_WINDOW};
 use super::{AlertSettings, MINUTE, NoDataAlert, Slo, SloPeriod, Texts};
 use crate::Text;
 
@@ -16,13 +16,14 @@ use crate::Text;
 const NO_DATA_HOLD: i64 = 2 * MINUTE;
 
 /// Keys of the object, and their names in files.
-const CAMEL_CASE: [(&str, &str); 7] = [
+const CAMEL_CASE: [(&str, &str); 8] = [
     ("errorQuery", "error_query"),
     ("totalQuery", "total_query"),
     ("errorRatioQuery", "error_ratio_query"),
     ("pageAlert", "page_alert"),
     ("ticketAlert", "ticket_alert"),
     ("noDataAlert", "no_data_alert"),
+    ("groupTimeout", "group_timeout"),
     ("sloPlugins", "slo_plugins"),
 ];
 
@@ -227,7 +228,8 @@ impl Reader<'_> {
 
     /// An SLO whose other alerts are disabled gets this one only by naming it.
     fn no_data_alert(&mut self, node: &Node, has_other_alerts: bool) -> Option<NoDataAlert> {
-        let own = self.fields(node, "no_data_alert", &["disable", "window", "for", "labels", "annotations"]);
+        let known = ["disable", "window", "for", "group_timeout", "labels", "annotations"];
+        let own = self.fields(node, "no_data_alert", &known);
         if self.decoder.bool(&own["disable"]) || (node.kind == Kind::Null && !has_other_alerts) {
             return None;
         }
@@ -237,10 +239,12 @@ impl Reader<'_> {
         };
         let window = duration("window", NO_DATA_WINDOW);
         let hold = duration("for", NO_DATA_HOLD);
+        let group_timeout = duration("group_timeout", GROUP_TIMEOUT);
         if window <= 0 {
             self.decoder.error(&own["window"], "window must be a positive duration");
         }
-        Some(NoDataAlert { settings: self.alert_settings(NO_DATA_ALERT.to_owned(), &[&own]), window, hold })
+        let settings = self.alert_settings(NO_DATA_ALERT.to_owned(), &[&own]);
+        Some(NoDataAlert { settings, window, hold, group_timeout })
     }
 
     /// The labels and annotations of later `levels` override those of earlier ones.

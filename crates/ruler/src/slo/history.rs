@@ -1,7 +1,7 @@
 //! Computes the past of an SLO's series from stored samples, and writes what differs from what was recorded.
 //!
 //! Every update compares first, so any node can repeat it. Times for which inputs have expired keep their samples: that shows
-//! in selectors without samples, or in a recount that finds less than the same queries have recorded.
+//! in selectors with fewer series than before (`expiry`), or in a recount that finds less than the same queries have recorded.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,11 @@ use model::{Failure, Labels, Matcher, Sample, StepGrid, TimeRange, stale_nan};
 use promql::ParseOptions;
 
 use super::counting::{COUNTED_WINDOW, exact_rates, presence};
-use super::indicator::{Indicator, distinct};
+use super::expiry::{first_day_after_traffic, steps_with_lost_series};
+use super::indicator::Indicator;
 use super::rules::{
-    ABSENT, COVERAGE, ERRORS, EVENTS, INVALID, LONG_WINDOWS, RATIO, REVISION, SELECTOR_ABSENT, SHORT_WINDOWS,
+    ABSENT, COVERAGE, ERRORS, EVENTS, GROUP_ABSENT, INVALID, LONG_WINDOWS, PENDING_ERRORS, PENDING_EVENTS,
+    RATIO, REVISION, SELECTOR_ABSENT, SELECTOR_SERIES, SHORT_WINDOWS,
 };
 use super::{DAY, MINUTE, SLO_ID_LABEL, Slo, SloPeriod};
 use crate::{Group, Rule, RuleScope};
@@ -22,7 +24,7 @@ use crate::{Group, Rule, RuleScope};
 /// The longest gap between two samples of a counter whose increase is counted, ms. The alerts read as far back.
 const MAX_GAP: i64 = 3 * DAY;
 /// A sample affects the counts for this long, ms: one window, and the lookback of the last recorded sample.
-const SAMPLE_REACH: i64 = 10 * MINUTE;
+pub(super) const SAMPLE_REACH: i64 = 10 * MINUTE;
 /// The relative difference that rounding can cause.
 const ROUNDING: f64 = 1e-9;
 /// A recount at other seconds of the minute can find less by this share, although no sample is gone.
@@ -84,10 +86,31 @@ impl Update<'_> {
 pub(super) struct Updated {
     pub(super) has_inputs: bool,
     pub(super) samples: usize,
+    /// Up to this time, errors that other queries have counted are gone. Nothing older may be recounted.
+    pub(super) errors_lost_until: Option<i64>,
+}
+
+impl Updated {
+    pub(super) fn add(&mut self, other: Self) {
+        self.has_inputs |= other.has_inputs;
+        self.samples += other.samples;
+        self.errors_lost_until = self.errors_lost_until.max(other.errors_lost_until);
+    }
 }
 
 /// The values of series at the steps of a grid.
 type Columns = BTreeMap<Labels, Vec<Option<f64>>>;
+
+/// Counts that were computed again, next to the recorded ones.
+struct Recount<'c> {
+    wanted: &'c Columns,
+    stored: &'c Columns,
+    /// For each step, whether the same queries have recorded it.
+    is_own: &'c [bool],
+    /// The steps that have both.
+    steps: Vec<usize>,
+    grid: StepGrid,
+}
 
 /// How the past of an SLO is computed.
 #[derive(Debug)]
@@ -107,7 +130,10 @@ pub(crate) struct History {
     has_inputs: Option<String>,
     /// The same for the times at which every selector has samples from before the window.
     has_all_inputs: Option<String>,
+    /// The same for the times at which a counter of errors has samples.
+    has_errors: Option<String>,
     traffic: Vec<Vec<Matcher>>,
+    errors: Vec<Vec<Matcher>>,
     subtrahends: Vec<Vec<Matcher>>,
 }
 
@@ -126,11 +152,12 @@ impl History {
             *expr = findings.inputs.where_buckets_exist(std::mem::take(expr), COUNTED_WINDOW);
         }
 
-        let selectors =
-            distinct(indicator.queries().into_iter().flat_map(|(_, query)| query.selectors()).collect());
-        let presences: Vec<String> = selectors
-            .into_iter()
-            .filter_map(|selector| presence(&[selector], SAMPLE_REACH, COUNTED_WINDOW))
+        let presences: Vec<String> = findings
+            .selectors
+            .iter()
+            .filter_map(|(_, selector)| {
+                presence(std::slice::from_ref(selector), SAMPLE_REACH, COUNTED_WINDOW)
+            })
             .collect();
         let scope_value = if scope == RuleScope::Local { "" } else { GLOBAL };
         Ok(Self {
@@ -145,6 +172,8 @@ impl History {
             has_inputs: findings.inputs.presence(SAMPLE_REACH, 0),
             has_all_inputs: (!presences.is_empty()).then(|| presences.join(" and ")),
             traffic: findings.inputs.traffic.into_iter().map(|selector| selector.matchers).collect(),
+            has_errors: presence(&findings.error_counters, COUNTED_WINDOW, 0),
+            errors: findings.error_counters.into_iter().map(|selector| selector.matchers).collect(),
             subtrahends: findings.subtrahends,
         })
     }
@@ -154,8 +183,11 @@ impl History {
         let is_derived = |rule: &&Rule| {
             // Each sample of a long window would read up to three days of raw samples, and only alerts use them.
             let is_long = rule.name.strip_prefix(RATIO).is_some_and(|window| LONG_WINDOWS.contains(&window));
-            let is_count = rule.name == REVISION || self.counts.iter().any(|(name, _)| *name == rule.name);
-            let is_status = [ABSENT, SELECTOR_ABSENT, INVALID, COVERAGE].contains(&rule.name.as_str());
+            let is_count = [REVISION, SELECTOR_SERIES].contains(&rule.name.as_str())
+                || self.counts.iter().any(|(name, _)| *name == rule.name);
+            let is_status =
+                [ABSENT, GROUP_ABSENT, SELECTOR_ABSENT, INVALID, COVERAGE, PENDING_ERRORS, PENDING_EVENTS]
+                    .contains(&rule.name.as_str());
             !(rule.is_alerting() || is_long || is_count || is_status)
         };
         group.rules.iter().filter(is_derived).collect()
@@ -169,27 +201,25 @@ impl History {
         Ok(!store.read_local(&expr, StepGrid::range(end, end, MINUTE)).await?.is_empty())
     }
 
-    /// From when on `range` can be computed. Good events that expire before the total would look like an outage.
+    /// From when on `range` can be computed. Good events that expire before the total would look like an outage, and errors
+    /// like none.
     pub(super) async fn first_complete_time(
         &self,
         store: &dyn Store,
         range: TimeRange,
     ) -> Result<i64, Failure> {
-        if self.subtrahends.is_empty() || !store.may_have_samples(self.subtrahends.clone(), range).await? {
-            return Ok(range.after);
-        }
+        let mut first_day = first_day_after_traffic(store, &self.subtrahends, &self.traffic, range).await?;
 
-        // Whole days expire.
-        let before = |time: i64| TimeRange { after: range.after, until: time - 1 };
-        let mut day = range.after.div_euclid(DAY) * DAY;
-        while day + DAY <= range.until
-            && !store.may_have_samples(self.subtrahends.clone(), before(day + DAY)).await?
+        // A counter of errors can also begin with the first error, but hardly at midnight.
+        if let Some(has_errors) = &self.has_errors
+            && let Some(day) = first_day_after_traffic(store, &self.errors, &self.traffic, range).await?
         {
-            day += DAY;
+            let time = day + COUNTED_WINDOW;
+            if !store.evaluate(has_errors, StepGrid::range(time, time, MINUTE)).await?.is_empty() {
+                first_day = first_day.max(Some(day));
+            }
         }
-        let has_older_total =
-            day > range.after && store.may_have_samples(self.traffic.clone(), before(day)).await?;
-        Ok(if has_older_total { day + SAMPLE_REACH } else { range.after })
+        Ok(first_day.map_or(range.after, |day| day + SAMPLE_REACH))
     }
 
     /// Updates the steps of `grid`. Its last step must be the present or up to date, so callers go from new to old.
@@ -200,7 +230,7 @@ impl History {
         update: Update<'_>,
         grid: StepGrid,
     ) -> Result<Updated, Failure> {
-        let (has_inputs, change) = match update {
+        let (updated, change) = match update {
             Update::Counts { .. } | Update::OldCounts => self.count(store, group, update, grid).await?,
             Update::Fill(rule) | Update::Replace(rule) => {
                 let mut computed = compute(store, rule, &self.derived_expr(rule), grid).await?;
@@ -212,7 +242,7 @@ impl History {
                     keep_unknown_steps(&mut computed, &stored, &is_known);
                     corrections(&computed, &stored, grid, ROUNDING)
                 };
-                (is_known.contains(&true), change)
+                (Updated { has_inputs: is_known.contains(&true), ..Updated::default() }, change)
             }
         };
 
@@ -220,7 +250,7 @@ impl History {
         if samples > 0 {
             store.write(change).await?;
         }
-        Ok(Updated { has_inputs, samples })
+        Ok(Updated { samples, ..updated })
     }
 
     /// The expression of `rule`, without the values that a constant or a guard has before there is data.
@@ -245,7 +275,7 @@ impl History {
         group: &Group,
         update: Update<'_>,
         grid: StepGrid,
-    ) -> Result<(bool, Change), Failure> {
+    ) -> Result<(Updated, Change), Failure> {
         let rule_of = |name: &str| {
             let rule = group.rules.iter().find(|rule| rule.name == name && !rule.is_alerting());
             rule.ok_or_else(|| Failure::internal(format!("the SLO has no rule {name}")))
@@ -274,15 +304,31 @@ impl History {
                 .filter_map(|values| values[step])
                 .all(|revision| revision as u64 == self.revision)
         };
-        let recounted: Vec<usize> =
-            (0..grid.count).filter(|step| is_known[*step] && has_counts[*step] && is_own(*step)).collect();
-        let lost = if matches!(update, Update::OldCounts) && self.finds_less(&wanted, &stored, &recounted) {
-            recounted
-        } else {
-            self.steps_with_lost_errors(store, &wanted, &stored, recounted, grid).await?
-        };
-        lost.into_iter().for_each(|step| is_known[step] = false);
+        let is_own: Vec<bool> = (0..grid.count).map(is_own).collect();
+        let mut series_numbers = self.read(store, SELECTOR_SERIES, grid).await?;
 
+        let mut errors_lost_until = None;
+        if has_inputs {
+            let recounted = (0..grid.count).filter(|step| is_known[*step] && has_counts[*step]).collect();
+            let recount =
+                Recount { wanted: &wanted, stored: &stored, is_own: &is_own, steps: recounted, grid };
+            let lost = self.steps_with_lost_samples(store, update, recount, &series_numbers).await?;
+            lost.iter().for_each(|step| is_known[*step] = false);
+
+            // Leaving out only the minutes with errors would make the time around them look flawless.
+            if let Some(last) = lost.into_iter().filter(|step| !is_own[*step]).max() {
+                is_known[..last].fill(false);
+                errors_lost_until = Some(grid.at(last));
+            }
+
+            for rule in group.rules.iter().filter(|rule| rule.name == SELECTOR_SERIES) {
+                wanted.extend(compute(store, rule, &rule.expr, grid).await?);
+            }
+        }
+
+        // The numbers of other selectors stay, as evidence for a later edit.
+        series_numbers.retain(|labels, _| wanted.contains_key(labels));
+        stored.extend(series_numbers);
         stored.extend(revisions);
         keep_unknown_steps(&mut wanted, &stored, &is_known);
 
@@ -296,7 +342,34 @@ impl History {
         }
 
         let tolerance = if let Update::Counts { tolerance } = update { tolerance } else { ROUNDING };
-        Ok((has_inputs, corrections(&wanted, &stored, grid, tolerance)))
+        let updated = Updated { has_inputs, samples: 0, errors_lost_until };
+        Ok((updated, corrections(&wanted, &stored, grid, tolerance)))
+    }
+
+    /// The steps of a recount at which samples are gone that were counted before.
+    async fn steps_with_lost_samples(
+        &self,
+        store: &dyn Store,
+        update: Update<'_>,
+        recount: Recount<'_>,
+        series_numbers: &Columns,
+    ) -> Result<Vec<usize>, Failure> {
+        let Recount { wanted, stored, is_own, steps, grid } = recount;
+        let numbers = format!("{SELECTOR_SERIES}{{{}}}", self.own_local);
+        let has_lost_series = steps_with_lost_series(store, &numbers, &self.errors, is_own, grid).await?;
+        let (mut lost, mut others): (Vec<usize>, Vec<usize>) =
+            steps.into_iter().partition(|step| has_lost_series[*step]);
+
+        let own: Vec<usize> = others.iter().copied().filter(|step| is_own[*step]).collect();
+        if matches!(update, Update::OldCounts) && self.finds_less(wanted, stored, &own) {
+            lost.extend(own);
+        }
+
+        // Other queries may find fewer errors. Without numbers of series, that cannot be told from a loss.
+        let has_numbers = has_value(series_numbers, grid);
+        others.retain(|step| is_own[*step] || !has_numbers[*step]);
+        lost.extend(self.steps_with_lost_errors(store, wanted, stored, others, grid).await?);
+        Ok(lost)
     }
 
     /// Whether a recount of `steps` misses errors or events. It is meant to miss the events of guards.
@@ -351,7 +424,7 @@ async fn compute(store: &dyn Store, rule: &Rule, expr: &str, grid: StepGrid) -> 
     Ok(columns)
 }
 
-fn column(series: &Series, grid: StepGrid) -> Vec<Option<f64>> {
+pub(super) fn column(series: &Series, grid: StepGrid) -> Vec<Option<f64>> {
     let mut points = series.floats.iter().peekable();
     let value_at = |step| points.next_if(|point| point.timestamp == grid.at(step)).map(|point| point.value);
     (0..grid.count).map(value_at).collect()

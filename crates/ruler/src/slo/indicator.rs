@@ -8,12 +8,18 @@ use promql::ast::{AggregateOp, Binary, BinaryOp, Selector};
 use promql::{Expr, ExprKind, ParseOptions, ValueType};
 use regex::Regex;
 
+use super::counting::COUNTED_WINDOW;
+use super::filters::counters;
+use super::groups::is_grouped;
 use super::inputs::{Inputs, traffic_selectors};
 use super::operands::{adds_counts, fill_absent_operands, is_filtered};
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
 static WINDOW: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"\{\{ *\.window *\}\}").expect("a valid pattern"));
+
+/// The key of the query of all events.
+pub(super) const TOTAL_QUERY: &str = "total_query";
 
 /// The queries of an SLO, as templates or as expressions.
 #[derive(Clone, Debug)]
@@ -27,8 +33,14 @@ pub(super) enum Indicator<Q> {
 pub(super) struct Findings {
     /// The removed guards whose value is not zero.
     pub(super) inventing_guards: Vec<Guard>,
+    /// The selectors of each query, with its key in the file.
+    pub(super) selectors: Vec<(&'static str, Selector)>,
+    /// The counters of the errors or the ratio.
+    pub(super) error_counters: Vec<Selector>,
     /// The selectors of good events, whose absence counts as errors.
     pub(super) subtrahends: Vec<Vec<Matcher>>,
+    /// For each filtered operand of good events, an expression that is 1 if there are events but its counters have no series.
+    pub(super) absent_subtrahends: Vec<String>,
     pub(super) inputs: Inputs,
     /// Whether there can be errors without a total, as below a minimum of traffic.
     pub(super) is_total_filtered: bool,
@@ -63,8 +75,15 @@ impl<Q> Indicator<Q> {
     /// The queries with their keys in the file.
     pub(super) fn queries(&self) -> Vec<(&'static str, &Q)> {
         match self {
-            Self::Events { errors, total } => vec![("error_query", errors), ("total_query", total)],
+            Self::Events { errors, total } => vec![("error_query", errors), (TOTAL_QUERY, total)],
             Self::Ratio(ratio) => vec![("error_ratio_query", ratio)],
+        }
+    }
+
+    fn queries_mut(&mut self) -> Vec<(Role, &mut Q)> {
+        match self {
+            Self::Events { errors, total } => vec![(Role::Errors, errors), (Role::Total, total)],
+            Self::Ratio(ratio) => vec![(Role::Ratio, ratio)],
         }
     }
 }
@@ -85,27 +104,46 @@ impl Indicator<String> {
         };
 
         let mut findings = Findings::default();
-        let mut normalize = |query: &Expr, role: Role| -> Result<Expr, String> {
-            let mut expr = query.clone();
-            match_all_spellings_of_bounds(&mut expr);
+        let mut indicator = written.clone();
+        for (role, query) in indicator.queries_mut() {
+            match_all_spellings_of_bounds(query);
             // The guard of a ratio decides what an idle window counts as, which is its author's choice.
             if role != Role::Ratio {
-                remove_guards(&mut expr, role, &mut findings.inventing_guards);
+                remove_guards(query, role, &mut findings.inventing_guards);
             }
-            findings.is_total_filtered |= role == Role::Total && is_filtered(&expr);
-            fill_absent_operands(&mut expr, options, &mut findings)?;
-            Ok(expr)
-        };
+        }
+        findings.note_selectors(&written, &indicator);
 
-        let indicator = match &written {
-            Indicator::Events { errors, total } => Indicator::Events {
-                errors: normalize(errors, Role::Errors)?,
-                total: normalize(total, Role::Total)?,
-            },
-            Indicator::Ratio(ratio) => Indicator::Ratio(normalize(ratio, Role::Ratio)?),
-        };
-        findings.inputs.traffic = traffic_selectors(&written, &indicator);
+        for (_, query) in indicator.queries_mut() {
+            fill_absent_operands(query, options, &mut findings)?;
+        }
+        if model::time::parse_duration(window).is_ok_and(|window_ms| window_ms == COUNTED_WINDOW) {
+            for (_, query) in indicator.queries_mut() {
+                findings.inputs.skip_series_without_buckets(query, options)?;
+            }
+        }
         Ok((indicator, findings))
+    }
+}
+
+impl Findings {
+    /// Notes what the queries read, before further rewrites add selectors.
+    fn note_selectors(&mut self, written: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
+        for (key, query) in unguarded.queries() {
+            self.selectors.extend(distinct(query.selectors()).into_iter().map(|selector| (key, selector)));
+        }
+
+        let (errors, total) = match unguarded {
+            Indicator::Events { errors, total } => {
+                self.is_total_filtered = is_filtered(total);
+                (errors, total)
+            }
+            Indicator::Ratio(ratio) => (ratio, ratio),
+        };
+        self.error_counters = counters(errors).into_iter().cloned().collect();
+        self.inputs.traffic = traffic_selectors(written, unguarded);
+        self.inputs.grouped_query =
+            (!self.inputs.traffic.is_empty() && is_grouped(total)).then(|| total.clone());
     }
 }
 

@@ -1,44 +1,112 @@
 //! The series without which the result of an SLO's queries says nothing about its service.
 
 use promql::ast::{BinaryOp, Selector};
-use promql::{Expr, ExprKind};
+use promql::{Expr, ExprKind, ParseOptions};
 
 use super::MINUTE;
-use super::counting::presence;
-use super::indicator::{Indicator, distinct};
+use super::buckets::{BOUND_LABEL, Bucket};
+use super::counting::{COUNTED_WINDOW, over_time, presence};
+use super::groups::groups_with;
+use super::indicator::{Indicator, distinct, parse};
 
 /// How far back a series must have a sample to exist at the start of a window, ms.
 const LOOKBACK: i64 = 5 * MINUTE;
-/// Each condition of a page has a window up to this long, ms. Longer ones keep their ratio, so that an outage still pages.
-const MAX_WITHHELD_WINDOW: i64 = 30 * MINUTE;
 
 #[derive(Debug, Default)]
 pub(super) struct Inputs {
     /// One of these has samples as long as the service reports, even if it is idle. Empty if no selector shows that.
     pub(super) traffic: Vec<Selector>,
-    /// For each operand of good events that reads buckets, their selectors.
-    pub(super) buckets: Vec<Vec<Selector>>,
+    /// The query that reads them, if its result has labels.
+    pub(super) grouped_query: Option<Expr>,
+    /// For each operand of good events that reads buckets, these buckets.
+    pub(super) buckets: Vec<Vec<Bucket>>,
 }
 
 impl Inputs {
     /// An expression that is 1, without labels, if they have samples in the range. `None` if that cannot be determined.
     pub(super) fn presence(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
-        let mut tests = vec![presence(&self.traffic, range_ms, offset_ms)?];
-        tests.extend(self.buckets.iter().filter_map(|buckets| presence(buckets, range_ms, offset_ms)));
+        let reports = |selector| format!("group({})", self.reporting_series(selector, range_ms, offset_ms));
+        let traffic: Vec<String> = self.traffic.iter().map(reports).collect();
+        let mut tests = vec![(!traffic.is_empty()).then(|| format!("({})", traffic.join(" or ")))?];
+        tests.extend(self.bounds().filter_map(|bounds| presence(&bounds, range_ms, offset_ms)));
         Some(format!("({})", tests.join(" and ")))
+    }
+
+    /// An expression with the labels of the groups that have samples in the range. `None` without groups.
+    pub(super) fn reporting_groups(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+        let reporting = |selector: &Selector| Some(self.reporting_series(selector, range_ms, offset_ms));
+        groups_with(self.grouped_query.as_ref()?, &reporting)
+    }
+
+    fn reporting_series(&self, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
+        let series = over_time("present_over_time", selector, range_ms, offset_ms);
+        self.having_buckets(&series, selector).unwrap_or(series)
+    }
+
+    /// For each operand that reads buckets, their selectors.
+    pub(super) fn bounds(&self) -> impl Iterator<Item = Vec<Selector>> {
+        self.buckets.iter().map(|buckets| buckets.iter().flat_map(|bucket| bucket.bounds.clone()).collect())
+    }
+
+    /// An expression for the series that lack a `selected` bucket.
+    fn lacking_series(&self, selected: impl Fn(&Bucket) -> bool) -> Option<String> {
+        let buckets = self.buckets.iter().flatten().filter(|bucket| selected(bucket));
+        let series: Vec<String> = buckets.map(Bucket::lacking_series).collect();
+        (!series.is_empty()).then(|| format!("({})", series.join(" or ")))
+    }
+
+    /// An expression that is 1 for each group in which a series lacks a bucket, without labels if the group is not known.
+    pub(super) fn groups_lacking_buckets(&self) -> Option<String> {
+        let lacking = |selector: &Selector| self.lacking_series(|bucket| bucket.applies_to(selector));
+        match self.grouped_query.as_ref().and_then(|query| groups_with(query, &lacking)) {
+            Some(groups) => Some(format!("group without ({BOUND_LABEL}) ({groups})")),
+            None => Some(format!("group({})", self.lacking_series(|_| true)?)),
+        }
+    }
+
+    /// `series`, an expression over `selector`, without those that lack a bucket. `None` if they need none.
+    fn having_buckets(&self, series: &str, selector: &Selector) -> Option<String> {
+        let lacking = self.lacking_series(|bucket| bucket.applies_to(selector))?;
+        Some(format!("({series} unless ignoring ({BOUND_LABEL}) {lacking})"))
+    }
+
+    /// Leaves the series that lack a bucket out of a query for the counted window.
+    pub(super) fn skip_series_without_buckets(
+        &self,
+        query: &mut Expr,
+        options: &ParseOptions,
+    ) -> Result<(), String> {
+        let replacement = query.children().into_iter().find_map(|argument| match &argument.kind {
+            ExprKind::Matrix(matrix) => self.having_buckets(&query.to_string(), &matrix.selector),
+            _ => None,
+        });
+        if let Some(replacement) = replacement {
+            *query = parse(&replacement, options)?;
+            return Ok(());
+        }
+        query
+            .children_mut()
+            .into_iter()
+            .try_for_each(|child| self.skip_series_without_buckets(child, options))
     }
 
     /// `expr` over a window, but without a result if a bucket is missing in it: the events of that time are unknown, not bad.
     pub(super) fn where_buckets_exist(&self, mut expr: String, window_ms: i64) -> String {
-        for buckets in &self.buckets {
-            if let Some(exists) = presence(buckets, window_ms, 0) {
+        for bounds in self.bounds() {
+            if let Some(exists) = presence(&bounds, window_ms, 0) {
                 expr = format!("({expr}) and on () {exists}");
             }
-            if window_ms <= MAX_WITHHELD_WINDOW
-                && let Some(reported) = presence(&self.traffic, LOOKBACK, window_ms)
-                && let Some(existed) = presence(buckets, LOOKBACK, window_ms)
+            if let Some(reported) = presence(&self.traffic, LOOKBACK, window_ms)
+                && let Some(existed) = presence(&bounds, LOOKBACK, window_ms)
             {
                 expr = format!("({expr}) unless on () ({reported} unless {existed})");
+            }
+        }
+
+        // The counted window skips single series instead.
+        if window_ms > COUNTED_WINDOW {
+            for bucket in self.buckets.iter().flatten() {
+                expr = format!("({expr}) unless on () {}", bucket.incomplete_series(window_ms));
             }
         }
         expr

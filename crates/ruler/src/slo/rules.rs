@@ -5,26 +5,42 @@
 use std::sync::Arc;
 
 use model::Labels;
+use model::scope::{REGION_LABEL, SOURCE_REGION_LABEL};
 use promql::{Expr, ParseOptions};
 
-use super::counting::{COUNTED_WINDOW, exact_rates, presence, selector_text};
-use super::indicator::{Findings, Indicator, distinct, parse_query};
-use super::{HOUR, History, MINUTE, SLO_ID_LABEL, Slo, Texts};
+use super::counting::{COUNTED_WINDOW, exact_rates, pending_rates, presence, selector_text};
+use super::expiry::count_series;
+use super::filters::label_list;
+use super::indicator::{Findings, Indicator, parse_query};
+use super::inputs::Inputs;
+use super::operands::OPERAND_LABEL;
+use super::{DAY, HOUR, History, MINUTE, SLO_ID_LABEL, Slo, Texts};
 use crate::{Defaults, Group, GroupSpec, RuleFile, RuleScope, RuleSpec};
 
 pub(super) const ERRORS: &str = "slo:sli_errors:rate5m";
 pub(super) const EVENTS: &str = "slo:sli_events:rate5m";
+/// What the next four minutes will add to their sums for the events until now.
+pub(super) const PENDING_ERRORS: &str = "slo:sli_errors_pending:rate5m";
+pub(super) const PENDING_EVENTS: &str = "slo:sli_events_pending:rate5m";
 /// Identifies the queries that the samples of the same time are from.
 pub(super) const REVISION: &str = "slo:sli_revision:hash";
 /// Followed by the window.
 pub(super) const RATIO: &str = "slo:sli_error:ratio_rate";
 pub(super) const ABSENT: &str = "slo:sli_absent:bool";
+pub(super) const GROUP_ABSENT: &str = "slo:group_absent:info";
 pub(super) const INVALID: &str = "slo:sli_invalid:info";
 pub(super) const SELECTOR_ABSENT: &str = "slo:selector_absent:info";
+pub(super) const SELECTOR_SERIES: &str = "slo:selector_series:count";
 pub(super) const COVERAGE: &str = "slo:period_coverage:ratio";
 pub(super) const SHORT_WINDOWS: [&str; 3] = ["5m", "30m", "1h"];
 pub(super) const LONG_WINDOWS: [&str; 4] = ["2h", "6h", "1d", "3d"];
 
+/// The labels of [`SELECTOR_ABSENT`] and [`SELECTOR_SERIES`].
+pub(super) const QUERY_LABEL: &str = "sloth_query";
+pub(super) const SELECTOR_LABEL: &str = "sloth_selector";
+
+/// How long a group without data is missed, unless its SLO sets another time, ms. It may have ended for good.
+pub(super) const GROUP_TIMEOUT: i64 = DAY;
 /// A service without a sample in this time has no data, unless its SLO sets another one, ms.
 pub(super) const NO_DATA_WINDOW: i64 = 5 * MINUTE;
 /// Every evaluation reads this far back to bridge a gap, ms. Longer gaps are left to [`History`].
@@ -68,6 +84,7 @@ impl Slo {
         let mut recorder = Recorder {
             slo: self,
             findings: &findings,
+            scope,
             own: self.matchers(scope),
             revision: self.revision(options)?,
             rules: Vec::new(),
@@ -76,11 +93,13 @@ impl Slo {
         recorder.record_windows(options)?;
         recorder.record_budget();
         recorder.record_constants();
-        recorder.record_absence(&indicator);
+        recorder.record_absence();
+        recorder.record_selectors();
         recorder.record_validity();
 
+        let alerts = self.alerting_rules(&recorder);
         let mut rules = recorder.rules;
-        rules.extend(self.alerting_rules(scope, &findings.inputs));
+        rules.extend(alerts);
         Ok(GroupSpec { name: format!("sloth-slo-{}", self.id()), rules, ..GroupSpec::default() })
     }
 
@@ -103,16 +122,22 @@ impl Slo {
     }
 }
 
-/// Collects the recording rules of an SLO.
-struct Recorder<'s> {
+/// Collects the recording rules of an SLO, and writes expressions over their series.
+pub(super) struct Recorder<'s> {
     slo: &'s Slo,
     findings: &'s Findings,
-    own: String,
+    scope: RuleScope,
+    /// The matchers of its series.
+    pub(super) own: String,
     revision: u64,
     rules: Vec<RuleSpec>,
 }
 
 impl Recorder<'_> {
+    pub(super) fn inputs(&self) -> &Inputs {
+        &self.findings.inputs
+    }
+
     fn record(&mut self, name: &str, expr: String, more: &[(&str, &str)]) {
         let slo = self.slo;
         let mut labels = slo.labels.clone();
@@ -140,6 +165,64 @@ impl Recorder<'_> {
         format!("({} unless on () {REVISION}{{{}}} != {})", self.latest(name), self.own, self.revision)
     }
 
+    /// The labels that its series have in addition to those of a group.
+    pub(super) fn own_labels(&self) -> String {
+        let generated = [SLO_ID_LABEL, "sloth_service", "sloth_slo", "sloth_window"].map(str::to_owned);
+        label_list(self.slo.labels.keys().chain(&generated))
+    }
+
+    /// `expr`, over its own series or those of the service, with only the labels that its groups are recorded with.
+    fn by_group(&self, expr: &str) -> String {
+        let own = self.own_labels();
+        if self.scope == RuleScope::Local {
+            return format!("max without ({own}) ({expr})");
+        }
+        let renamed =
+            format!(r#"label_replace({expr}, "{SOURCE_REGION_LABEL}", "$1", "{REGION_LABEL}", "(.+)")"#);
+        format!("max without ({own}, {REGION_LABEL}) ({renamed})")
+    }
+
+    /// A series that has a value for each group that is counted.
+    fn counted_groups(&self) -> String {
+        match self.slo.indicator {
+            Indicator::Events { .. } => self.counted(EVENTS),
+            Indicator::Ratio(_) => self.counted(&format!("{RATIO}5m")),
+        }
+    }
+
+    /// The error ratio of a window, from what is recorded. The subqueries weight each minute equally, however often it was.
+    fn recorded_ratio(&self, window: &str) -> String {
+        if matches!(self.slo.indicator, Indicator::Ratio(_)) {
+            return format!("avg_over_time({}[{window}:1m])", self.counted_groups());
+        }
+
+        let at_last_minute = |name| format!("last_over_time({}[1m:1m])", self.counted(name));
+        let sum = |name, pending| {
+            let minutes = format!("sum_over_time({}[{window}:1m])", self.counted(name));
+            // The backfill records nothing as pending, so the present takes its place in the first minute.
+            let first = format!("{} unless on () {}", self.counted(pending), at_last_minute(PENDING_EVENTS));
+            let pending = format!("{} or {first}", at_last_minute(pending));
+            let pending = format!(r#"label_replace({pending}, "{OPERAND_LABEL}", "pending", "", "")"#);
+            format!("sum without ({OPERAND_LABEL}) ({minutes} or {pending})")
+        };
+        ratio(&sum(ERRORS, PENDING_ERRORS), &sum(EVENTS, PENDING_EVENTS))
+    }
+
+    fn no_data_window(&self) -> i64 {
+        self.slo.no_data.as_ref().map_or(NO_DATA_WINDOW, |alert| alert.window)
+    }
+
+    /// An expression that is 1 for each group that was counted recently and has no samples in the range. `None` if no group is
+    /// ever missed.
+    pub(super) fn missing_groups(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+        let timeout = self.slo.no_data.as_ref().map_or(GROUP_TIMEOUT, |alert| alert.group_timeout);
+        let reporting = self.inputs().reporting_groups(range_ms, offset_ms).filter(|_| timeout > 0)?;
+        let recently = model::time::format_duration(self.no_data_window().saturating_add(timeout));
+        let known = self.by_group(&format!("present_over_time({}[{recently}:1m])", self.counted_groups()));
+        // A series without labels is from a guard, and no group.
+        Some(format!("({known} unless {} unless vector(1))", self.by_group(&reporting)))
+    }
+
     /// Below this, the ratio of the period is impossible.
     fn lowest_ratio(&self) -> f64 {
         -RATIO_TOLERANCE * self.slo.budget()
@@ -147,9 +230,15 @@ impl Recorder<'_> {
 
     fn record_counts(&mut self, indicator: &Indicator<Expr>, options: &ParseOptions) -> Result<(), String> {
         if let Indicator::Events { errors, total } = indicator {
-            for (name, query) in [(EVENTS, total), (ERRORS, errors)] {
-                let rates = exact_rates(query, MAX_GAP, options)?;
-                self.record(name, self.findings.inputs.where_buckets_exist(rates, COUNTED_WINDOW), &[]);
+            for (name, pending, query) in [(EVENTS, PENDING_EVENTS, total), (ERRORS, PENDING_ERRORS, errors)]
+            {
+                let rates = [
+                    (name, exact_rates(query, MAX_GAP, options)?),
+                    (pending, pending_rates(query, options)?),
+                ];
+                for (name, rates) in rates {
+                    self.record(name, self.inputs().where_buckets_exist(rates, COUNTED_WINDOW), &[]);
+                }
             }
         }
         self.record(REVISION, format!("vector({})", self.revision), &[]);
@@ -163,7 +252,11 @@ impl Recorder<'_> {
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
             let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
-            let expr = self.findings.inputs.where_buckets_exist(expr, window_ms);
+            let mut expr = self.inputs().where_buckets_exist(expr, window_ms);
+            // A window that reaches back to before a bucket existed has the ratio of the time that could be counted.
+            if window_ms > COUNTED_WINDOW && !self.inputs().buckets.is_empty() {
+                expr = format!("{} or {}", self.by_group(&expr), self.by_group(&self.recorded_ratio(window)));
+            }
             self.record(&format!("{RATIO}{window}"), expr, &[("sloth_window", window)]);
         }
         Ok(())
@@ -171,18 +264,8 @@ impl Recorder<'_> {
 
     fn record_budget(&mut self) {
         let period = self.slo.period.window();
-        // The subqueries weight each minute equally, however often it was recorded.
-        let (of_period, data) = match self.slo.indicator {
-            Indicator::Events { .. } => {
-                let sum = |name| format!("sum_over_time({}[{period}:1m])", self.counted(name));
-                (ratio(&sum(ERRORS), &sum(EVENTS)), self.counted(EVENTS))
-            }
-            Indicator::Ratio(_) => {
-                let ratios = self.counted(&format!("{RATIO}5m"));
-                (format!("avg_over_time({ratios}[{period}:1m])"), ratios)
-            }
-        };
-        self.record(&format!("{RATIO}{period}"), of_period, &[("sloth_window", &period)]);
+        self.record(&format!("{RATIO}{period}"), self.recorded_ratio(&period), &[("sloth_window", &period)]);
+        let data = self.counted_groups();
         let hours = self.slo.period.ms() / HOUR;
         self.record(
             COVERAGE,
@@ -213,18 +296,22 @@ impl Recorder<'_> {
         self.record("sloth_slo_info", "vector(1)".into(), &info);
     }
 
-    /// These read no recorded series, so they hold however long ago the service was last seen.
-    fn record_absence(&mut self, indicator: &Indicator<Expr>) {
-        let window = self.slo.no_data.as_ref().map_or(NO_DATA_WINDOW, |alert| alert.window);
-        if let Some(present) = self.findings.inputs.presence(window, 0) {
+    fn record_absence(&mut self) {
+        // This reads no recorded series, so it holds however long ago the service was last seen.
+        if let Some(present) = self.inputs().presence(self.no_data_window(), 0) {
             self.record(ABSENT, format!("0 * {present} or vector(1)"), &[]);
         }
+        if let Some(missing) = self.missing_groups(self.no_data_window(), 0) {
+            self.record(GROUP_ABSENT, missing, &[]);
+        }
+    }
 
-        for (key, query) in indicator.queries() {
-            for selector in distinct(query.selectors()) {
-                let text = selector_text(&selector);
-                let Some(present) = presence(&[selector], window, 0) else { continue };
-                let labels = [("sloth_query", key), ("sloth_selector", &text)];
+    fn record_selectors(&mut self) {
+        for (key, selector) in &self.findings.selectors {
+            let text = selector_text(selector);
+            let labels = [(QUERY_LABEL, *key), (SELECTOR_LABEL, &text)];
+            self.record(SELECTOR_SERIES, count_series(&text, COUNTED_WINDOW), &labels);
+            if let Some(present) = presence(std::slice::from_ref(selector), self.no_data_window(), 0) {
                 self.record(SELECTOR_ABSENT, format!("vector(1) unless {present}"), &labels);
             }
         }
@@ -244,6 +331,21 @@ impl Recorder<'_> {
         if matches!(self.slo.indicator, Indicator::Events { .. }) && !self.findings.is_total_filtered {
             let unmatched = format!("group({} > 0 unless {})", self.latest(ERRORS), self.latest(EVENTS));
             self.record(INVALID, unmatched, &[("sloth_problem", "unmatched_errors")]);
+        }
+
+        // Without any data, its own alert says so.
+        let with_data = format!("unless on () {ABSENT}{{{}}} == 1", self.own);
+        if let Some(lacking) = self.inputs().groups_lacking_buckets() {
+            self.record(INVALID, format!("{lacking} {with_data}"), &[("sloth_problem", "missing_bucket")]);
+        }
+        if !self.findings.absent_subtrahends.is_empty() {
+            let errors = match self.slo.indicator {
+                Indicator::Events { .. } => self.latest(ERRORS),
+                Indicator::Ratio(_) => self.latest_ratio("5m"),
+            };
+            let absent = self.findings.absent_subtrahends.join(" or ");
+            let uncounted = format!("({absent}) unless on () {errors} {with_data}");
+            self.record(INVALID, uncounted, &[("sloth_problem", "missing_good_events")]);
         }
     }
 }

@@ -1,0 +1,273 @@
+//! Data that is missing in part: of one group, one bucket or one operand, or because it has expired.
+
+use super::*;
+
+const FAILED_BY_JOB: &str = r#"sum by (job) (rate(requests{code="500"}[W]))"#;
+const TOTAL_BY_JOB: &str = "sum by (job) (rate(requests[W]))";
+
+fn raw(ratio: &str) -> Group {
+    group_of(&json!({"raw": {"error_ratio_query": ratio}}))
+}
+
+/// The names of the firing pages, with their jobs.
+fn pages(memory: &Memory, group: &Group, states: &mut Vec<RuleState>, minute: i64) -> Vec<String> {
+    let firing = memory.run(group, states, START + minute * MINUTE, is_quick);
+    firing.into_keys().filter(|alert| alert.contains(" page")).collect()
+}
+
+/// The job `dead` fails for ten minutes and disappears. `idle` has traffic at first, and `busy` always.
+fn three_jobs() -> Memory {
+    let memory = Memory::default();
+    memory.scrape("requests{job='dead', pod='a', code='200'}", 0..10, 60.0);
+    memory.scrape("requests{job='dead', pod='a', code='500'}", 0..10, 40.0);
+    memory.scrape("requests{job='busy', pod='b', code='200'}", 0..45, 100.0);
+    memory.scrape("requests{job='idle', pod='c', code='200'}", 0..10, 100.0);
+    memory.scrape("requests{job='idle', pod='d', code='200'}", 10..45, 0.0);
+    for (pod, job) in [("a", "dead"), ("b", "busy"), ("c", "idle"), ("d", "idle")] {
+        memory.scrape(&format!("owner{{pod='{pod}', job='{job}'}}"), 0..45, 0.0);
+    }
+    memory
+}
+
+#[test]
+fn a_group_that_dies_pages_and_keeps_its_burn_rate_alert_until_the_timeout() {
+    let joined = |query: &str| {
+        format!("sum by (job) (sum by (pod) (rate({query}[W])) * on (pod) group_left (job) (owner + 1))")
+    };
+    let of_events =
+        |errors: &str, total: &str| json!({"events": {"error_query": errors, "total_query": total}});
+    for sli in [
+        of_events(FAILED_BY_JOB, TOTAL_BY_JOB),
+        of_events(FAILED_BY_JOB, &format!("{TOTAL_BY_JOB} > 0.1")),
+        of_events(&joined("requests{code='500'}"), &joined("requests")),
+        json!({"raw": {"error_ratio_query": format!("{FAILED_BY_JOB} / {TOTAL_BY_JOB} or vector(0)")}}),
+    ] {
+        let alerting = json!({
+            "name": "Burn",
+            "labels": {"job": "{{ $labels.job }}"},
+            "ticket_alert": {"disable": true},
+            "no_data_alert": {"group_timeout": "10m"},
+        });
+        let (memory, group) = (three_jobs(), group_with_alerting(&sli, &alerting));
+        let mut states = Vec::new();
+
+        for minute in 9..24 {
+            let wanted = &["Burn page dead", "SLOMetricAbsent page dead"][..if minute < 17 { 1 } else { 2 }];
+            assert_eq!(pages(&memory, &group, &mut states, minute), wanted, "minute {minute}: {sli}");
+        }
+        let firing = memory.run(&group, &mut states, START + 24 * MINUTE, is_quick);
+        let summary = firing["SLOMetricAbsent page dead"].get("summary").unwrap();
+        assert!(summary.starts_with("The SLO slo of shop job=dead has no data"), "{summary}");
+        assert_eq!(pages(&memory, &group, &mut states, 44), [""; 0], "{sli}");
+    }
+}
+
+#[test]
+fn a_group_is_not_missed_after_it_returns_is_excluded_or_may_disappear() {
+    let sli = json!({"events": {"error_query": FAILED_BY_JOB, "total_query": TOTAL_BY_JOB}});
+    let after_its_death = |later: &Group, returns: bool| {
+        let (memory, mut states) = (three_jobs(), Vec::new());
+        pages(&memory, &group_of(&sli), &mut states, 9);
+        if returns {
+            memory.scrape("requests{job='dead', pod='new', code='200'}", 41..45, 0.0);
+        }
+        states.clear();
+        pages(&memory, later, &mut states, 40);
+        pages(&memory, later, &mut states, 44)
+    };
+
+    assert_eq!(after_its_death(&group_of(&sli), false), ["SLOMetricAbsent page dead"]);
+    assert_eq!(after_its_death(&group_of(&sli), true), [""; 0]);
+    let excluded = events(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
+    assert_eq!(after_its_death(&excluded, false), [""; 0]);
+    let alerting = json!({"name": "Burn", "no_data_alert": {"group_timeout": "0s"}});
+    assert_eq!(after_its_death(&group_with_alerting(&sli, &alerting), false), [""; 0]);
+}
+
+#[test]
+fn a_series_without_the_bucket_is_flagged_and_neither_good_nor_bad() {
+    let (count, bucket) = ("rate(latency_count[W])", "rate(latency_bucket{le='0.3'}[W])");
+    for (sum, job) in [("sum by (job)", " b"), ("sum", "")] {
+        for errors in [
+            format!("{sum} ({count}) - {sum} ({bucket})"),
+            format!("{sum} ({count} - ignoring (le) {bucket})"),
+        ] {
+            let memory = Memory::default();
+            memory.scrape("latency_count{job='a'}", 0..30, 1_000.0);
+            memory.scrape("latency_bucket{job='a', le='0.3'}", 0..30, 999.0);
+            memory.scrape("latency_count{job='b'}", 0..30, 1_000.0);
+            let group = events(&errors, &format!("{sum} ({count})"));
+            let mut states = Vec::new();
+
+            memory.run(&group, &mut states, START + 10 * MINUTE, |_| true);
+            let end = START + 25 * MINUTE;
+            let firing = memory.run(&group, &mut states, end, |_| true);
+            assert_eq!(Vec::from_iter(firing.into_keys()), [format!("SLOIndicatorInvalid ticket{job}")]);
+
+            let ratios = "{__name__=~'slo:sli_error:ratio_rate5m|slo:sli_error:ratio_rate3d|slo:sli_error:ratio_rate1w'}";
+            let ratios = memory.instant(ratios, end);
+            assert_eq!(ratios.len(), 3, "{errors}");
+            assert!(ratios.iter().all(|ratio| (ratio.value.float() - 0.001).abs() < 1e-9), "{errors}");
+        }
+    }
+}
+
+#[test]
+fn a_failing_group_that_loses_its_bucket_stays_paged() {
+    let memory = Memory::default();
+    for (job, until, good) in [("a", 30, 100.0), ("b", 10, 50.0)] {
+        memory.scrape(&format!("latency_count{{job='{job}'}}"), 0..30, 100.0);
+        memory.scrape(&format!("latency_bucket{{job='{job}', le='0.3'}}"), 0..until, good);
+    }
+    let total = "sum by (job) (rate(latency_count[W]))";
+    let group = events(&format!("{total} - sum by (job) (rate(latency_bucket{{le='0.3'}}[W]))"), total);
+    let mut states = Vec::new();
+
+    for minute in 9..20 {
+        assert!(pages(&memory, &group, &mut states, minute).contains(&"Burn page b".to_owned()), "{minute}");
+    }
+    assert_eq!(pages(&memory, &group, &mut states, 20), ["Burn page b", "SLOMetricAbsent page b"]);
+}
+
+#[test]
+fn a_new_bucket_raises_no_window() {
+    let bucket = "sum(rate(latency_bucket{le='0.3'}[W]))";
+    let count = "sum(rate(latency_count[W]))";
+    for group in [
+        events(&format!("{count} - {bucket}"), count),
+        events(&format!("{TOTAL} - {bucket}"), TOTAL),
+        raw(&format!("1 - {bucket} / {count}")),
+    ] {
+        let memory = Memory::default();
+        for all in ["latency_count", "latency_bucket{le='+Inf'}", "requests"] {
+            memory.scrape(all, 0..100, 1_000.0);
+        }
+        memory.scrape("latency_bucket{le='0.3'}", 60..100, 999.0);
+        memory.recount(&group, START + 79 * MINUTE);
+
+        assert!(memory.run(&group, &mut Vec::new(), START + 80 * MINUTE, |_| true).is_empty());
+        for window in ["30m", "1h", "6h", "3d"] {
+            assert_eq!(memory.ratio(&group, window, 80), Some(0.001), "{window}: {}", group.rules[0].expr);
+        }
+    }
+}
+
+#[test]
+fn either_of_two_alternative_buckets_is_enough() {
+    let memory = Memory::default();
+    for (pod, bound) in [("old", "0.5"), ("new", "0.512")] {
+        memory.scrape(&format!("latency_count{{pod='{pod}'}}"), 0..10, 10.0);
+        memory.scrape(&format!("latency_bucket{{pod='{pod}', le='{bound}'}}"), 0..10, 9.0);
+    }
+    let total = "sum(rate(latency_count[W]))";
+    let good = "sum(rate(latency_bucket{le='0.5'}[W]) or rate(latency_bucket{le='0.512'}[W]))";
+
+    assert_eq!(memory.ratio(&events(&format!("{total} - {good}"), total), "5m", 9), Some(0.1));
+}
+
+#[test]
+fn a_filtered_operand_without_series_hides_no_outage() {
+    let memory = Memory::default();
+    for series in ["route='api', code='500'", "route='api', code='503'", "route='health', code='500'"] {
+        memory.scrape(&format!("requests{{{series}}}"), 0..10, 300.0);
+    }
+    memory.scrape("enabled{route='api'}", 0..10, 0.0);
+    memory.scrape("up", 0..10, 0.0);
+    let good = "rate(requests{code='200'}[W])";
+    let [all_by_route, good_by_route] =
+        ["rate(requests[W])", good].map(|rate| format!("sum by (route) ({rate})"));
+    let join = "* on (route) group_left () (enabled + 1)";
+
+    for (errors, ratio) in [
+        (format!("{TOTAL} - (sum({good}) and on () vector(1))"), 1.0),
+        (format!("{TOTAL} - (sum({good}) > 0)"), 1.0),
+        (format!("{TOTAL} - sum({good} {join})"), 1.0),
+        (format!("{TOTAL} - sum(topk(5, {good}))"), 1.0),
+        (format!("{TOTAL} - sum({good} * on (route) (enabled + 1))"), 1.0),
+        // Only for the route that the operand is about.
+        (format!("sum({all_by_route} - {good_by_route} {join})"), 0.666_667),
+        (format!("sum({all_by_route} - ({good_by_route} unless on (route) enabled))"), 0.333_333),
+        (format!("sum({all_by_route} - rate(good{{route='api'}}[W]))"), 0.666_667),
+        (format!("sum(rate(timeouts[W]) {join}) + sum(rate(requests[W]) {join})"), 0.666_667),
+        // These filters would not pass any good events either.
+        (format!("{TOTAL} - (sum({good}) and on () vector(0) > 1)"), 0.0),
+        (format!("{TOTAL} - (sum({good}) > 100)"), 0.0),
+    ] {
+        assert_eq!(memory.ratio(&events(&errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+    }
+
+    let slices = "count_over_time(vector(1)[W:1m])";
+    for group in [
+        raw(&format!("1 - sum({good} {join}) / {TOTAL}")),
+        raw(&format!("max(1 - {good_by_route} / on (route) {all_by_route})")),
+        events(&format!("{slices} - count_over_time((max(up) == 1)[W:1m])"), slices),
+    ] {
+        assert_eq!(memory.ratio(&group, "5m", 9), Some(1.0), "{}", group.rules[0].expr);
+    }
+}
+
+#[test]
+fn good_events_without_series_that_cannot_be_counted_as_zero_are_flagged() {
+    let errors = format!("{TOTAL} - sum(rate(good[W]) * on (cache) group_left () enabled)");
+    for (has_good_events, wanted) in [(false, &["SLOIndicatorInvalid ticket"][..]), (true, &[])] {
+        let memory = Memory::default();
+        memory.scrape("requests", 0..30, 10.0);
+        memory.scrape("good", 0..if has_good_events { 30 } else { 0 }, 10.0);
+        let (group, mut states) = (events(&errors, TOTAL), Vec::new());
+
+        memory.run(&group, &mut states, START + 10 * MINUTE, is_quick);
+        let firing = memory.run(&group, &mut states, START + 25 * MINUTE, is_quick);
+        assert_eq!(Vec::from_iter(firing.into_keys()), wanted);
+    }
+}
+
+#[test]
+fn after_an_edit_the_time_of_expired_errors_leaves_the_budget() {
+    let first = events("sum(rate(failures[W]))", TOTAL);
+    let mistyped = events("sum(rate(failure[W]))", TOTAL);
+    let edited = events("sum(rate(failures{kind!='c'}[W]))", TOTAL);
+    let end = START + 119 * MINUTE;
+    for expired in ["failures", "failures{kind='a'}"] {
+        for edits in [&[&edited][..], &[&mistyped, &edited]] {
+            let memory = Memory::default();
+            memory.scrape("requests", 0..120, 100.0);
+            memory.scrape("failures{kind='a'}", 20..120, 9.0);
+            memory.scrape("failures{kind='b'}", 20..120, 1.0);
+            memory.recount(&first, end);
+
+            memory.expire(expired, START + HOUR);
+            // The second time is the regular check.
+            for group in edits.iter().chain([&&edited]) {
+                memory.recount(group, end);
+            }
+            memory.assert_error_ratio(&edited, end, 0.1, expired);
+        }
+    }
+}
+
+#[test]
+fn a_corrected_query_may_find_no_errors() {
+    let memory = Memory::default();
+    memory.scrape("requests{code='200'}", 0..120, 90.0);
+    memory.scrape("requests{code='404'}", 0..120, 10.0);
+    let end = START + 119 * MINUTE;
+    memory.recount(&events("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
+
+    let corrected = events(FAILED, TOTAL);
+    memory.recount(&corrected, end);
+    memory.assert_error_ratio(&corrected, end, 0.0, "corrected");
+    assert!(!block_on(corrected.slo.as_ref().unwrap().has_other_revision(&memory, end)).unwrap());
+}
+
+#[test]
+fn errors_that_begin_at_midnight_have_expired_and_later_ones_are_new() {
+    for (first_minute, first_counted) in [(1_440, START + DAY + 10 * MINUTE), (1_460, START)] {
+        let memory = Memory::default();
+        memory.scrape("requests", 1_380..1_500, 100.0);
+        memory.scrape("failures", first_minute..1_500, 2.0);
+        let history = events("sum(rate(failures[W]))", TOTAL).slo.unwrap();
+
+        let range = TimeRange { after: START, until: START + DAY + HOUR };
+        assert_eq!(block_on(history.first_complete_time(&memory, range)).unwrap(), first_counted);
+    }
+}
