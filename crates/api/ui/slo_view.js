@@ -66,7 +66,7 @@ function budgetBar(entry) {
 /** @param {Entry} entry */
 function burnRateText({ burnRate, state }) {
   if (Number.isFinite(burnRate)) return `${formatValue(burnRate)}×`;
-  return state === "no data" ? "–" : "no traffic";
+  return state === "no data" || state === "invalid" ? "–" : "no traffic";
 }
 
 /** @param {Entry} entry */
