@@ -182,18 +182,18 @@ fn a_targets_own_replica_label_is_kept_on_servers_with_a_remote_store() -> Resul
 
     let archive = start(&binary, &dir.path().join("archive"), "")?;
     write(&archive, &[("archived", "0"), ("archived", "1"), ("both", "0"), ("both", "1")])?;
-    let replica = |name: &str| -> Result<Prometheus> {
+    let replica = |name: &str, is_filtered: bool| -> Result<Prometheus> {
         let config = format!(
             "global: {{external_labels: {{replica: '{name}'}}}}
-remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true}}]",
+remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external_labels: {is_filtered}}}]",
             archive.address
         );
-        let server = start(&binary, &dir.path().join(name), &config)?;
+        let server = start(&binary, &dir.path().join(format!("{name}-{is_filtered}")), &config)?;
         write(&server, &[("lag", "0"), ("lag", "1"), ("lag", "2"), ("plain", "")])?;
         write(&server, &[("both", "0"), ("both", "1"), ("both", "2")])?;
         Ok(server)
     };
-    let servers = [replica("0")?, replica("1")?];
+    let servers = [replica("0", true)?, replica("1", true)?];
     let frontend = standalone_frontend(dir.path(), &[pair(&servers[0], &servers[1])], &[])?;
 
     for (query, expected) in [
@@ -213,6 +213,13 @@ remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true}}]",
     // Each server reads one of these back from the archive, and removes its label.
     let (status, body) = frontend.get(&asking("sum(both)"))?;
     ensure!(status != 200 && body.contains("a name or value that no target uses"), "{status} {body}");
+
+    // These servers show the archive's labels as the series' own.
+    let servers = [replica("0", false)?, replica("1", false)?];
+    let frontend = standalone_frontend(dir.path(), &[pair(&servers[0], &servers[1])], &[])?;
+    for (query, expected) in [("sum(archived)", 20.0), ("sum(both)", 30.0), ("sum(plain)", 10.0)] {
+        ensure!(frontend.value(query, None)? == Some(expected), "{query}");
+    }
     Ok(())
 }
 

@@ -105,9 +105,12 @@ impl Session<'_> {
         // Prometheus looks up label names in its own storage only, which is cheap, and always warns of that.
         let store = Store { warnings: Some(Warnings::default()), ..self.store.clone() };
         let local = Session { store: &store, profile: Arc::clone(&self.profile), ..*self };
-        let has_own = !with_own.is_empty() && !local.stored_names(&with_own, range).await?.is_empty();
+        // That lookup misses the labels in a remote store, which each server of a pair would remove from other series.
+        let needs_list = self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
+        let may_have_own =
+            !with_own.is_empty() && (needs_list || !local.stored_names(&with_own, range).await?.is_empty());
 
-        let series = if has_own { self.series(matchers, range).await? } else { Vec::new() };
+        let series = if may_have_own { self.series(matchers, range).await? } else { Vec::new() };
         Ok(StoredLabels::new(replica, series))
     }
 }

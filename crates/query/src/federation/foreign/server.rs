@@ -50,6 +50,8 @@ pub(super) struct Profile {
     pub(super) replica_names: Vec<String>,
     /// Whether it reads other stores itself.
     pub(super) has_remote_read: bool,
+    /// Whether series from one of those keep their replica label.
+    pub(super) has_unfiltered_remote_read: bool,
 }
 
 impl Profile {
@@ -59,6 +61,7 @@ impl Profile {
             replica: Labels::empty(),
             replica_names: Vec::new(),
             has_remote_read: false,
+            has_unfiltered_remote_read: false,
         }
     }
 
@@ -152,7 +155,8 @@ impl Server {
             external: ExternalLabels(Some(shown)),
             replica: all.filtered(|name| self.is_replica_label(name)),
             replica_names: Vec::new(),
-            has_remote_read: yaml.lines().any(|line| line.starts_with("remote_read:")),
+            has_remote_read: remote_read_lines(&yaml).next().is_some(),
+            has_unfiltered_remote_read: has_unfiltered_remote_read(&yaml),
         }))
     }
 
@@ -239,6 +243,18 @@ impl Server {
         // The probes of the status report a server that does not respond.
         tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await.ok().flatten().unwrap_or_default()
     }
+}
+
+/// The section `remote_read` of a configuration, in the form in which Prometheus shows it.
+fn remote_read_lines(yaml: &str) -> impl Iterator<Item = &str> {
+    let following = yaml.lines().skip_while(|line| !line.starts_with("remote_read:")).skip(1);
+    following.take_while(|line| line.is_empty() || line.starts_with([' ', '-']))
+}
+
+/// Prometheus omits `filter_external_labels` where it is false.
+fn has_unfiltered_remote_read(yaml: &str) -> bool {
+    let count = |text: &str| remote_read_lines(yaml).filter(|line| line.contains(text)).count();
+    count("filter_external_labels: true") < count("- url:")
 }
 
 /// The response of a path of the status API.
