@@ -49,7 +49,7 @@ impl Slo {
         let mut rules: Vec<RuleSpec> =
             (0..SEVERITIES.len()).filter_map(|severity| self.burn_rate_rule(severity, recorder)).collect();
         if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.inputs().traffic.is_empty()) {
-            rules.push(self.no_data_rule(alert, recorder));
+            rules.extend(self.no_data_rules(alert, recorder));
         }
         rules.extend(self.invalid_rule(&recorder.own));
         rules
@@ -118,10 +118,30 @@ impl Slo {
         Some(rule)
     }
 
-    fn no_data_rule(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> RuleSpec {
-        let (own, inputs) = (&recorder.own, recorder.inputs());
+    /// The loss of all data pages. That of one group opens a ticket, because groups such as routes also vanish with a restart.
+    fn no_data_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
+        let own = &recorder.own;
+        let of_service = format!("{ABSENT}{{{own}}} == 1");
+        let mut rules = vec![self.no_data_rule(alert, [0, 1], recorder, of_service)];
+        if recorder.inputs().grouped_query.is_some() {
+            let mut rule = self.no_data_rule(alert, [1, 0], recorder, String::new());
+            // The alert may overwrite the labels in which groups differ.
+            rule.expr = format!("max without ({}) ({GROUP_ABSENT}{{{own}}})", added_labels(&rule));
+            rules.push(rule);
+        }
+        rules
+    }
+
+    fn no_data_rule(
+        &self,
+        alert: &NoDataAlert,
+        severities: [usize; 2],
+        recorder: &Recorder<'_>,
+        expr: String,
+    ) -> RuleSpec {
+        let inputs = recorder.inputs();
         let mut settings = alert.settings.clone();
-        if let Some(mut inherited) = self.routed_like([0, 1], &settings.name) {
+        if let Some(mut inherited) = self.routed_like(severities, &settings.name) {
             inherited.labels.extend(settings.labels);
             inherited.annotations.extend(settings.annotations);
             settings = inherited;
@@ -134,13 +154,8 @@ impl Slo {
             self.group_template(),
             literal(&selectors.join(" or "))
         );
-        let expr = format!("{ABSENT}{{{own}}} == 1");
-        let mut rule = self.alerting_rule(&settings, SEVERITIES[0], texts(&[("summary", &summary)]), expr);
-        if inputs.grouped_query.is_some() {
-            // The alert may overwrite the labels in which these differ.
-            let added = added_labels(&rule);
-            rule.expr = format!("max without ({added}) ({} or {GROUP_ABSENT}{{{own}}})", rule.expr);
-        }
+        let rule =
+            self.alerting_rule(&settings, SEVERITIES[severities[0]], texts(&[("summary", &summary)]), expr);
         RuleSpec { hold: alert.hold, ..rule }
     }
 

@@ -9,10 +9,13 @@ fn raw(ratio: &str) -> Group {
     group_of(&json!({"raw": {"error_ratio_query": ratio}}))
 }
 
-/// The names of the firing pages, with their jobs.
+/// The names of the firing pages and no-data alerts, with their jobs.
 fn pages(memory: &Memory, group: &Group, states: &mut Vec<RuleState>, minute: i64) -> Vec<String> {
     let firing = memory.run(group, states, START + minute * MINUTE, is_quick);
-    firing.into_keys().filter(|alert| alert.contains(" page")).collect()
+    firing
+        .into_keys()
+        .filter(|alert| alert.contains(" page") || alert.starts_with("SLOMetricAbsent"))
+        .collect()
 }
 
 /// The job `dead` fails for ten minutes and disappears. `idle` has traffic at first, and `busy` always.
@@ -76,7 +79,7 @@ fn a_group_is_not_missed_after_it_returns_is_excluded_or_may_disappear() {
         pages(&memory, later, &mut states, 44)
     };
 
-    assert_eq!(after_its_death(&group_of(&sli), false), ["SLOMetricAbsent page dead"]);
+    assert_eq!(after_its_death(&group_of(&sli), false), ["SLOMetricAbsent ticket dead"]);
     assert_eq!(after_its_death(&group_of(&sli), true), [""; 0]);
     let excluded = events(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
     assert_eq!(after_its_death(&excluded, false), [""; 0]);
@@ -126,7 +129,7 @@ fn a_failing_group_that_loses_its_bucket_stays_paged() {
     for minute in 9..20 {
         assert!(pages(&memory, &group, &mut states, minute).contains(&"Burn page b".to_owned()), "{minute}");
     }
-    assert_eq!(pages(&memory, &group, &mut states, 20), ["Burn page b", "SLOMetricAbsent page b"]);
+    assert_eq!(pages(&memory, &group, &mut states, 20), ["Burn page b", "SLOMetricAbsent ticket b"]);
 }
 
 #[test]
