@@ -83,6 +83,8 @@ pub(crate) struct Shared {
     pub(crate) places: FairSemaphore,
     /// Backfills of SLOs run one query at a time.
     pub(crate) backfill: tokio::sync::Mutex<()>,
+    /// Whether retention rules select series by their labels.
+    pub(crate) has_selective_retention: std::sync::atomic::AtomicBool,
     pub(crate) shutdown: CancellationToken,
 }
 

@@ -82,6 +82,7 @@ impl Manager {
     ) -> Self {
         let shared = Shared {
             places: FairSemaphore::new(settings.concurrency),
+            has_selective_retention: false.into(),
             settings,
             queries,
             sink,
@@ -164,6 +165,11 @@ impl Manager {
                 old.end_all().await;
             });
         }
+    }
+
+    /// Sets whether retention rules select series by their labels, so that the errors of an SLO may expire before its total.
+    pub fn set_selective_retention(&self, is_selective: bool) {
+        self.shared.has_selective_retention.store(is_selective, std::sync::atomic::Ordering::Relaxed);
     }
 
     fn start(&self, group: Group, state: GroupState) -> GroupTask {

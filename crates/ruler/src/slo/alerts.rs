@@ -66,9 +66,9 @@ impl Slo {
     }
 
     /// The labels and runbook of the first of `severities` that is enabled, for an alert that is to reach the same people.
-    fn routed_like(&self, severities: [usize; 2], name: &str) -> Option<AlertSettings> {
+    fn routed_like(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
         let (severity, alert) =
-            severities.into_iter().find_map(|severity| Some((severity, self.alerts[severity].as_ref()?)))?;
+            severities.iter().find_map(|&severity| Some((severity, self.alerts[severity].as_ref()?)))?;
         let mut labels = texts(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
         labels.extend(alert.labels.clone());
         let mut annotations = alert.annotations.clone();
@@ -122,9 +122,9 @@ impl Slo {
     fn no_data_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let own = &recorder.own;
         let of_service = format!("{ABSENT}{{{own}}} == 1");
-        let mut rules = vec![self.no_data_rule(alert, [0, 1], recorder, of_service)];
+        let mut rules = vec![self.no_data_rule(alert, &[0, 1], recorder, of_service)];
         if recorder.inputs().grouped_query.is_some() {
-            let mut rule = self.no_data_rule(alert, [1, 0], recorder, String::new());
+            let mut rule = self.no_data_rule(alert, &[1], recorder, String::new());
             // The alert may overwrite the labels in which groups differ.
             rule.expr = format!("max without ({}) ({GROUP_ABSENT}{{{own}}})", added_labels(&rule));
             rules.push(rule);
@@ -135,7 +135,7 @@ impl Slo {
     fn no_data_rule(
         &self,
         alert: &NoDataAlert,
-        severities: [usize; 2],
+        severities: &[usize],
         recorder: &Recorder<'_>,
         expr: String,
     ) -> RuleSpec {
@@ -160,7 +160,7 @@ impl Slo {
     }
 
     fn invalid_rule(&self, own: &str) -> Option<RuleSpec> {
-        let settings = self.routed_like([1, 0], INVALID_ALERT)?;
+        let settings = self.routed_like(&[1, 0], INVALID_ALERT)?;
         let problem = PROBLEMS
             .map(|(name, text)| {
                 format!(r#"{{{{ if eq $labels.sloth_problem "{name}" }}}}{text}{{{{ end }}}}"#)

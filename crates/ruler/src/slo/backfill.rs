@@ -54,6 +54,12 @@ impl Store for Cluster<'_> {
         self.running.queries.may_have_samples(&self.running.group.tenant, selectors, range)
     }
 
+    fn has_selective_retention(&self) -> bool {
+        // The retention of other regions is not known.
+        self.running.group.scope != crate::RuleScope::Local
+            || self.running.shared.has_selective_retention.load(Ordering::Relaxed)
+    }
+
     fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
         let empty = WriteBatch::new(self.running.group.tenant.clone());
         let mut batch = WriteBatch { backfill: true, origin: WriteOrigin::Rule, ..empty };

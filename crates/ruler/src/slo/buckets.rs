@@ -19,6 +19,10 @@ pub(super) struct Bucket {
     pub(super) bounds: Vec<Selector>,
     /// The series that count all events of the histogram.
     count: Selector,
+    /// Those of `count` whose events can be good. The others, such as failed requests, are bad whatever their latency.
+    eligible: Selector,
+    /// The `+Inf` buckets, which show that a series has buckets at all.
+    highest: Selector,
     /// Whether the query subtracts from `count`, so that both sides can leave a series out.
     is_subtracted_from_count: bool,
 }
@@ -69,10 +73,19 @@ impl Bucket {
         for matcher in highest.matchers.iter_mut().filter(|matcher| matcher.name() == BOUND_LABEL) {
             *matcher = Matcher::equal(BOUND_LABEL, "+Inf");
         }
+        let is_subtracted_from_count = count.is_some();
+        let count = of_series(count.unwrap_or(&highest));
+        let mut eligible = count.clone();
+        let of_good =
+            bound.matchers.iter().filter(|matcher| !is_name_or_bound(matcher) && !series.contains(matcher));
+        eligible.matchers.extend(of_good.cloned());
+
         Self {
             bounds: vec![of_series(bound)],
-            count: of_series(count.unwrap_or(&highest)),
-            is_subtracted_from_count: count.is_some(),
+            count,
+            eligible,
+            highest: of_series(&highest),
+            is_subtracted_from_count,
         }
     }
 
@@ -97,7 +110,21 @@ impl Bucket {
         };
         let at_start =
             lacks(&|selector| over_time("present_over_time", selector, COUNTED_WINDOW, COUNTED_WINDOW));
-        format!("({} or {at_start} or {})", lacks(&instant_text), self.incomplete_series(COUNTED_WINDOW))
+        let lacking =
+            format!("{} or {at_start} or {}", lacks(&instant_text), self.incomplete_series(COUNTED_WINDOW));
+        format!("(({lacking}) and ignoring ({BOUND_LABEL}) ({}))", self.series_needing_bucket())
+    }
+
+    /// An expression for the series whose events are unknown without the bucket.
+    fn series_needing_bucket(&self) -> String {
+        let recent = |selector| over_time("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
+        let samples = |bound| format!("{} > 1", over_time("count_over_time", bound, COUNTED_WINDOW, 0));
+        let bounds: Vec<String> = self.bounds.iter().map(samples).collect();
+
+        // If relabeling has given the buckets other labels than their counts, a count without a match proves nothing.
+        let unpaired =
+            format!("({}) unless ignoring ({BOUND_LABEL}) {}", bounds.join(" or "), recent(&self.count));
+        format!("{} unless on () ({unpaired}) or {}", recent(&self.eligible), recent(&self.highest))
     }
 }
 

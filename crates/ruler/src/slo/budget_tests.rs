@@ -54,6 +54,7 @@ fn events(errors: &str, total: &str) -> Group {
 #[derive(Default)]
 struct Memory {
     series: Mutex<BTreeMap<Labels, BTreeMap<i64, SampleValue>>>,
+    has_selective_retention: bool,
 }
 
 impl Memory {
@@ -226,6 +227,10 @@ impl Store for Memory {
                 && samples.keys().any(|time| range.contains(*time))
         });
         Box::pin(async move { Ok(found) })
+    }
+
+    fn has_selective_retention(&self) -> bool {
+        self.has_selective_retention
     }
 
     fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {

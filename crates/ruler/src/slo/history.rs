@@ -48,6 +48,9 @@ pub(super) trait Store: Sync {
         range: TimeRange,
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
+    /// Whether some series may expire before others.
+    fn has_selective_retention(&self) -> bool;
+
     fn write(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>>;
 }
 
@@ -211,7 +214,8 @@ impl History {
         let mut first_day = first_day_after_traffic(store, &self.subtrahends, &self.traffic, range).await?;
 
         // A counter of errors can also begin with the first error, but hardly at midnight.
-        if let Some(has_errors) = &self.has_errors
+        if store.has_selective_retention()
+            && let Some(has_errors) = &self.has_errors
             && let Some(day) = first_day_after_traffic(store, &self.errors, &self.traffic, range).await?
         {
             let time = day + COUNTED_WINDOW;

@@ -44,6 +44,8 @@ pub(super) struct Findings {
     pub(super) inputs: Inputs,
     /// Whether there can be errors without a total, as below a minimum of traffic.
     pub(super) is_total_filtered: bool,
+    /// Whether a filter in any query can remove the ratio, as during maintenance.
+    pub(super) is_ratio_filtered: bool,
 }
 
 /// A part of a query that stands in for missing events.
@@ -140,6 +142,7 @@ impl Findings {
             }
             Indicator::Ratio(ratio) => (ratio, ratio),
         };
+        self.is_ratio_filtered = is_filtered(errors) || is_filtered(total);
         self.error_counters = counters(errors).into_iter().cloned().collect();
         self.inputs.traffic = traffic_selectors(written, unguarded);
         self.inputs.grouped_query =

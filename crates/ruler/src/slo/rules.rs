@@ -247,15 +247,19 @@ impl Recorder<'_> {
 
     fn record_windows(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
-            let expr = match self.slo.indicator.normalized(window, options)?.0 {
+            let of_window = match self.slo.indicator.normalized(window, options)?.0 {
                 Indicator::Events { errors, total } => ratio(&errors.to_string(), &total.to_string()),
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
             let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
-            let mut expr = self.inputs().where_buckets_exist(expr, window_ms);
+            let mut expr = self.inputs().where_buckets_exist(of_window.clone(), window_ms);
             // A window that reaches back to before a bucket existed has the ratio of the time that could be counted.
             if window_ms > COUNTED_WINDOW && !self.inputs().buckets.is_empty() {
-                expr = format!("{} or {}", self.by_group(&expr), self.by_group(&self.recorded_ratio(window)));
+                let mut of_counted_time = self.by_group(&self.recorded_ratio(window));
+                if self.findings.is_ratio_filtered {
+                    of_counted_time = format!("{of_counted_time} and {}", self.by_group(&of_window));
+                }
+                expr = format!("{} or {of_counted_time}", self.by_group(&expr));
             }
             self.record(&format!("{RATIO}{window}"), expr, &[("sloth_window", window)]);
         }

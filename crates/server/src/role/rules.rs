@@ -109,6 +109,7 @@ struct Files {
     is_recorded: bool,
     defaults: Defaults,
     scrape_interval: i64,
+    has_selective_retention: bool,
     around: TemplateEnvironment,
 }
 
@@ -146,6 +147,7 @@ impl Running {
             group
         }));
         self.restored.set_rules(&groups, files.scrape_interval, is_complete);
+        self.rules.set_selective_retention(files.has_selective_retention);
         self.rules.apply(groups, files.around.clone()).await;
     }
 
@@ -334,6 +336,7 @@ impl Rules {
         };
         let titled = loaded.rule_texts.iter().map(|(title, _)| RuleFile::titled(title));
         let files = files.iter().map(|file| RuleFile::at(file, &self.config_dir)).chain(titled).collect();
+        let retention_rules = loaded.isobar.retention_rules(&self.tenant);
         Ok(PreparedRules {
             files: Files {
                 files,
@@ -341,6 +344,7 @@ impl Rules {
                 is_recorded: false,
                 defaults,
                 scrape_interval: global.scrape_interval,
+                has_selective_retention: retention_rules.iter().any(|rule| !rule.matchers.is_empty()),
                 around,
             },
             outside,

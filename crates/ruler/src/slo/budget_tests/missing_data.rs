@@ -33,7 +33,7 @@ fn three_jobs() -> Memory {
 }
 
 #[test]
-fn a_group_that_dies_pages_and_keeps_its_burn_rate_alert_until_the_timeout() {
+fn a_group_that_dies_alerts_and_keeps_its_burn_rate_alert_until_the_timeout() {
     let joined = |query: &str| {
         format!("sum by (job) (sum by (pod) (rate({query}[W])) * on (pod) group_left (job) (owner + 1))")
     };
@@ -55,11 +55,12 @@ fn a_group_that_dies_pages_and_keeps_its_burn_rate_alert_until_the_timeout() {
         let mut states = Vec::new();
 
         for minute in 9..24 {
-            let wanted = &["Burn page dead", "SLOMetricAbsent page dead"][..if minute < 17 { 1 } else { 2 }];
+            let wanted =
+                &["Burn page dead", "SLOMetricAbsent ticket dead"][..if minute < 17 { 1 } else { 2 }];
             assert_eq!(pages(&memory, &group, &mut states, minute), wanted, "minute {minute}: {sli}");
         }
         let firing = memory.run(&group, &mut states, START + 24 * MINUTE, is_quick);
-        let summary = firing["SLOMetricAbsent page dead"].get("summary").unwrap();
+        let summary = firing["SLOMetricAbsent ticket dead"].get("summary").unwrap();
         assert!(summary.starts_with("The SLO slo of shop job=dead has no data"), "{summary}");
         assert_eq!(pages(&memory, &group, &mut states, 44), [""; 0], "{sli}");
     }
@@ -130,6 +131,51 @@ fn a_failing_group_that_loses_its_bucket_stays_paged() {
         assert!(pages(&memory, &group, &mut states, minute).contains(&"Burn page b".to_owned()), "{minute}");
     }
     assert_eq!(pages(&memory, &group, &mut states, 20), ["Burn page b", "SLOMetricAbsent ticket b"]);
+}
+
+#[test]
+fn failed_requests_count_as_errors_without_buckets() {
+    let memory = Memory::default();
+    for series in
+        ["latency_count{code='200'}", "latency_bucket{code='200', le='0.3'}", "latency_count{code='500'}"]
+    {
+        memory.scrape(series, 0..10, 50.0);
+    }
+    let total = "sum(rate(latency_count[W]))";
+    let errors = format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))");
+
+    assert_eq!(memory.ratio(&events(&errors, total), "5m", 9), Some(0.5));
+}
+
+#[test]
+fn buckets_may_have_fewer_labels_than_their_count() {
+    let memory = Memory::default();
+    memory.scrape("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
+    memory.scrape("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
+    let total = "sum(rate(latency_count[W]))";
+    let (group, mut states) =
+        (events(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total), Vec::new());
+
+    for minute in [10, 26] {
+        assert!(memory.run(&group, &mut states, START + minute * MINUTE, |_| true).is_empty());
+    }
+    for window in ["5m", "1h"] {
+        assert_eq!(memory.ratio(&group, window, 26), Some(0.001), "{window}");
+    }
+}
+
+#[test]
+fn a_filter_removes_every_window_of_a_latency_slo() {
+    let memory = Memory::default();
+    memory.scrape("latency_count", 0..30, 100.0);
+    memory.scrape("latency_bucket{le='0.3'}", 0..30, 10.0);
+    memory.scrape("maintenance", 20..30, 0.0);
+    let (count, filter) = ("sum(rate(latency_count[W]))", "unless on () maintenance");
+    let errors = format!("({count} - sum(rate(latency_bucket{{le='0.3'}}[W]))) {filter}");
+    let group = events(&errors, &format!("{count} {filter}"));
+    memory.recount(&group, START + 28 * MINUTE);
+
+    assert!(memory.run(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true).is_empty());
 }
 
 #[test]
@@ -263,9 +309,11 @@ fn a_corrected_query_may_find_no_errors() {
 }
 
 #[test]
-fn errors_that_begin_at_midnight_have_expired_and_later_ones_are_new() {
-    for (first_minute, first_counted) in [(1_440, START + DAY + 10 * MINUTE), (1_460, START)] {
-        let memory = Memory::default();
+fn errors_have_expired_if_they_begin_at_midnight_and_retention_is_selective() {
+    for (has_selective_retention, first_minute, first_counted) in
+        [(true, 1_440, START + DAY + 10 * MINUTE), (true, 1_460, START), (false, 1_440, START)]
+    {
+        let memory = Memory { has_selective_retention, ..Memory::default() };
         memory.scrape("requests", 1_380..1_500, 100.0);
         memory.scrape("failures", first_minute..1_500, 2.0);
         let history = events("sum(rate(failures[W]))", TOTAL).slo.unwrap();
