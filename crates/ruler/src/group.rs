@@ -84,7 +84,7 @@ pub(crate) struct Shared {
     /// Backfills of SLOs run one query at a time.
     pub(crate) backfill: tokio::sync::Mutex<()>,
     /// Whether retention rules select series by their labels.
-    pub(crate) has_selective_retention: std::sync::atomic::AtomicBool,
+    pub(crate) has_selective_retention: AtomicBool,
     pub(crate) shutdown: CancellationToken,
 }
 

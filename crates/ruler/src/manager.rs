@@ -169,7 +169,7 @@ impl Manager {
 
     /// Sets whether retention rules select series by their labels, so that the errors of an SLO may expire before its total.
     pub fn set_selective_retention(&self, is_selective: bool) {
-        self.shared.has_selective_retention.store(is_selective, std::sync::atomic::Ordering::Relaxed);
+        self.shared.has_selective_retention.store(is_selective, Ordering::Relaxed);
     }
 
     fn start(&self, group: Group, state: GroupState) -> GroupTask {
