@@ -248,6 +248,7 @@ impl PartialOrd for Labels {
     }
 }
 
+// Stored keys and fingerprints contain this output, so it must not change.
 impl fmt::Debug for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()

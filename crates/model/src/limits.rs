@@ -172,10 +172,73 @@ impl LimitTable {
     /// The text by which nodes compare their limits. It omits keys that older nodes lack while these are unset, so that a
     /// rolling upgrade is not reported as drift.
     pub fn comparable_text(&self) -> String {
-        const UNSET: &str = "reserved_series: 0, max_metadata: 0, ha_cluster_label: None, ha_replica_label: None, \
-                             query_timeout_ms: 0, max_query_samples: 0, max_query_memory: 0, ";
-        format!("{self:?}").replace(UNSET, "")
+        let Self { defaults, overrides } = self;
+        let overrides: Vec<String> =
+            overrides.iter().map(|(tenant, limits)| format!("{tenant}: {}", encode_limits(limits))).collect();
+        format!(
+            "LimitTable {{ defaults: {}, overrides: {{{}}} }}",
+            encode_limits(defaults),
+            overrides.join(", ")
+        )
     }
+}
+
+/// One tenant's part of [`LimitTable::comparable_text`]. Other versions compute the same text, so its names must not change.
+fn encode_limits(limits: &TenantLimits) -> String {
+    let TenantLimits {
+        max_series,
+        max_series_per_metric,
+        max_new_series_per_day,
+        limits_per_label_set,
+        max_samples_per_second,
+        max_samples_burst,
+        max_label_names,
+        max_label_name_length,
+        max_label_value_length,
+        reserved_series,
+        max_metadata,
+        ha_cluster_label,
+        ha_replica_label,
+        query_timeout_ms,
+        max_query_samples,
+        max_query_memory,
+        max_rule_groups,
+        max_rules_per_group,
+        min_rule_interval,
+        max_alerts,
+        max_silences,
+        allowed_receiver_networks,
+    } = limits;
+
+    let mut newer_keys = format!(
+        "reserved_series: {reserved_series}, max_metadata: {max_metadata}, ha_cluster_label: {ha_cluster_label:?}, \
+         ha_replica_label: {ha_replica_label:?}, query_timeout_ms: {query_timeout_ms}, \
+         max_query_samples: {max_query_samples}, max_query_memory: {max_query_memory}, "
+    );
+    if [*reserved_series, *max_metadata, *max_query_samples, *max_query_memory] == [0; 4]
+        && *query_timeout_ms == 0
+        && ha_cluster_label.is_none()
+        && ha_replica_label.is_none()
+    {
+        newer_keys.clear();
+    }
+
+    let label_sets: Vec<String> =
+        limits_per_label_set.iter().map(|(labels, limit)| format!("({labels:?}, {limit})")).collect();
+    let label_sets = label_sets.join(", ");
+    let networks: Vec<String> =
+        allowed_receiver_networks.iter().map(|(address, prefix)| format!("({address}, {prefix})")).collect();
+    let networks = networks.join(", ");
+
+    format!(
+        "TenantLimits {{ max_series: {max_series}, max_series_per_metric: {max_series_per_metric}, \
+         max_new_series_per_day: {max_new_series_per_day}, limits_per_label_set: [{label_sets}], \
+         max_samples_per_second: {max_samples_per_second}, max_samples_burst: {max_samples_burst}, \
+         max_label_names: {max_label_names}, max_label_name_length: {max_label_name_length}, \
+         max_label_value_length: {max_label_value_length}, {newer_keys}max_rule_groups: {max_rule_groups}, \
+         max_rules_per_group: {max_rules_per_group}, min_rule_interval: {min_rule_interval}, \
+         max_alerts: {max_alerts:?}, max_silences: {max_silences:?}, allowed_receiver_networks: [{networks}] }}"
+    )
 }
 
 #[cfg(test)]
@@ -200,5 +263,51 @@ mod tests {
         };
         assert_eq!([sizes(0, 5), sizes(2, 0), sizes(2, 5)], [(0, 0), (20_000, 20_000), (5, 20_000)]);
         assert_eq!(sizes(2_000_000, 0), (2_000_000, 200_000));
+    }
+
+    #[test]
+    fn the_compared_text_of_set_limits_is_stable() {
+        let limits = TenantLimits {
+            max_series: 1,
+            max_series_per_metric: 2,
+            max_new_series_per_day: 3,
+            limits_per_label_set: vec![
+                (Labels::empty().with("a", "\"").with("b", "é"), 4),
+                (Labels::empty(), 5),
+            ],
+            max_samples_per_second: 6,
+            max_samples_burst: 7,
+            max_label_names: 8,
+            max_label_name_length: 9,
+            max_label_value_length: 10,
+            reserved_series: 11,
+            max_metadata: 12,
+            ha_cluster_label: Some("c".to_owned()),
+            ha_replica_label: None,
+            query_timeout_ms: 13,
+            max_query_samples: 14,
+            max_query_memory: 15,
+            max_rule_groups: 16,
+            max_rules_per_group: 17,
+            min_rule_interval: 18,
+            max_alerts: Some(19),
+            max_silences: Some(20),
+            allowed_receiver_networks: vec![
+                ("10.0.0.0".parse().unwrap(), 8),
+                ("fd00::".parse().unwrap(), 16),
+            ],
+        };
+        let overrides = ["t", "u"].map(|name| (TenantId::new(name).unwrap(), limits.clone())).into();
+        let table = LimitTable { defaults: limits, overrides };
+
+        let text = "TenantLimits { max_series: 1, max_series_per_metric: 2, max_new_series_per_day: 3, \
+            limits_per_label_set: [({\"a\": \"\\\"\", \"b\": \"é\"}, 4), ({}, 5)], max_samples_per_second: 6, \
+            max_samples_burst: 7, max_label_names: 8, max_label_name_length: 9, max_label_value_length: 10, \
+            reserved_series: 11, max_metadata: 12, ha_cluster_label: Some(\"c\"), ha_replica_label: None, \
+            query_timeout_ms: 13, max_query_samples: 14, max_query_memory: 15, max_rule_groups: 16, \
+            max_rules_per_group: 17, min_rule_interval: 18, max_alerts: Some(19), max_silences: Some(20), \
+            allowed_receiver_networks: [(10.0.0.0, 8), (fd00::, 16)] }";
+        let expected = format!("LimitTable {{ defaults: {text}, overrides: {{t: {text}, u: {text}}} }}");
+        assert_eq!(table.comparable_text(), expected);
     }
 }

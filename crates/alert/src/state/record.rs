@@ -45,6 +45,12 @@ fn log_key(key: &LogKey) -> String {
     hash(format!("{}\0{}\0{}", key.group, key.receiver, key.integration))
 }
 
+/// The stored key of a group's timer. It must not change, or the timers of earlier versions are never deleted.
+fn timer_key(route: &str, labels: &model::Labels) -> String {
+    let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{name:?}: {value:?}")).collect();
+    hash(format!("{route}\0{{{}}}", pairs.join(", ")))
+}
+
 fn push<T: Serialize>(into: &mut Vec<RecordChange>, key: String, value: Option<T>) {
     // Nothing that is remembered can fail to be JSON: its maps have texts as keys.
     let value = value.and_then(|value| serde_json::to_vec(&value).ok());
@@ -77,7 +83,7 @@ impl State {
             push(&mut all, format!("{SILENCE}{id}"), silence);
         }
         for ((route, labels), next) in self.timers.changes() {
-            let id = hash(format!("{route}\0{labels:?}"));
+            let id = timer_key(&route, &labels);
             push(&mut all, format!("{TIMER}{id}"), next.map(|next| Timer { route, labels, next: *next }));
         }
         all
@@ -146,4 +152,18 @@ impl State {
 
 fn read<T: DeserializeOwned>(bytes: &[u8], found: impl FnOnce(T)) -> Result<(), String> {
     serde_json::from_slice(bytes).map(found).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_of_a_timer_is_stable() {
+        let labels = model::Labels::empty().with("a", "\"é\n").with("b", "c");
+        assert_eq!(
+            timer_key("{}/0", &labels),
+            "177a13cd0a109e8b365991566445ef0d1959e175f6721d0826e1614edd921253"
+        );
+    }
 }

@@ -230,11 +230,12 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
 
     let policy = command.label_policy(Some(&limits));
     let identity = format!(
-        "{} {:?} {} {} {policy:?}",
+        "{} {:?} {} {} {}",
         command.server,
         command.headers,
         command.skip_expired,
-        selection.identity()
+        selection.identity(),
+        policy.identity()
     );
     let (mut source, omissions) = open(command, selection, &policy, &runtime)?;
     let scope = command.scope(omissions);

@@ -31,6 +31,15 @@ pub(super) struct LabelPolicy {
 }
 
 impl LabelPolicy {
+    /// A text that differs between policies. Progress files store its hash, so its names must not change.
+    pub(super) fn identity(&self) -> String {
+        let Self { replica_labels, server_replica_labels, tenant_label, tenant, server_has_tenants } = self;
+        format!(
+            "LabelPolicy {{ replica_labels: {replica_labels:?}, server_replica_labels: {server_replica_labels:?}, \
+             tenant_label: {tenant_label:?}, tenant: {tenant:?}, server_has_tenants: {server_has_tenants:?} }}"
+        )
+    }
+
     /// The replica labels that the user or the server has named.
     pub(super) fn named_replica_labels(&self) -> Vec<String> {
         [&self.replica_labels[..], &self.server_replica_labels].concat()
@@ -109,5 +118,24 @@ impl LabelPolicy {
             ));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_identity_of_a_policy_is_stable() {
+        let policy = LabelPolicy {
+            replica_labels: vec!["a".to_owned()],
+            server_replica_labels: vec!["b".to_owned()],
+            tenant_label: "c".to_owned(),
+            tenant: Some("d".to_owned()),
+            server_has_tenants: Some(true),
+        };
+        let expected = "LabelPolicy { replica_labels: [\"a\"], server_replica_labels: [\"b\"], tenant_label: \"c\", \
+            tenant: Some(\"d\"), server_has_tenants: Some(true) }";
+        assert_eq!(policy.identity(), expected);
     }
 }

@@ -79,7 +79,9 @@ impl Selection {
     pub(super) fn identity(&self) -> String {
         let describe = |all: &Vec<Matcher>| all.iter().map(Matcher::to_string).collect::<Vec<_>>();
         let selectors: Vec<_> = self.selectors.iter().map(describe).collect();
-        format!("{:?} {:?} {:?} {} {selectors:?}", self.range, self.added, self.removed, self.prefer_external)
+        let TimeRange { after, until } = self.range;
+        let range = format!("TimeRange {{ after: {after}, until: {until} }}");
+        format!("{range} {:?} {:?} {} {selectors:?}", self.added, self.removed, self.prefer_external)
     }
 }
 
@@ -98,4 +100,22 @@ pub(super) fn series_text(labels: &Labels) -> String {
     let pairs: Vec<String> =
         others.map(|(name, value)| format!("{name}={}", promql::quote::quote(value))).collect();
     promql::quote::printable(&format!("{}{{{}}}", labels.metric_name(), pairs.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_identity_of_a_selection_is_stable() {
+        let selection = Selection {
+            range: TimeRange { after: 1, until: 2 },
+            added: Labels::empty().with("a", "b"),
+            removed: vec![("c".to_owned(), "d".to_owned())],
+            prefer_external: true,
+            selectors: vec![vec![Matcher::equal("e", "f")]],
+        };
+        let expected = r#"TimeRange { after: 1, until: 2 } {"a": "b"} [("c", "d")] true [["e=\"f\""]]"#;
+        assert_eq!(selection.identity(), expected);
+    }
 }
