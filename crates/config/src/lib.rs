@@ -486,4 +486,6 @@ fn check_group_files(pattern: &str, job: &JobConfig, problems: &mut Vec<String>,
 }
 
 #[cfg(test)]
+mod job_fingerprint_tests;
+#[cfg(test)]
 mod tests;

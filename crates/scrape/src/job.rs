@@ -21,13 +21,19 @@ pub(crate) struct Runtime {
 
 impl Runtime {
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
-        // Secrets are not in it, nor what follows from the node.
-        let everywhere = JobConfig { loopback_name: None, ..job.clone() };
-        let servers = job.discovery.iter().flat_map(Discovery::servers).map(without_passwords);
-        let servers: Vec<_> = servers.collect();
-        let fingerprint = xxh3_64(format!("{everywhere:?} {servers:?}").as_bytes());
+        let fingerprint = fingerprint_job(job);
         Self { job: Arc::new(job.clone()), client: HttpClient::new(&job.http, &shared.client), fingerprint }
     }
+}
+
+/// Nodes of different versions compare this hash of `Debug` output, so the types within [`JobConfig`] must keep their names,
+/// fields and variants. `config/src/job_fingerprint_tests.rs` pins that output.
+fn fingerprint_job(job: &JobConfig) -> u64 {
+    // Secrets are not in it, nor what follows from the node.
+    let everywhere = JobConfig { loopback_name: None, ..job.clone() };
+    let servers = job.discovery.iter().flat_map(Discovery::servers).map(without_passwords);
+    let servers: Vec<_> = servers.collect();
+    xxh3_64(format!("{everywhere:?} {servers:?}").as_bytes())
 }
 
 /// What the loops of a job's targets see of it.
@@ -50,5 +56,25 @@ impl PoolShared {
     /// Why all scrapes of the job fail just now.
     pub(crate) fn forced_error(&self) -> Option<String> {
         self.forced_error.load().as_deref().cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fingerprint_of_a_job_is_stable() {
+        let source = Discovery::Http {
+            url: http_client::Secret::new("http://user:password@host/"),
+            refresh: std::time::Duration::from_secs(1),
+            http: Box::default(),
+        };
+        let job = JobConfig {
+            loopback_name: Some("node".to_owned()),
+            discovery: vec![source],
+            ..JobConfig::new("a")
+        };
+        assert_eq!(fingerprint_job(&job), 9_006_600_916_128_119_774);
     }
 }

@@ -57,10 +57,15 @@ pub(super) async fn publish(
     }
 }
 
+/// Depends on the order of the fields of `object` and of the variants of its kind, but not on their names.
+fn hash_event(object: &ObjectRef, reason: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((object, reason))
+}
+
 async fn create(access: &Access, object: &ObjectRef, reason: &str) -> Result<bool, ApiError> {
     let ObjectRef { kind, namespace, name, uid } = object;
     // The same name on every node, so that there is one event.
-    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((object, reason));
+    let hash = hash_event(object, reason);
     let now = model::time::format_rfc3339(SystemClock::new().now_ms());
     let event = json!({
         "apiVersion": "v1", "kind": "Event",
@@ -71,4 +76,16 @@ async fn create(access: &Access, object: &ObjectRef, reason: &str) -> Result<boo
         "source": {"component": "isobar"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,
     });
     ApiClient::new(access)?.create(&format!("/api/v1/namespaces/{}/events", escape(namespace)), &event).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hash_in_the_name_of_an_event_is_stable() {
+        let object =
+            ObjectRef { kind: Kind::Probe, namespace: "a".into(), name: "b".into(), uid: "c".into() };
+        assert_eq!(hash_event(&object, "d"), 5_270_859_359_141_849_314);
+    }
 }
