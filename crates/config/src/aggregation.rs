@@ -81,6 +81,7 @@ fn aggregation(item: &mut Section<'_>) -> Aggregation {
         quantiles,
         delay: item.duration_or("delay", 30_000),
         settle: item.duration_or("settle", 3 * 3_600_000),
+        is_settle_set: item.get("settle").is_some(),
         staleness_interval: item.duration_or("staleness_interval", 86_400_000),
         max_initial_value: item.float("max_initial_value").unwrap_or(1000.0),
         keep_input_for: item.duration_or("keep_input_for", 0),

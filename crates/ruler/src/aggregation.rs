@@ -139,6 +139,8 @@ pub struct Aggregation {
     pub delay: i64,
     /// How late a sample may arrive and still count.
     pub settle: i64,
+    /// Whether the configuration sets `settle`.
+    pub is_settle_set: bool,
     /// After a longer gap a series counts as new.
     pub staleness_interval: i64,
     /// A larger first value of a counter counts only with evidence that the counter is new.
@@ -228,6 +230,13 @@ impl Aggregation {
             ])
             .to_string(),
         )
+    }
+
+    /// Its part of [`Group::digest`], as earlier versions compute it. Nodes compare the rest by [`Self::id`].
+    pub(crate) fn comparable_text(&self) -> String {
+        const EARLIER_DEFAULT_SETTLE: i64 = 15 * MINUTE;
+        let settle = if self.is_settle_set { self.settle } else { EARLIER_DEFAULT_SETTLE };
+        format!("{settle} {}", self.staleness_interval)
     }
 
     /// The selectors of its inputs.

@@ -240,9 +240,10 @@ impl Group {
             let names: Vec<&String> = rule.labels.iter().map(|(name, _)| name).collect();
             (&rule.name, &rule.expr, names, timing, texts)
         });
+        // Only strings, numbers and standard containers: the text must not contain the name of a type or field.
         let all =
             (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
-        let aggregation = self.aggregation.as_ref().map(|spec| format!("{} {}", spec.settle, spec.id()));
+        let aggregation = self.aggregation.as_ref().map(|spec| spec.comparable_text());
         let partial = if self.scope == RuleScope::Partial { "partial" } else { "" };
         Labels::empty()
             .with("group", &format!("{all:?}{partial}{}", aggregation.unwrap_or_default()))
@@ -293,5 +294,47 @@ mod tests {
             assert_eq!(groups[0].slot_before(slot + 7_000), slot + 7_000);
         }
         assert_ne!(groups[1].slot_before(0), groups[0].slot_before(0));
+    }
+
+    fn hash_text(text: &str) -> u128 {
+        Labels::empty().with("group", text).hash128()
+    }
+
+    #[test]
+    fn the_digest_of_a_group_is_stable() {
+        let text = "groups: [{name: g, limit: 3, rules: [{record: r, expr: up, labels: {a: b}}, \
+            {alert: A, expr: up, for: 1s, keep_firing_for: 2s, annotations: {c: d}}]}]";
+        let options = ParseOptions::default();
+        let file = crate::parse(text, false, &options).unwrap();
+        let defaults = Defaults { interval: 60_000, query_offset: 5 };
+        let mut group = Group::all_of("f", &file, defaults, &options).unwrap().remove(0);
+
+        let expected = r#"("f", "g", 60000, 5, 3, [("r", "up", ["a"], None, ["b"]), ("A", "up", [], Some((1000, 2000, ["c"])), ["d"])])"#;
+        assert_eq!(group.digest(), hash_text(expected));
+        group.scope = RuleScope::Partial;
+        assert_eq!(group.digest(), hash_text(&format!("{expected}partial")));
+    }
+
+    #[test]
+    fn the_digest_of_an_aggregation_is_that_of_earlier_versions() {
+        for (is_settle_set, settle) in [(false, 900_000), (true, 10_800_000)] {
+            let aggregation = crate::Aggregation {
+                name: "n".to_owned(),
+                selectors: vec![("m".to_owned(), Vec::new())],
+                interval: 60_000,
+                interval_text: "1m".to_owned(),
+                outputs: vec![crate::AggregationOutput::Total],
+                settle: 10_800_000,
+                is_settle_set,
+                staleness_interval: 7,
+                ..crate::Aggregation::default()
+            };
+            let group = format!(
+                r#"("isobar.stream_aggregation", "n", 60000, 0, {}, [("*:1m_total", "m", [], None, [])])"#,
+                usize::MAX
+            );
+            let digest = aggregation.group(&TenantId::anonymous()).unwrap().digest();
+            assert_eq!(digest, hash_text(&format!("{group}{settle} 7")));
+        }
     }
 }

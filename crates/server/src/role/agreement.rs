@@ -6,6 +6,7 @@
 //! metric.
 
 mod compare;
+mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -81,7 +82,7 @@ pub(super) fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -
         .chain(templates)
         .map(|path| loaded.sources.text(&path, config::read).unwrap_or_default())
         .collect();
-    Some(digest(&format!("{:?}", (texts, &loaded.alerting_parts, &loaded.isobar.alerting))))
+    Some(digest(&encoding::encode_alertmanager(&texts, &loaded.alerting_parts, &loaded.isobar.alerting)))
 }
 
 impl ConfigComparison {
@@ -190,13 +191,15 @@ impl ConfigComparison {
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
-        let retention = Some(super::node::retention::configured_rules(loaded, &rules.tenant))
-            .filter(|rules| !rules.0.is_empty());
+        let retention =
+            Some(encoding::comparable_retention(loaded, &rules.tenant)).filter(|rules| !rules.0.is_empty());
         let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
         // Earlier versions expand SLOs to other rules and set no retention for them. They do not publish the keys for SLOs, and so
         // do not drift from this one.
         let has_slos = loaded.has_slos();
         let groups = summary.rule_files.unwrap_or_else(none);
+        let aggregations = &loaded.isobar.aggregations;
+        let expires_inputs = aggregations.iter().any(|entry| entry.keep_input_for > 0);
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
             // Its user information is a secret.
@@ -213,10 +216,15 @@ impl ConfigComparison {
             ),
             ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
             ("tenant-limits", true, limits.map_or_else(none, |limits| digest(&limits.comparable_text()))),
-            ("otlp-deltas", true, format!("{:?}", self.delta_mode).to_lowercase()),
+            ("otlp-deltas", true, encoding::encode_delta_mode(self.delta_mode).to_owned()),
             ("rule-files", rule && !has_slos, groups.clone()),
             ("rule-and-slo-files", rule, if has_slos { groups } else { none() }),
             ("slo-retention", store, if has_slos { "on" } else { "off" }.to_owned()),
+            (
+                "stream-aggregation",
+                rule && !aggregations.is_empty() || store && expires_inputs,
+                digest(&encoding::encode_aggregations(aggregations, &rules.tenant)),
+            ),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
         ];

@@ -41,7 +41,7 @@ pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<Strin
 }
 
 /// The retention rules of the file.
-pub(in crate::role) fn configured_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+fn configured_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let row = |mut rule: config::RetentionRule| {
         let watermarks =
             rule.waits_for.iter().filter_map(|key| Watermark::matcher(&format!("{PREFIX}{key}")));

@@ -1,0 +1,126 @@
+//! The encodings of the settings that nodes compare.
+//!
+//! Nodes of other versions compute the same bytes, so a change here is reported as drift during a rolling upgrade. To compare
+//! something new, publish a new key: a node that lacks a key does not drift.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use api::OtlpDeltaMode;
+use config::LoadedConfig;
+use model::{METRIC_NAME, MatchOp, Matcher, TenantId};
+use replication::{SelectorTable, SeriesSelector};
+use ruler::Aggregation;
+
+/// Matches the names of the aggregation outputs that earlier versions know.
+const EARLIER_OUTPUT_NAMES: &str = ".+:[0-9][0-9a-z]*(_(by|without)_.+)?_(total|total_prometheus|increase|increase_prometheus|rate_sum|rate_avg|sum_samples|count_samples|count_series|min|max|avg)(:settled)?";
+
+pub(super) fn encode_delta_mode(mode: OtlpDeltaMode) -> &'static str {
+    match mode {
+        OtlpDeltaMode::Accumulate => "accumulate",
+        OtlpDeltaMode::Native => "native",
+        OtlpDeltaMode::Reject => "reject",
+    }
+}
+
+/// `files` are the contents of the configuration and its templates; `parts` come from Kubernetes objects.
+pub(super) fn encode_alertmanager(files: &[String], parts: &[String], extras: &alert::Extras) -> String {
+    let alert::Extras { fallback, fallback_after, no_duplicate } = extras;
+    format!(
+        "({files:?}, {parts:?}, Extras {{ fallback: {fallback:?}, fallback_after: {fallback_after}, \
+         no_duplicate: {no_duplicate:?} }})"
+    )
+}
+
+/// The settings of aggregations that `rule-files` and `retention-rules` omit for the sake of earlier versions.
+pub(super) fn encode_aggregations(aggregations: &[Aggregation], default_tenant: &TenantId) -> String {
+    let encode_entry = |entry: &Aggregation| {
+        let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
+        format!("{tenant} {} {}\n", entry.id(), entry.settle)
+    };
+    let lines: BTreeSet<String> = aggregations.iter().map(encode_entry).collect();
+    lines.into_iter().collect()
+}
+
+/// The retention rules as earlier versions derive them from the configuration. They are only compared, never applied.
+pub(super) fn comparable_retention(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+    let mut rows = Vec::new();
+    for entry in loaded.isobar.aggregations.iter().filter(|entry| entry.keep_input_for > 0) {
+        let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
+        for (_, matchers) in &entry.selectors {
+            let mut matchers = matchers.clone();
+            if !matchers.iter().any(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)
+            {
+                matchers.extend(Matcher::new(METRIC_NAME, MatchOp::NotRegex, EARLIER_OUTPUT_NAMES).ok());
+            }
+            rows.push((SeriesSelector { tenant: Some(tenant.clone()), matchers }, entry.keep_input_for));
+        }
+    }
+    rows.sort_by_key(|(_, time_ms)| Reverse(*time_ms));
+
+    for rule in &loaded.isobar.retention {
+        let selector = SeriesSelector { tenant: rule.tenant.clone(), matchers: rule.matchers.clone() };
+        rows.push((selector, rule.time_ms));
+    }
+    SelectorTable(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(text: &str) -> LoadedConfig {
+        config::load_str(text, "p.yml", "/".as_ref(), &|_| None).unwrap()
+    }
+
+    #[test]
+    fn delta_modes_have_stable_names() {
+        let modes = [OtlpDeltaMode::Accumulate, OtlpDeltaMode::Native, OtlpDeltaMode::Reject];
+        assert_eq!(modes.map(encode_delta_mode), ["accumulate", "native", "reject"]);
+    }
+
+    #[test]
+    fn the_alertmanager_text_is_stable() {
+        let extras = alert::Extras {
+            fallback: [("a".to_owned(), vec!["b".to_owned(), "c".to_owned()])].into(),
+            fallback_after: 5,
+            no_duplicate: ["d".to_owned()].into(),
+        };
+        let expected = r#"(["x\n"], ["y"], Extras { fallback: {"a": ["b", "c"]}, fallback_after: 5, no_duplicate: {"d"} })"#;
+        assert_eq!(encode_alertmanager(&["x\n".to_owned()], &["y".to_owned()], &extras), expected);
+    }
+
+    #[test]
+    fn the_retention_fingerprint_is_that_of_earlier_versions() {
+        let loaded = load(
+            r#"
+isobar:
+  retention:
+  - {match: '{tier="gold"}', time: 30d}
+  - {tenant: anonymous, time: 90d}
+  stream_aggregation:
+  - {match: '{job="shop"}', interval: 1m, outputs: [total], keep_input_for: 2d}
+  - {match: orders, interval: 5m, outputs: [total], keep_input_for: 3d}
+  - {match: visits, interval: 1h, outputs: [total]}
+"#,
+        );
+        assert_eq!(
+            comparable_retention(&loaded, &TenantId::anonymous()).fingerprint(),
+            1_705_219_153_907_577_568
+        );
+    }
+
+    #[test]
+    fn aggregations_differ_by_the_settings_that_other_keys_omit() {
+        let encode = |keys: &str| {
+            let text = format!(
+                "isobar: {{stream_aggregation: [{{match: m, interval: 1m, outputs: [total], {keys}}}]}}"
+            );
+            encode_aggregations(&load(&text).isobar.aggregations, &TenantId::anonymous())
+        };
+        assert_eq!(encode(""), "anonymous c0b3c184776ffe87744f321c0e47ed23 10800000\n");
+        for keys in ["settle: 15m", "max_initial_value: 1", "drop_input_labels: [a]"] {
+            assert_ne!(encode(keys), encode(""), "{keys}");
+        }
+    }
+}
