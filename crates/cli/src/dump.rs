@@ -17,6 +17,7 @@ use formats::remote_write::DecodedRequest;
 use formats::{DecodeError, remote_read};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderValue, Method};
+use model::message_markers::SAMPLE_LIMIT_EXCEEDED;
 use model::seam::{Clock, SystemClock, WriteBatch};
 use model::time::format_rfc3339;
 use model::{LabelsBuilder, METRIC_NAME, Matcher, TimeRange};
@@ -293,7 +294,7 @@ impl Reader<'_> {
             let why =
                 format!("{status}: {}", model::text::beginning(String::from_utf8_lossy(&body).trim(), 1000));
             return Err(match status.as_u16() {
-                400 if why.contains("exceeded sample limit") => ReadError::TooLarge(why),
+                400 if why.contains(SAMPLE_LIMIT_EXCEEDED) => ReadError::TooLarge(why),
                 422 => ReadError::TooLarge(why),
                 429 | 500.. => ReadError::Transient(why),
                 _ => ReadError::Final(why),

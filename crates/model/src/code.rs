@@ -43,12 +43,14 @@ pub struct Failure {
     pub message: String,
     /// How long to wait before a retry, where one makes sense.
     pub retry_after: Option<Duration>,
+    /// The status of the HTTP response that caused it, if any. It is not sent to other nodes.
+    pub http_status: Option<u16>,
 }
 
 impl Failure {
     /// A failure of `code` with `message` and no retry hint.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), retry_after: None }
+        Self { code, message: message.into(), retry_after: None, http_status: None }
     }
 
     /// [`Code::Invalid`] with `message`.
@@ -63,7 +65,17 @@ impl Failure {
 
     /// [`Code::Unavailable`] with `message` and a retry hint.
     pub fn unavailable(message: impl Into<String>, retry_after: Duration) -> Self {
-        Self { code: Code::Unavailable, message: message.into(), retry_after: Some(retry_after) }
+        Self {
+            code: Code::Unavailable,
+            message: message.into(),
+            retry_after: Some(retry_after),
+            http_status: None,
+        }
+    }
+
+    /// Whether an HTTP server rejected the request with a status from 400 to 409.
+    pub fn is_http_rejection(&self) -> bool {
+        matches!(self.http_status, Some(400..=409))
     }
 }
 

@@ -12,6 +12,7 @@ pub mod labels;
 pub mod limits;
 mod log_limit;
 pub mod matcher;
+pub mod message_markers;
 pub mod metadata;
 pub mod number;
 pub mod regex;

@@ -51,7 +51,7 @@ impl QueryError {
 
 impl From<Failure> for QueryError {
     fn from(failure: Failure) -> Self {
-        let Failure { code, message, retry_after } = failure;
+        let Failure { code, message, retry_after, .. } = failure;
         match code {
             Code::Invalid => Self::Parse(message),
             Code::Execution | Code::TooMany | Code::Unimplemented | Code::NotFound => {

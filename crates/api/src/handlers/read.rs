@@ -13,6 +13,7 @@ use bytes::Bytes;
 use formats::remote_read::{self, Chunk, ReadQuery, ResponseKind};
 use formats::{DecodeError, snappy};
 use http::header;
+use model::message_markers::SAMPLE_LIMIT_EXCEEDED;
 use model::{Labels, MatchOp, Matcher};
 use query::{Frontend, Options, QueryError, RawSelection};
 
@@ -173,7 +174,7 @@ async fn samples(
         let Some(labels) = shown(&data.labels, &external, &left[index]) else { return Ok(0) };
         count += data.stamps.len() as u64;
         if limit > 0 && count > limit {
-            let why = format!("exceeded sample limit ({limit}, --storage.remote.read-sample-limit)");
+            let why = format!("{SAMPLE_LIMIT_EXCEEDED} ({limit}, --storage.remote.read-sample-limit)");
             return Err(QueryError::Invalid(why));
         }
         let series = remote_read::time_series(data, &external);

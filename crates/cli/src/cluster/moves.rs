@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::Method;
 use http_client::api::escape;
+use model::message_markers::{UNSENT_SAMPLES, WAITING_FOR_SPACE};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 
@@ -63,7 +64,7 @@ pub(super) async fn drain(at: &At, node: &str, fewer_zones: bool) -> Result<Stri
 /// Asks for a drain. While the node's queue is not empty the server waits a few seconds, and this gives its samples and the message.
 async fn unsent(at: &At, form: &str) -> Result<Option<(u64, String)>, String> {
     let Err(message) = call(at, &Method::POST, "cluster/drain", form).await else { return Ok(None) };
-    let before = message.split_once(" samples to send to remote write").map(|(before, _)| before);
+    let before = message.split_once(UNSENT_SAMPLES).map(|(before, _)| before);
     match before.and_then(|before| before.rsplit(' ').next()?.parse().ok()) {
         Some(samples) => Ok(Some((samples, message))),
         None => Err(message),
@@ -120,7 +121,7 @@ pub(super) async fn rebalance(at: &At, dry_run: bool) -> Result<String, String> 
 
 /// The note of the status about shards that wait for space.
 fn space_note(status: &Value) -> Option<&str> {
-    list(status, "notes").iter().filter_map(Value::as_str).find(|note| note.contains("waiting for space"))
+    list(status, "notes").iter().filter_map(Value::as_str).find(|note| note.contains(WAITING_FOR_SPACE))
 }
 
 fn moves(shard: &Value) -> bool {

@@ -19,6 +19,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::message_markers::UNSUPPORTED_VERSION;
 use model::seam::{QueryBudget, ReadLevel};
 use model::{Code, Epoch, Failure, ShardId, StepGrid, TenantId, TimeRange};
 use promql::ast::Span;
@@ -162,7 +163,9 @@ impl Fragment {
             let known = format!("{CODING_VERSION}.{LANGUAGE_VERSION}");
             return Err(Failure::new(
                 Code::Unimplemented,
-                format!("query fragment has version {coding}.{language}, this node supports {known}"),
+                format!(
+                    "query fragment has{UNSUPPORTED_VERSION}{coding}.{language}, this node supports {known}"
+                ),
             ));
         }
         let tenant = TenantId::new(&from.text()?).map_err(|e| from.damaged(&e))?;

@@ -15,6 +15,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use model::message_markers::UNSUPPORTED_VERSION;
 use model::seam::{QueryBudget, SeriesData};
 use model::{Code, Failure, Labels};
 
@@ -277,7 +278,9 @@ impl Partial {
         if version != CODING_VERSION {
             return Err(Failure::new(
                 Code::Unimplemented,
-                format!("partial result has version {version}, this node supports {CODING_VERSION}"),
+                format!(
+                    "partial result has{UNSUPPORTED_VERSION}{version}, this node supports {CODING_VERSION}"
+                ),
             ));
         }
         let error = if from.flag()? { Some(from.text()?) } else { None };

@@ -59,7 +59,7 @@ pub(super) struct Link {
     /// Whether a task probes the endpoints until one answers.
     watched: AtomicBool,
     /// Why requests fail at once, while the breaker is open.
-    open: Mutex<Option<String>>,
+    open: Mutex<Option<Failure>>,
 }
 
 /// A question, for whichever endpoint answers.
@@ -86,6 +86,14 @@ pub(super) struct RegionRequest<'a> {
 
 fn unavailable(why: impl Into<String>) -> Failure {
     Failure::new(Code::Unavailable, why.into())
+}
+
+/// One failure for those of all endpoints. Its HTTP status is that of a rejection, if there is one.
+fn merge_failures(failures: &[Failure]) -> Failure {
+    let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
+    let rejections = failures.iter().filter(|failure| failure.is_http_rejection());
+    let http_status = rejections.chain(failures).find_map(|failure| failure.http_status);
+    Failure { http_status, ..unavailable(messages.join("; ")) }
 }
 
 pub(super) fn silent_for(time: Duration) -> String {
@@ -132,7 +140,9 @@ impl Link {
         match status {
             400 => Failure::new(Code::Invalid, text),
             422 => Failure::new(Code::Execution, text),
-            _ => unavailable(format!("HTTP status {status}: {text}")),
+            _ => {
+                Failure { http_status: Some(*status), ..unavailable(format!("HTTP status {status}: {text}")) }
+            }
         }
     }
 
@@ -198,7 +208,7 @@ impl Link {
         self.figures.requests.inc_by(count);
         let open = self.open.lock().clone();
         let answer = match open {
-            Some(why) => Err(unavailable(why)),
+            Some(why) => Err(Failure { http_status: why.http_status, ..unavailable(why.message) }),
             None => timeout(limit, self.checked(tenant, question))
                 .await
                 .unwrap_or_else(|_| Err(unavailable(silent_for(limit)))),
@@ -224,8 +234,8 @@ impl Link {
             calls.extend(newest.map(|at| async move { (at, self.call(at, tenant, question).await) }));
             tokio::select! {
                 ended = calls.next() => match ended {
-                    None => return Err(unavailable(why.join("; "))),
-                    Some((_, Err(failure))) if failure.code == Code::Unavailable => why.push(failure.message),
+                    None => return Err(merge_failures(&why)),
+                    Some((_, Err(failure))) if failure.code == Code::Unavailable => why.push(failure),
                     Some((at, answer)) => {
                         self.last.store(at, Ordering::Relaxed);
                         return answer;
@@ -256,7 +266,7 @@ impl Link {
         tokio::spawn(async move {
             while let Some(link) = this.upgrade() {
                 let probes = (0..link.config.endpoints.len()).map(|at| Box::pin(link.lives(at)));
-                let why = futures::future::select_ok(probes).await.err().map(|failure| failure.message);
+                let why = futures::future::select_ok(probes).await.err();
                 let region = &link.config.name;
                 match (std::mem::replace(&mut *link.open.lock(), why.clone()), &why) {
                     (None, Some(why)) => {
@@ -311,7 +321,8 @@ impl Link {
             200 => Err(Failure::new(Code::TooMany, format!("the response exceeds {most} bytes"))),
             404 => {
                 let code = if question.optional { Code::NotFound } else { Code::Unavailable };
-                Err(Failure::new(code, format!("no API found at {}: HTTP status 404", question.path)))
+                let message = format!("no API found at {}: HTTP status 404", question.path);
+                Err(Failure { http_status: Some(404), ..Failure::new(code, message) })
             }
             _ => Err(self.refusal(&reply)),
         }
@@ -463,5 +474,22 @@ impl RegionLink for Link {
                 received_bytes: self.figures.received.get(),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merged_failures_keep_the_status_of_a_rejection() {
+        let merge = |statuses: &[Option<u16>]| {
+            let failures = statuses.iter().map(|&http_status| Failure { http_status, ..unavailable("x") });
+            merge_failures(&Vec::from_iter(failures))
+        };
+        assert_eq!(merge(&[None, None]), unavailable("x; x"));
+        assert_eq!(merge(&[None, Some(503)]).http_status, Some(503));
+        assert!(merge(&[Some(503), None, Some(403)]).is_http_rejection());
+        assert!(!merge(&[Some(429)]).is_http_rejection());
     }
 }

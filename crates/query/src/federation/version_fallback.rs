@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use model::message_markers::UNSUPPORTED_VERSION;
 use model::seam::BoxFuture;
 use model::{Code, Failure, TenantId};
 
@@ -18,7 +19,8 @@ pub(super) struct VersionFallback {
 /// Whether the region did not understand the encoding, the language version or a function. The frontend has already checked the
 /// query, and evaluation errors arrive in a partial.
 fn is_not_understood(failure: &Failure) -> bool {
-    failure.code == Code::Invalid || failure.code == Code::Execution && failure.message.contains(" version ")
+    failure.code == Code::Invalid
+        || failure.code == Code::Execution && failure.message.contains(UNSUPPORTED_VERSION)
 }
 
 impl RegionTransport for VersionFallback {

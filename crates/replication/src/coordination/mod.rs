@@ -18,6 +18,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use model::message_markers::NO_RESPONDER;
 use model::seam::{BoxFuture, Clock as _};
 use model::{Failure, NodeId};
 use parking_lot::{Mutex, RwLock};
@@ -394,7 +395,7 @@ fn stored((key, value): CoordinationWrite) -> MetaWrite {
 
 async fn answer(state: &State, name: &str, question: Vec<u8>) -> Result<Vec<u8>, Failure> {
     let handler = state.handlers.read().get(name).cloned();
-    let none = || Failure::unavailable(format!("this node answers nothing about {name:?} just now"), RETRY);
+    let none = || Failure::unavailable(format!("this node {NO_RESPONDER} {name:?} just now"), RETRY);
     handler.ok_or_else(none)?.answer(question).await
 }
 

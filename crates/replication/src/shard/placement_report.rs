@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use model::message_markers::WAITING_FOR_SPACE;
 use model::{Failure, ShardId};
 use parking_lot::Mutex;
 use storage::MetaWrite;
@@ -72,7 +73,7 @@ pub(crate) fn notes(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
     match read_waiting(context) {
         Ok(shards) if shards.is_empty() => {}
         Ok(shards) => notes.push(format!(
-            "shards {shards} are waiting for space: no node in the zone that needs a new replica reports enough room on its \
+            "shards {shards} are {WAITING_FOR_SPACE}: no node in the zone that needs a new replica reports enough room on its \
              disk and within retention-size; add a node, enlarge the disks or raise retention-size"
         )),
         Err(failure) => notes.push(format!("failed to read which shards are waiting for space: {failure}")),
@@ -81,7 +82,7 @@ pub(crate) fn notes(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
     let rejected = local.rejected_replacement.shards(context);
     if !rejected.is_empty() {
         notes.push(format!(
-            "shards {} are waiting for space on a node that is to replace a lost one: enlarge its disk",
+            "shards {} are {WAITING_FOR_SPACE} on a node that is to replace a lost one: enlarge its disk",
             list_shards(&rejected)
         ));
     }

@@ -37,7 +37,7 @@ pub(crate) fn to_wire(failure: &Failure) -> wire::Failure {
 pub(crate) fn from_wire(failure: wire::Failure) -> Failure {
     let code = CODES.get(failure.code as usize).copied().unwrap_or(Code::Internal);
     let retry_after = (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms));
-    Failure { code, message: failure.message, retry_after }
+    Failure { code, message: failure.message, retry_after, http_status: None }
 }
 
 /// The bytes of `failure`.
@@ -89,8 +89,12 @@ mod tests {
     #[test]
     fn failures_come_back_by_bytes_and_by_status() {
         for code in CODES {
-            let failure =
-                Failure { code, message: "ein Grund".into(), retry_after: Some(Duration::from_secs(2)) };
+            let failure = Failure {
+                code,
+                message: "ein Grund".into(),
+                retry_after: Some(Duration::from_secs(2)),
+                http_status: None,
+            };
             assert_eq!(decode(&encode(&failure)), Ok(failure.clone()));
             assert_eq!(from_status(&to_status(&failure)), Some(failure));
         }

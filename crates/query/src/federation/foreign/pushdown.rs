@@ -274,7 +274,7 @@ impl Session<'_> {
 
 /// Whether raw series may still be available. A proxy may admit nothing but remote read.
 fn is_rejection(failure: &Failure) -> bool {
-    matches!(failure.code, Code::Invalid | Code::Execution) || failure.message.contains("HTTP status 40")
+    matches!(failure.code, Code::Invalid | Code::Execution) || failure.is_http_rejection()
 }
 
 #[cfg(test)]

@@ -196,12 +196,10 @@ impl Server {
         match self.link.ask(tenant, &request).await {
             Ok(body) => Ok(serde_json::from_slice::<Envelope<T>>(&body)
                 .map_or(Status::Hidden, |envelope| Status::Shown(envelope.data))),
-            Err(failure)
-                if failure.code != Code::Unavailable || failure.message.contains("HTTP status 40") =>
-            {
+            Err(failure) if failure.code != Code::Unavailable || failure.is_http_rejection() => {
                 Ok(Status::Hidden)
             }
-            Err(failure) if failure.message.contains("HTTP status") => Ok(Status::Failing),
+            Err(failure) if failure.http_status.is_some() => Ok(Status::Failing),
             Err(failure) => Err(failure),
         }
     }

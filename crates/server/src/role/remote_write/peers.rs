@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use model::message_markers::{NO_RESPONDER, UNSENT_SAMPLES};
 use model::seam::BoxFuture;
 use model::{Failure, NodeId};
 use remote::RemoteWriter;
@@ -11,8 +12,6 @@ use replication::{Operator, Replication};
 
 /// The name under which queues exchange their status.
 const ORDER: &str = "remote-write";
-/// What a node of an earlier version says to that.
-const UNSUPPORTED: &str = "answers nothing about";
 /// How long a queue has to empty before it reports what is left.
 const FLUSH: Duration = Duration::from_secs(3);
 
@@ -46,7 +45,7 @@ impl remote::Peers for Cluster {
     fn ask(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
         Box::pin(async move {
             match self.duties.ask_node(node, ORDER, request).await {
-                Err(failure) if failure.message.contains(UNSUPPORTED) => Ok(None),
+                Err(failure) if failure.message.contains(NO_RESPONDER) => Ok(None),
                 response => response.map(Some),
             }
         })
@@ -78,8 +77,7 @@ impl Responder for FlushResponder {
             }
             let samples: u64 = unsent.iter().map(|(_, samples)| samples).sum();
             let names: Vec<&str> = unsent.iter().map(|(name, _)| name.as_str()).collect();
-            Ok(format!("{samples} samples to send to remote write (remote_name {})", names.join(", "))
-                .into_bytes())
+            Ok(format!("{samples}{UNSENT_SAMPLES} (remote_name {})", names.join(", ")).into_bytes())
         })
     }
 }
